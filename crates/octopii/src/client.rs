@@ -2,9 +2,8 @@
 
 mod belonging;
 mod commands;
-mod failover;
+pub(crate) mod failover;
 mod feed;
-pub(crate) mod releases;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -35,10 +34,10 @@ use crate::certificates::issuing::{
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
+use crate::release::exchange::transfers::Transfers;
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member};
-use crate::versions::desk::Desk;
 use crate::{OctopiiRuntime, Settings};
 
 /// Time limit for all parts of a list or a backup.
@@ -109,10 +108,10 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// ```
 #[derive(Debug, Clone)]
 pub struct Client {
-    endpoint: Endpoint,
-    rpc: RpcClient,
-    nodes: Vec<Address>,
-    timeout: Duration,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) rpc: RpcClient,
+    pub(crate) nodes: Vec<Address>,
+    pub(crate) timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
     /// Nodes that have broken off a list or a backup, with the time until which the next ones ask them last.
     avoided: Arc<Mutex<Vec<(Address, Instant)>>>,
@@ -125,9 +124,9 @@ pub struct Client {
     closing: watch::Sender<()>,
     is_closed: watch::Sender<bool>,
     feed: Arc<Feed>,
-    desk: Arc<OnceLock<Desk>>,
+    pub(crate) transfers: Arc<OnceLock<Transfers>>,
     /// Time for which a node holds back its answer on purpose. The next node is asked that much later.
-    hold: Duration,
+    pub(crate) hold: Duration,
     /// `None` in the simulator. Dropped last, because the other fields use it.
     _runtime: Option<OctopiiRuntime>,
 }
@@ -187,7 +186,7 @@ impl Client {
             closing: watch::Sender::new(()),
             is_closed: watch::Sender::new(false),
             feed: Arc::new(Feed::new(settings.watches.buffer)),
-            desk: Arc::default(),
+            transfers: Arc::default(),
             hold: Duration::ZERO,
             _runtime: None,
         }
@@ -486,7 +485,12 @@ impl Client {
         Status::new(Code::Unavailable, format!("{node}: {}", status.message)).nested()
     }
 
-    async fn ask_typed<Req, Resp>(&self, method: &str, request: &Req, rule: RetryRule) -> Result<Resp, Status>
+    pub(crate) async fn ask_typed<Req, Resp>(
+        &self,
+        method: &str,
+        request: &Req,
+        rule: RetryRule,
+    ) -> Result<Resp, Status>
     where
         Req: serde::Serialize,
         Resp: serde::de::DeserializeOwned,
@@ -548,7 +552,7 @@ pub(crate) fn has_ipv6() -> bool {
     std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
-fn no_answer(node: &Address) -> Status {
+pub(crate) fn no_answer(node: &Address) -> Status {
     let port = node.port();
     let message = format!(
         "no answer from {node}: check that a node is running there, and that its firewall permits UDP port {port}, or TCP if the node has --tcp"

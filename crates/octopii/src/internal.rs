@@ -12,9 +12,9 @@ pub use crate::config::parse_values;
 pub use crate::fetch::fuzzing;
 pub use crate::metrics::verdict::Verdict;
 pub use crate::release::held::{Held, Listed};
-pub use crate::service::health::Report;
 #[cfg(feature = "fuzzing")]
-pub use crate::versions::manifest::parse_manifest;
+pub use crate::release::local::manifest::parse_manifest;
+pub use crate::service::health::Report;
 
 pub mod direct {
     //! Releases without a cluster, for `octopii send --release`.

@@ -93,7 +93,6 @@ mod error;
 mod fetch;
 #[doc(hidden)]
 pub mod internal;
-mod keeper;
 pub mod kv;
 #[cfg(doctest)]
 mod manual;
@@ -106,7 +105,6 @@ mod runtime;
 mod service;
 pub mod testing;
 pub mod transfer;
-mod versions;
 
 pub use bytes::Bytes;
 pub use client::Client;

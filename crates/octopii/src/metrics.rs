@@ -12,14 +12,13 @@
 //! # }
 //! ```
 
-mod releases;
 pub(crate) mod verdict;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub use self::releases::ReleaseMetrics;
+pub use crate::release::metrics::ReleaseMetrics;
 use crate::service::health::Report;
 pub use octopii_raft::{RequestStats, Stats as ConsensusStats};
 pub use octopii_rpc::ServerStats;
@@ -140,7 +139,7 @@ impl OctopiiNode {
         let releases = async {
             // Each read from a disk that hangs would occupy a thread.
             let consensus = self.consensus().ok().filter(|_| disk.is_some())?;
-            self.executor().timeout(DISK_TIMEOUT, releases::read(consensus)).await?.ok()
+            self.executor().timeout(DISK_TIMEOUT, crate::release::metrics::read(consensus)).await?.ok()
         };
         let (report, releases) = Box::pin(join(report, releases)).await;
         let consensus = self.consensus().ok().map(|consensus| ConsensusMetrics {

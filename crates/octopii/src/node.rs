@@ -30,10 +30,10 @@ use crate::data_dir::DataDir;
 use crate::error::StartError;
 use crate::fetch::arrivals::Arrivals;
 use crate::fetch::sharing::serve::ShareServer;
-use crate::keeper::Keeper;
 use crate::node::inbox::Inbox;
+use crate::release::exchange::transfers::Transfers;
+use crate::release::replicator::Replicator;
 use crate::service::renewals::Renewals;
-use crate::versions::desk::Desk;
 use crate::{Config, OctopiiRuntime};
 
 /// Handle to a running node. Clones refer to the same node.
@@ -72,8 +72,8 @@ pub(crate) struct Parts {
     joining: AbortHandle,
     joined: Joined,
     /// The part of a member in releases, with its task.
-    pub(crate) keeper: Option<(Arc<Keeper>, AbortHandle)>,
-    pub(crate) desk: Desk,
+    pub(crate) replicator: Option<(Arc<Replicator>, AbortHandle)>,
+    pub(crate) transfers: Transfers,
     pub(crate) server: Server,
     pub(crate) shares: Arc<ShareServer>,
     /// For the watches of this node's own handles.
@@ -98,7 +98,7 @@ pub(crate) struct Parts {
 impl Drop for Parts {
     fn drop(&mut self) {
         self.joining.abort();
-        self.keeper.iter().for_each(|(_, task)| task.abort());
+        self.replicator.iter().for_each(|(_, task)| task.abort());
         // Request handlers hold handles to the endpoint, and live as long as the connection of a peer.
         // Without this call, the endpoint would never close.
         self.endpoint.close_now();
@@ -335,7 +335,7 @@ impl OctopiiNode {
 
     async fn stop(&self) {
         self.parts.joining.abort();
-        self.parts.keeper.iter().for_each(|(keeper, task)| keeper.close(task));
+        self.parts.replicator.iter().for_each(|(replicator, task)| replicator.close(task));
         // The streams of watches never end by themselves.
         self.parts.publisher.iter().for_each(Publisher::close);
         let cut_off = self.parts.server.drain(self.parts.config.rpc.drain_timeout).await;

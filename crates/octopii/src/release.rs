@@ -15,13 +15,23 @@
 //! # }
 //! ```
 
+// `local` has the versions on one disk, and `exchange` moves them between machines. Neither knows consensus. `protocol`
+// and `requests` connect a client with the `replicator` of a member. The other modules are the API. The records are in
+// `kv/releases` of `octopii-raft`.
+
 mod copies;
 pub(crate) mod direct;
+pub(crate) mod exchange;
 mod follow;
 mod handle;
 pub(crate) mod held;
 mod hook;
+pub(crate) mod local;
+pub(crate) mod metrics;
+mod protocol;
 mod put;
+pub(crate) mod replicator;
+mod requests;
 mod status;
 
 pub use self::copies::Finding;

@@ -4,7 +4,6 @@
 pub(crate) mod builtins;
 pub(crate) mod commands;
 pub(crate) mod health;
-pub(crate) mod releases;
 pub(crate) mod renewals;
 pub(crate) mod slots;
 pub(crate) mod streams;

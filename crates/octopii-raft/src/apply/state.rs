@@ -53,7 +53,8 @@ pub(crate) struct SharedMachine {
     /// all commands, which could not change the map in place.
     for_renewals: Mutex<Option<StateView>>,
     applied: watch::Sender<Applied>,
-    pub(crate) releases_changed: watch::Sender<()>,
+    /// Changes after a command that has called `StateWriter::signal`, and after a snapshot.
+    pub(crate) signals: watch::Sender<()>,
     pub(crate) snapshot_written: Notify,
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
@@ -153,7 +154,7 @@ impl SharedMachine {
             applied: watch::Sender::new(applied),
             history_bytes,
             observers: Mutex::default(),
-            releases_changed: watch::Sender::new(()),
+            signals: watch::Sender::new(()),
             snapshot_written: Notify::new(),
             blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
             has_failed: AtomicBool::new(false),
@@ -337,8 +338,8 @@ impl SharedMachine {
                 {
                     *self.for_renewals.lock() = Some(disk.clone());
                 }
-                if state.on_disk().is_some_and(|disk| std::mem::take(&mut disk.concerns_releases)) {
-                    self.releases_changed.send_replace(());
+                if state.on_disk().is_some_and(|disk| std::mem::take(&mut disk.has_signalled)) {
+                    self.signals.send_replace(());
                 }
                 self.applied.send_modify(|applied| *applied = Applied::of(state));
                 self.observers.lock().iter().for_each(|observer| observer.reached(state.header.revision));

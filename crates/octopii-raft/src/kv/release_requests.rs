@@ -74,7 +74,7 @@ impl Consensus {
 
     /// Returns a channel that changes after each record. Followers are no part of a record.
     pub fn release_changes(&self) -> watch::Receiver<()> {
-        self.machine().releases_changed.subscribe()
+        self.machine().signals.subscribe()
     }
 
     /// Renews the lease of a follower without the log, unless its report is new.

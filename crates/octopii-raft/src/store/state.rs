@@ -67,8 +67,8 @@ pub struct StateView {
     pub(crate) deleted_bytes: u64,
     /// Whether the copy for renewals is outdated: a timer, a token or the view of the store has changed.
     pub(crate) concerns_renewals: bool,
-    /// Whether the record of a release can have changed since the latest notification.
-    pub(crate) concerns_releases: bool,
+    /// Whether the machine has signalled, or the state was replaced, since the latest notification.
+    pub(crate) has_signalled: bool,
     /// First error of the store during the current command or query. The state machine may hide it, or return others.
     pub(super) failure: Arc<OnceLock<io::Error>>,
 }
@@ -152,7 +152,7 @@ impl StateView {
             latest_timer: 0,
             deleted_bytes: 0,
             concerns_renewals: true,
-            concerns_releases: true,
+            has_signalled: true,
             failure: Arc::default(),
         }
     }
@@ -287,9 +287,9 @@ impl<'a> StateWriter<'a> {
         self.state.concerns_renewals = true;
     }
 
-    /// Marks a change of the record of a release.
-    pub(crate) fn notify_releases(&mut self) {
-        self.state.concerns_releases = true;
+    /// Wakes the tasks that follow a part of the state outside the keys, after this command.
+    pub(crate) fn signal(&mut self) {
+        self.state.has_signalled = true;
     }
 
     /// Adds the size of a deleted key or value.

@@ -21,7 +21,7 @@ use crate::service::{ECHO, QUORUM};
 
 /// Condition for sending a request to the next node when a node has not answered.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RetryRule {
+pub(crate) enum RetryRule {
     /// The request changes nothing, so a missing answer is equivalent to a refusal.
     ReadOnly,
     /// A second execution does no harm. The error says whether the change may have been made.
@@ -67,7 +67,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn ask_until(
+    pub(crate) async fn ask_until(
         &self,
         end: Instant,
         method: &str,
@@ -192,7 +192,7 @@ impl Client {
 }
 
 /// Connections to the members among a client's nodes, in the order in which the members answer.
-pub(super) struct MemberConnections<'a> {
+pub(crate) struct MemberConnections<'a> {
     client: &'a Client,
     /// The nodes so far. The addresses of a host name replace it.
     nodes: VecDeque<Address>,
@@ -200,7 +200,7 @@ pub(super) struct MemberConnections<'a> {
     dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<Dialled, DialError>)>>,
     /// The address that was dialled last, unless it is a host name.
     latest: Option<SocketAddr>,
-    pub(super) end: Instant,
+    pub(crate) end: Instant,
     is_for_issuer: bool,
     /// Error of a node that the client could not reach.
     failed: Option<Status>,
@@ -216,7 +216,7 @@ enum Dialled {
 }
 
 impl<'a> MemberConnections<'a> {
-    pub(super) fn new(client: &'a Client, end: Instant) -> Self {
+    pub(crate) fn new(client: &'a Client, end: Instant) -> Self {
         let nodes = client.in_order();
         let dialing = FuturesUnordered::new();
         Self {
@@ -234,7 +234,7 @@ impl<'a> MemberConnections<'a> {
     }
 
     /// Returns the reason why there was no connection.
-    pub(super) fn into_error(mut self) -> Status {
+    pub(crate) fn into_error(mut self) -> Status {
         let no_node = || Status::new(Code::InvalidArgument, "the client has no node addresses");
         // Any peer can claim that, so a stray one must not end the watches during an outage.
         if self.revoking.last().is_some_and(|last| self.is_majority(self.revoking.len(), last)) {
@@ -272,7 +272,7 @@ impl<'a> MemberConnections<'a> {
     }
 
     /// Returns the next connection, or `None` if there is no other node. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<(Address, Connection)> {
+    pub(crate) async fn next(&mut self) -> Option<(Address, Connection)> {
         let endpoint = &self.client.endpoint;
         let executor = self.client.endpoint.executor();
         if self.dialing.is_empty() {

@@ -16,9 +16,9 @@ use octopii_wal::{OpenError, Options, WriteAheadLog};
 use crate::certificates::now;
 use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
+use crate::release::local::repository::installed;
 use crate::service::nested_query_status;
 use crate::service::streams::{BACKUP, LongRead, convert, keep_alive};
-use crate::versions::shelf::installed;
 use crate::{Client, DataDirError, OctopiiNode};
 
 /// The replicated state at one revision, in parts. Write them to a file for [`restore`].

@@ -44,8 +44,8 @@ impl OctopiiNode {
         let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
         let promote = || async {
             // A version that has begun meanwhile can have prevented the last attempt.
-            if let Some((keeper, _)) = &self.parts.keeper {
-                keeper.catch_up(end).await;
+            if let Some((replicator, _)) = &self.parts.replicator {
+                replicator.catch_up(end).await;
             }
             match replaces {
                 Some(old) => consensus.replace(old, id).await,

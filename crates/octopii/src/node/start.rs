@@ -34,9 +34,9 @@ use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::fetch::arrivals::Arrivals;
 use crate::fetch::sharing::serve;
 use crate::fetch::sharing::shares::Shares;
-use crate::keeper::Keeper;
+use crate::release::exchange::transfers::Transfers;
+use crate::release::replicator::Replicator;
 use crate::service::builtins::Builtins;
-use crate::versions::desk::Desk;
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Reason why a layer can take its kind of streams.
@@ -87,9 +87,9 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
-    let desk = Desk::install(&transfer, &vfs);
-    let keeper = consensus.clone().map(|consensus| {
-        Keeper::start(&mut router, consensus, &endpoint, &desk, &data_dir.path, &settings.releases)
+    let transfers = Transfers::install(&transfer, &vfs);
+    let replicator = consensus.clone().map(|consensus| {
+        Replicator::start(&mut router, consensus, &endpoint, &transfers, &data_dir.path, &settings.releases)
     });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
@@ -115,8 +115,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         releasing: watch::Sender::new(()),
         joining,
         joined,
-        keeper,
-        desk,
+        replicator,
+        transfers,
         server,
         shares,
         feed: Feed::new(settings.watches.buffer),

@@ -12,11 +12,12 @@ use serde::Serialize;
 
 use super::handle::{Releases, find};
 use super::status::readable;
-use crate::client::releases::Wanted;
-use crate::service::releases::{Read, Work};
-use crate::versions::call::is_transient;
-use crate::versions::manifest::{Depth, failed};
-use crate::versions::shelf::{FILES, Shelf, device, installed};
+use crate::release::exchange::call::is_transient;
+use crate::release::local::error::failed;
+use crate::release::local::manifest::Depth;
+use crate::release::local::repository::{FILES, Repository, device, installed};
+use crate::release::protocol::{Read, Work};
+use crate::release::requests::Wanted;
 
 /// Number of attempts to copy a version, a second apart.
 const ATTEMPTS: u32 = 5;
@@ -51,7 +52,10 @@ impl Releases {
             let (version, known) = find(&record, version)?;
             let content = known.content;
             // The new directory replaces an empty one, and must not replace a link to it.
-            let dir = self.desk.on(&self.desk.vfs, move |vfs| vfs.canonicalize(&dir).unwrap_or(dir)).await;
+            let dir = self
+                .transfers
+                .blocking(&self.transfers.vfs, move |vfs| vfs.canonicalize(&dir).unwrap_or(dir))
+                .await;
             let refuse = |why| Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)));
             let mounted = refuse("is a mount point: name a new directory inside it");
             let own = dir.file_name().ok_or_else(|| refuse("has no name: name a new directory"))?.to_owned();
@@ -67,19 +71,23 @@ impl Releases {
             let open = move |vfs: &std::sync::Arc<dyn octopii_vfs::Vfs>| match vfs.metadata(&at) {
                 Ok(_) if !vfs.read_dir(&at).is_ok_and(|names| names.is_empty()) => Err(taken),
                 Ok(_) if device(&**vfs, &at) != device(&**vfs, &parent) => Err(mounted),
-                _ => Ok((Shelf::create(vfs, &parent.join(below))?, Shelf::open(vfs, &parent)?)),
+                _ => Ok((Repository::create(vfs, &parent.join(below))?, Repository::open(vfs, &parent)?)),
             };
-            let (shelf, parent) = self.desk.on(&self.desk.vfs, open).await?;
-            if let Err(error) = self.copy(&shelf, name, version, content).await {
+            let (repository, parent) = self.transfers.blocking(&self.transfers.vfs, open).await?;
+            if let Err(error) = self.copy(&repository, name, version, content).await {
                 // Only arrived files are worth keeping for the next call.
-                if let Err(e) = self.desk.on(&shelf, |shelf| shelf.remove_if_empty(None)).await {
+                if let Err(e) =
+                    self.transfers.blocking(&repository, |repository| repository.remove_if_empty(None)).await
+                {
                     tracing::debug!("cannot remove an empty directory: {e}");
                 }
                 return Err(error);
             }
-            let publish =
-                move |parent: &Shelf| parent.extract(&hidden, &installed(version).join(FILES), own.as_ref());
-            self.desk.on(&parent, publish).await.map_err(failed(&dir)).map(|()| version)
+            let publish = move |parent: &Repository| {
+                parent.extract(&hidden, &installed(version).join(FILES), own.as_ref())
+            };
+            self.transfers.blocking(&parent, publish).await.map_err(failed(&dir))?;
+            Ok(version)
         })
     }
 
@@ -92,8 +100,10 @@ impl Releases {
         backup: impl Future<Output = T>,
     ) -> Result<(T, (u64, u64), Vec<(String, u64)>), Status> {
         let root = dir.to_owned();
-        self.desk
-            .on(&self.desk.vfs, move |vfs| create_dir_all_durable(&**vfs, &root).map_err(failed(&root)))
+        self.transfers
+            .blocking(&self.transfers.vfs, move |vfs| {
+                create_dir_all_durable(&**vfs, &root).map_err(failed(&root))
+            })
             .await?;
         let mirroring = async {
             let outcome = backup.await;
@@ -103,13 +113,16 @@ impl Releases {
                 octopii_raft::internal::releases::check_name(&record.name)
                     .map_err(|why| Status::new(Code::DataLoss, why))?;
                 let path = dir.join(&record.name);
-                let shelf = self.desk.on(&self.desk.vfs, move |vfs| Shelf::create(vfs, &path)).await?;
+                let repository = self
+                    .transfers
+                    .blocking(&self.transfers.vfs, move |vfs| Repository::create(vfs, &path))
+                    .await?;
                 for (version, known) in record.versions.into_iter().filter(|(_, it)| it.is_committed) {
                     if known.holders.is_empty() {
                         lost.push((record.name.clone(), version));
                         continue;
                     }
-                    self.copy(&shelf, &record.name, version, known.content).await?;
+                    self.copy(&repository, &record.name, version, known.content).await?;
                     total = (total.0 + 1, total.1 + known.content.bytes);
                 }
             }
@@ -118,13 +131,26 @@ impl Releases {
         self.pinned("", self.client.change_release("", Change::Pin).await?, Box::pin(mirroring)).await
     }
 
-    async fn copy(&self, shelf: &Shelf, name: &str, version: u64, content: Content) -> Result<(), Status> {
+    async fn copy(
+        &self,
+        repository: &Repository,
+        name: &str,
+        version: u64,
+        content: Content,
+    ) -> Result<(), Status> {
         let mut attempts = 1..ATTEMPTS;
         let on_progress = self.on_progress.as_ref();
         loop {
-            let wanted =
-                Wanted { shelf, name, version, content, depth: Depth::Full, room: u64::MAX, on_progress };
-            match self.client.obtain(&self.desk, wanted).await {
+            let wanted = Wanted {
+                repository,
+                name,
+                version,
+                content,
+                depth: Depth::Full,
+                room: u64::MAX,
+                on_progress,
+            };
+            match self.client.obtain(&self.transfers, wanted).await {
                 Err(error) if is_transient(&error) && attempts.next().is_some() => {
                     self.client.executor().sleep(std::time::Duration::from_secs(1)).await;
                 }

@@ -18,13 +18,13 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::hook::{Hook, Installed, hook};
 use crate::OctopiiNode;
-use crate::versions::call::{Call, Steps, done, is_transient, respond};
-use crate::versions::desk::{Desk, label};
-use crate::versions::manifest::{Depth, summarize};
-use crate::versions::shelf::installed;
-use crate::versions::site::Site;
-use crate::versions::source::Selection;
-use crate::versions::upload::Upload;
+use crate::release::exchange::call::{Call, Steps, done, is_transient, respond};
+use crate::release::exchange::transfers::{Transfers, label};
+use crate::release::exchange::upload::Upload;
+use crate::release::local::manifest::{Depth, summarize};
+use crate::release::local::repository::installed;
+use crate::release::local::site::Site;
+use crate::release::local::source::Selection;
 
 /// [`Content`] → [`Found`].
 const LOOK: &str = "release.look";
@@ -80,44 +80,47 @@ where
 }
 
 impl Host {
-    async fn open(&self, context: &Context) -> Result<(&Desk, &Site), Status> {
+    async fn open(&self, context: &Context) -> Result<(&Transfers, &Site), Status> {
         let node = self.node.get().filter(|_| context.peer.node_id == self.sender);
-        let desk = &node
+        let transfers = &node
             .ok_or_else(|| Status::new(Code::PermissionDenied, "only the command can ask this"))?
             .parts
-            .desk;
+            .transfers;
         let dir = self.dir.clone();
         Ok((
-            desk,
+            transfers,
             self.site
-                .get_or_try_init(|| desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, NAME, false)))
+                .get_or_try_init(|| {
+                    transfers.blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, NAME, false))
+                })
                 .await?,
         ))
     }
 
     async fn look(self: Arc<Self>, context: Context, content: Content) -> Result<Found, Status> {
-        let (desk, site) = self.open(&context).await?;
+        let (transfers, site) = self.open(&context).await?;
         let look = move |site: &Site| {
-            let shelf = &site.shelf;
-            let versions = site.shelf.versions()?;
+            let repository = &site.repository;
+            let versions = site.repository.versions()?;
             let is_equal = |version: &u64| {
-                let listed = shelf.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
+                let listed =
+                    repository.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
                 listed.is_ok_and(|it| it == content)
-                    && shelf.verify(&installed(*version), &content, Depth::Quick).is_ok()
+                    && repository.verify(&installed(*version), &content, Depth::Quick).is_ok()
             };
             let equal = site.current().into_iter().chain(versions.iter().rev().copied()).find(is_equal);
             Ok(Found { highest: versions.last().copied().unwrap_or(0), equal })
         };
-        desk.on(site, look).await
+        transfers.blocking(site, look).await
     }
 
     async fn work(self: Arc<Self>, context: Context, work: (u64, Content, bool)) -> Result<Steps, Status> {
         let (version, content, switches) = work;
-        let (desk, site) = self.open(&context).await?;
+        let (transfers, site) = self.open(&context).await?;
         if !switches {
-            let received = desk
+            let received = transfers
                 .receive_upload(
-                    site.shelf.clone(),
+                    site.repository.clone(),
                     label(NAME, 0, true),
                     self.sender,
                     version,
@@ -127,25 +130,29 @@ impl Host {
                 .await?;
             return Ok(respond(received, Arc::default()));
         }
-        if site.state().announced == Some(version) && desk.on(site, Site::current).await == Some(version) {
+        if site.state().announced == Some(version)
+            && transfers.blocking(site, Site::current).await == Some(version)
+        {
             return Ok(done());
         }
-        let desk = desk.clone();
+        let transfers = transfers.clone();
         let site = site.clone();
         let switching = async move {
             let _alone = self.switching.lock().await;
             let switch = move |site: &Site| {
-                site.shelf.adopt(version, &content, Depth::Quick).and_then(|()| site.switch(version, 0))
+                site.repository.adopt(version, &content, Depth::Quick).and_then(|()| site.switch(version, 0))
             };
-            desk.on(&site, switch).await?;
-            (self.exec)(Installed::new(&site.shelf, version)).await.map_err(|why| {
+            transfers.blocking(&site, switch).await?;
+            (self.exec)(Installed::new(&site.repository, version)).await.map_err(|why| {
                 Status::new(
                     Code::FailedPrecondition,
                     format!("has switched, but the command has failed: {why}"),
                 )
             })?;
-            desk.on(&site, move |site| site.update(|state| state.announced = Some(version))).await?;
-            if let Err(error) = desk.on(&site, |site| site.prune(&[])).await {
+            transfers
+                .blocking(&site, move |site| site.update(|state| state.announced = Some(version)))
+                .await?;
+            if let Err(error) = transfers.blocking(&site, |site| site.prune(&[])).await {
                 tracing::warn!("cannot remove an old version: {}", error.message);
             }
             Ok(())
@@ -163,11 +170,11 @@ pub struct Sender {
 impl Sender {
     /// Reads the source. Of `plan`, the patterns, compression, rate limit, retries and progress count.
     pub async fn new(node: &OctopiiNode, source: &Path, plan: TransferPlan) -> Result<Self, Status> {
-        let desk = &node.parts.desk;
+        let transfers = &node.parts.transfers;
         let source = source.to_owned();
         let exclude = plan.exclude().clone();
         let (selection, content) =
-            desk.on(&desk.vfs, move |vfs| Selection::read(&**vfs, &source, exclude)).await?;
+            transfers.blocking(&transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude)).await?;
         Ok(Self { node: node.clone(), upload: Upload { selection, content, plan } })
     }
 
@@ -211,7 +218,7 @@ impl Sender {
                 Err(error) => *result = Err(error),
             }
         }
-        let sent = self.upload.send(&self.node.parts.desk, label(NAME, 0, true), calls).await;
+        let sent = self.upload.send(&self.node.parts.transfers, label(NAME, 0, true), calls).await;
         waiting.into_iter().zip(sent).for_each(|(result, sent)| *result = sent.map(|bytes| (version, bytes)));
         results
     }

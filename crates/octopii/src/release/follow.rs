@@ -18,11 +18,12 @@ use tokio::sync::watch;
 use self::run::Run;
 use super::handle::{RENEWAL, Releases};
 use super::hook::{Hook, Installed, hook};
+use super::local::error::Cause;
 use crate::client::deny_if_revoked;
-use crate::keeper::shortened;
-use crate::versions::call::is_transient;
-use crate::versions::desk::LOCK_PAUSE;
-use crate::versions::site::Site;
+use crate::release::exchange::call::is_transient;
+use crate::release::exchange::transfers::LOCK_PAUSE;
+use crate::release::local::site::Site;
+use crate::release::replicator::shortened;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
@@ -172,19 +173,20 @@ impl Follow {
         &self,
         last: &mut Option<watch::Receiver<Report>>,
     ) -> Result<Option<Installed>, Status> {
-        let Self { releases: Releases { desk, client, .. }, name, .. } = self;
+        let Self { releases: Releases { transfers, client, .. }, name, .. } = self;
         octopii_raft::internal::releases::check_name(name)
             .map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
         let was_own = last.is_some();
         let site = self.open_site(was_own).await?;
-        let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.shelf.path)));
+        let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.repository.path)));
         // Machines from one image have the same state, but other labels.
         let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
         let id = last.as_ref().map_or(mark ^ site.state().id, |last| last.borrow().id);
         // A first report without the version would let the cluster remove it.
-        let (current, linked) =
-            desk.on(&site, move |site| site.resume(was_own).map(|it| (it, site.current()))).await?;
+        let (current, linked) = transfers
+            .blocking(&site, move |site| site.resume(was_own).map(|it| (it, site.current())))
+            .await?;
         let reports = watch::Sender::new(Report { id, label, current, ..Report::default() });
         *last = Some(reports.subscribe());
         let records = watch::Sender::default();
@@ -202,25 +204,27 @@ impl Follow {
 
     /// Waits a moment for the lock, because a follower that has just been dropped keeps it until its last write ends.
     async fn open_site(&self, was_own: bool) -> Result<Site, Status> {
-        let desk = &self.releases.desk;
+        let transfers = &self.releases.transfers;
         let executor = self.releases.client.executor();
         let end = executor.deadline(LOCK_WAIT);
         loop {
             let name = self.name.clone();
             let dir = self.dir.clone();
-            match desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &name, was_own)).await {
-                Err(busy) if is_transient(&busy) && executor.now() < end => executor.sleep(LOCK_PAUSE).await,
+            match transfers.blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, &name, was_own)).await {
+                Err(busy) if busy.cause == Cause::Busy && executor.now() < end => {
+                    executor.sleep(LOCK_PAUSE).await;
+                }
                 // `Unavailable` would point to the cluster, but a rival has the directory.
-                Err(busy) if is_transient(&busy) => {
+                Err(busy) if busy.cause == Cause::Busy => {
                     return Err(Status::new(Code::FailedPrecondition, busy.message));
                 }
-                opened => return opened,
+                opened => return Ok(opened?),
             }
         }
     }
 
     async fn watch(&self, site: &Site, records: &watch::Sender<Option<Record>>) -> Status {
-        let Releases { desk, client, .. } = &self.releases;
+        let Releases { transfers, client, .. } = &self.releases;
         let mut failures = 0;
         loop {
             let known = records.borrow().as_ref().map(|record| record.changed);
@@ -249,9 +253,9 @@ impl Follow {
                     return Status::new(Code::FailedPrecondition, message);
                 }
                 if let Err(error) =
-                    desk.on(site, move |site| site.update(|it| it.formation = formation)).await
+                    transfers.blocking(site, move |site| site.update(|it| it.formation = formation)).await
                 {
-                    return error;
+                    return error.into();
                 }
             }
             records.send_if_modified(|latest| latest.replace(record.clone()) != Some(record));

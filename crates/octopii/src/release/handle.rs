@@ -12,9 +12,9 @@ use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::status::Release;
-use crate::service::releases::{Read, View};
-use crate::versions::call::{OnProgress, is_transient};
-use crate::versions::desk::Desk;
+use crate::release::exchange::call::{OnProgress, is_transient};
+use crate::release::exchange::transfers::Transfers;
+use crate::release::protocol::{Read, View};
 use crate::{Client, OctopiiNode, Settings};
 
 /// Number of attempts to order a version while rivals do the same.
@@ -47,7 +47,7 @@ const MAX_NAMED: usize = 100;
 #[derive(Clone)]
 pub struct Releases {
     pub(super) client: Client,
-    pub(super) desk: Desk,
+    pub(super) transfers: Transfers,
     pub(super) on_progress: Option<OnProgress>,
     /// Keeps the node running.
     _node: Option<OctopiiNode>,
@@ -82,7 +82,7 @@ impl OctopiiNode {
         let timeout = parts.config.raft.request_timeout.saturating_mul(2);
         let client =
             Client::on_endpoint(parts.endpoint.clone(), vec![own.into()], timeout, &Settings::default());
-        Releases { client, desk: parts.desk.clone(), on_progress: None, _node: Some(self.clone()) }
+        Releases { client, transfers: parts.transfers.clone(), on_progress: None, _node: Some(self.clone()) }
     }
 }
 
@@ -95,7 +95,12 @@ impl Client {
     /// Like [`releases`](Self::releases). Only the arguments of the first call count.
     #[doc(hidden)]
     pub fn releases_on(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Releases {
-        Releases { client: self.clone(), desk: self.desk(vfs, options), on_progress: None, _node: None }
+        Releases {
+            client: self.clone(),
+            transfers: self.transfers(vfs, options),
+            on_progress: None,
+            _node: None,
+        }
     }
 }
 

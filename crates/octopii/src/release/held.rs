@@ -17,9 +17,9 @@ use octopii_vfs::{DirHandle, EntryKind, FileHandle, OpenMode};
 use super::handle::find;
 use crate::Guest;
 use crate::fetch::sharing::download::Download;
+use crate::release::local::manifest::{self, Entry, Kind, OWN_NAMES};
+use crate::release::local::repository::{FILES, MANIFEST, installed};
 use crate::service::slots::Slot;
-use crate::versions::manifest::{self, Entry, Kind, OWN_NAMES};
-use crate::versions::shelf::{FILES, MANIFEST, installed};
 
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 64;
@@ -52,8 +52,8 @@ impl Guest {
         let parts = &self.node.parts;
         let own = self.node.node_id();
         let alone = || Status::new(Code::FailedPrecondition, "only the members of a cluster have releases");
-        let (keeper, _) = parts.keeper.as_ref().ok_or_else(alone)?;
-        let (_, mut record) = keeper.read(name).await?;
+        let (replicator, _) = parts.replicator.as_ref().ok_or_else(alone)?;
+        let (_, mut record) = replicator.read(name).await?;
         name.clone_into(&mut record.name);
         let (version, known) = find(&record, version)?;
         if known.holders.iter().all(|(holder, _)| *holder != own) {
@@ -64,10 +64,10 @@ impl Guest {
         }
         let slot = parts.shares.fetches.acquire(self.peer.node_id).await?;
         let vfs = Arc::clone(&parts.vfs);
-        let shelf = keeper.root.join(name);
+        let repository = replicator.root.join(name);
         let executor = self.node.executor().clone();
         let open = move || {
-            let place = shelf.join(installed(version));
+            let place = repository.join(installed(version));
             let manifest = vfs.open_dir(&place)?.open(Path::new(MANIFEST), OpenMode::Read)?;
             Ok((manifest, vfs.open_dir(&place.join(FILES))?))
         };

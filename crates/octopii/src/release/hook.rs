@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::versions::shelf::Shelf;
+use crate::release::local::repository::Repository;
 
 /// A complete and verified version on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,8 +16,8 @@ pub struct Installed {
 }
 
 impl Installed {
-    pub(super) fn new(shelf: &Shelf, version: u64) -> Self {
-        Self { version, path: shelf.files(version) }
+    pub(super) fn new(repository: &Repository, version: u64) -> Self {
+        Self { version, path: repository.files(version) }
     }
 
     /// Returns the number of the version.

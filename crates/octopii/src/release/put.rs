@@ -15,11 +15,11 @@ use serde::Serialize;
 use super::handle::{Order, Releases, check_current};
 use super::status::readable;
 use crate::certificates::now;
-use crate::service::releases::Work;
-use crate::versions::call::is_transient;
-use crate::versions::desk::label;
-use crate::versions::source::Selection;
-use crate::versions::upload::Upload;
+use crate::release::exchange::call::is_transient;
+use crate::release::exchange::transfers::label;
+use crate::release::exchange::upload::Upload;
+use crate::release::local::source::Selection;
+use crate::release::protocol::Work;
 
 /// Pauses and number of the attempts to upload, and of consecutive reads that fail.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
@@ -120,8 +120,8 @@ impl Put {
         releases.client.add_members(&view);
         let exclude = plan.exclude().clone();
         let (selection, content) = releases
-            .desk
-            .on(&releases.desk.vfs, move |vfs| Selection::read(&**vfs, &source, exclude))
+            .transfers
+            .blocking(&releases.transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude))
             .await?;
         let Content { files, bytes, .. } = content;
         let (record, view) = releases.read(&name, None, false).await?;
@@ -163,7 +163,7 @@ impl IntoFuture for Put {
 
 /// Gives the version its first holder. Returns the bytes of the last attempt.
 async fn upload(
-    Releases { client, desk, .. }: &Releases,
+    Releases { client, transfers, .. }: &Releases,
     name: &str,
     version: u64,
     upload: &Upload,
@@ -174,7 +174,9 @@ async fn upload(
             || matches!(error.code, Code::DataLoss | Code::ResourceExhausted | Code::FailedPrecondition)
     };
     let send = async |member| match client.begin_work(member, (name, version, Work::Upload)).await? {
-        Some(call) => upload.send(desk, label(name, version, true), vec![(member, call)]).await.remove(0),
+        Some(call) => {
+            upload.send(transfers, label(name, version, true), vec![(member, call)]).await.remove(0)
+        }
         None => Ok(0),
     };
     let attempt = async |member| {

@@ -10,6 +10,9 @@ const INDEPENDENT: [(&str, &str); 1] = [("octopii-transfer/sender", "octopii-tra
 /// Folder in which no module imports another one.
 const COMMANDS: &str = "octopii-cli/command";
 
+/// Folder with all layers of one feature, some below the node and some above it. Its modules count as those of its crate.
+const SLICE: &str = "octopii/release";
+
 /// Maps modules like `octopii-wal/format/frame` to their code, without comments and unit tests.
 type Sources = BTreeMap<String, String>;
 
@@ -91,7 +94,9 @@ fn find_imports(sources: &Sources) -> Graph {
         for path in
             ["use ", "crate::", "super::"].into_iter().flat_map(|start| parse_paths(module, code, start))
         {
-            let imported = resolve(&path, &uses);
+            let lifted = |module: &str| module.replace(&format!("{SLICE}/"), &format!("{SLICE}::"));
+            let imported = &lifted(resolve(&path, &uses));
+            let module = &lifted(module);
             // The first names that differ are modules of the same folder.
             let differs = module.split('/').zip(imported.split('/')).position(|(a, b)| a != b);
             if let Some(at) = differs {

@@ -321,7 +321,7 @@ impl LeaderOperations {
         deadline: Instant,
     ) -> Attempt<()> {
         if !voters.contains(&old) {
-            if let Err(reason) = self.check_releases(&voters, Some(old)).await {
+            if let Err(reason) = self.ask_machine(&voters, Some(old)).await {
                 return Attempt::Refused(reason);
             }
             return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
@@ -363,11 +363,11 @@ impl LeaderOperations {
                  that do not work"
             )
         })?;
-        // This check is the last one, so that no version can be uploaded and committed before the change.
-        self.check_releases(voters, removed).await
+        // This check is the last one, so that the state cannot change much before the membership does.
+        self.ask_machine(voters, removed).await
     }
 
-    async fn check_releases(&self, voters: &BTreeSet<NodeId>, removed: Option<NodeId>) -> Result<(), String> {
+    async fn ask_machine(&self, voters: &BTreeSet<NodeId>, removed: Option<NodeId>) -> Result<(), String> {
         let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
         let members = self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
         let voters = voters.clone();

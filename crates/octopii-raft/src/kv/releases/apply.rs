@@ -174,7 +174,7 @@ fn edit(
     let mut record = get(state, &record_key(name))?.unwrap_or_else(new);
     change(state, &mut record)?;
     record.changed = state.revision();
-    state.notify_releases();
+    state.signal();
     if record.versions.is_empty() {
         state.delete(&record_key(name));
         return Ok(());

@@ -1,6 +1,11 @@
 //! The steps that bring a follower's directory to the state of the latest record.
+//!
+//! After each record and each step, the follower lists the [`Step`]s that are left, and takes the most urgent one that is due. A new
+//! head needs two of them. `Switch` fetches the version, runs the check and moves the link. `Announce` then runs the command after the
+//! switch. The site records its success, so the command is due again after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::time::Duration;
 
 use octopii_raft::internal::releases::{Record, Report};
@@ -9,32 +14,57 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Follow, FollowEvent, RETRY};
-use crate::client::releases::Wanted;
-use crate::keeper::shortened;
+use crate::release::exchange::call::is_transient;
 use crate::release::handle::{Releases, find};
 use crate::release::hook::Installed;
-use crate::versions::call::is_transient;
-use crate::versions::manifest::Depth;
-use crate::versions::site::{Site, State};
+use crate::release::local::error::DiskError;
+use crate::release::local::manifest::Depth;
+use crate::release::local::site::{Site, State};
+use crate::release::replicator::shortened;
+use crate::release::requests::Wanted;
 
 /// Pause after an error that needs an operator, such as a full disk. Also the interval of the removal of old versions.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
 
 /// Number of attempts of the hook after a switch, and of every other step of a follower that ends.
 const ATTEMPTS: u32 = 5;
+const ENDLESS: u32 = u32::MAX;
 
 /// The steps for a version, in the order of their urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
+    /// Makes the head the current version.
     Switch,
     /// Repairs the version of the link, while the follower cannot switch.
     Restore,
+    /// Runs the command after the switch.
     Announce,
+    /// Fetches and checks a version, and leaves the link alone.
     Stage,
     /// Joins the chain of a version before its commit.
     Prefetch,
 }
 
+/// Why a step is not done.
+enum Setback {
+    /// A newer record wants something else first.
+    Overtaken,
+    /// The follower gives the step up after this number of `attempts`.
+    Failed { error: Status, attempts: u32 },
+}
+
+impl Setback {
+    fn retried(error: impl Into<Status>) -> Self {
+        Self::Failed { error: error.into(), attempts: ENDLESS }
+    }
+
+    fn of_hook(what: &str, why: impl Display, attempts: u32) -> Self {
+        let error = Status::new(Code::FailedPrecondition, format!("the {what} has failed: {why}"));
+        Self::Failed { error, attempts }
+    }
+}
+
+/// The failures of one step.
 struct Trouble {
     failures: u32,
     /// `None` if the follower has given the step up.
@@ -49,9 +79,11 @@ pub(super) struct Run<'a> {
     /// The latest record. `None` before the first contact.
     records: watch::Receiver<Option<Record>>,
     reports: watch::Sender<Report>,
+    /// The version of the link, unless its files are missing.
     current: Option<u64>,
     /// The version of the link at the start, even if its files are missing.
     linked: Option<u64>,
+    /// Whether a switch or its command has succeeded in this process.
     has_spoken: bool,
     /// Versions that have passed the check in this process.
     passed: BTreeSet<u64>,
@@ -86,58 +118,70 @@ impl<'a> Run<'a> {
 
     /// Returns `None` if the directory is gone.
     pub(super) async fn run(mut self) -> Result<Option<Installed>, Status> {
-        let Follow { releases: Releases { desk, client, .. }, on_event, ends, .. } = self.follow;
-        let mut ordered = None;
+        let Follow { releases: Releases { transfers, client, .. }, ends, .. } = self.follow;
         let executor = client.executor();
+        // Revision of the latest put, use or undo. `None` before the first contact.
+        let mut ordered = None;
         loop {
             let current = self.current;
-            if !ends && desk.on(&self.site, move |site| site.is_gone(current)).await {
+            if !ends && transfers.blocking(&self.site, move |site| site.is_gone(current)).await {
                 return Ok(None);
             }
             let latest = self.records.borrow_and_update().clone();
-            if let Some(record) = latest.as_ref().filter(|it| ordered != Some(it.ordered)) {
+            if let Some(record) = &latest
+                && ordered != Some(record.ordered)
+            {
                 // The hook can have run before the first contact, and those attempts count.
-                if ordered.replace(record.ordered).is_some() {
-                    self.done = BTreeSet::new();
-                    self.troubles = BTreeMap::new();
+                if ordered.is_some() {
+                    self.done.clear();
+                    self.troubles.clear();
                 }
+                ordered = Some(record.ordered);
                 self.begin_order(record)?;
             }
             let record = latest.unwrap_or_default();
             let steps = self.steps(&record);
             self.troubles.retain(|step, _| steps.contains(step));
             self.publish(&record);
-            let due =
-                |step: &&(Step, u64)| self.troubles.get(step).map_or(Some(executor.now()), |it| it.retry);
-            if let Some(&step) = steps.iter().find(|step| due(step).is_some_and(|at| at <= executor.now())) {
-                match Box::pin(self.take(step, &record)).await {
-                    Ok(false) => {}
-                    Ok(true) => _ = self.done.insert(step),
-                    Err((error, attempts)) => self.fail(step, error, attempts)?,
+
+            let due_at =
+                |step: &(Step, u64)| self.troubles.get(step).map_or(Some(executor.now()), |it| it.retry);
+            if let Some(&(step, version)) =
+                steps.iter().find(|step| due_at(step).is_some_and(|at| at <= executor.now()))
+            {
+                match Box::pin(self.take(step, version, &record)).await {
+                    Ok(()) => _ = self.done.insert((step, version)),
+                    Err(Setback::Overtaken) => {}
+                    Err(Setback::Failed { error, attempts }) => self.fail(step, version, error, attempts)?,
                 }
                 continue;
             }
-            let pause =
-                steps.iter().filter_map(|step| due(&step)).min().map_or(LONG_PAUSE, |at| at - executor.now());
+
+            let pause = steps.iter().filter_map(due_at).min().map_or(LONG_PAUSE, |at| at - executor.now());
             // Without a record, the follower cannot know what it will need.
             if ordered.is_some() {
-                let is_wanted =
-                    |version: u64| [record.head, record.previous, record.staged].contains(&Some(version));
-                let wanted =
-                    record.versions.iter().filter(|(version, it)| !it.is_committed || is_wanted(**version));
-                let wanted: Vec<_> = wanted.map(|(version, it)| (*version, it.content)).collect();
-                self.passed.retain(|version| record.versions.contains_key(version));
-                if let Err(error) = desk.on(&self.site, move |site| site.prune(&wanted)).await {
-                    on_event(FollowEvent::Warning(format!(
-                        "cannot remove an old version: {}",
-                        error.message
-                    )));
+                self.prune(&record).await;
+                if *ends
+                    && steps.is_empty()
+                    && let Some(version) = self.current
+                {
+                    return Ok(Some(self.installed(version)));
                 }
             }
-            if let Some(version) = self.current.filter(|_| *ends && ordered.is_some() && steps.is_empty()) {
-                return Ok(Some(Installed::new(&self.site.shelf, version)));
-            }
             executor.timeout(pause.min(LONG_PAUSE), self.records.changed()).await;
+        }
+    }
+
+    /// Removes the versions that neither the record nor a running program can need.
+    async fn prune(&mut self, record: &Record) {
+        let is_named = |version: u64| [record.head, record.previous, record.staged].contains(&Some(version));
+        let wanted = record.versions.iter().filter(|(version, it)| !it.is_committed || is_named(**version));
+        let wanted: Vec<_> = wanted.map(|(version, it)| (*version, it.content)).collect();
+        self.passed.retain(|version| record.versions.contains_key(version));
+        if let Err(error) =
+            self.follow.releases.transfers.blocking(&self.site, move |site| site.prune(&wanted)).await
+        {
+            (self.follow.on_event)(FollowEvent::Warning(format!("cannot remove an old version: {error}")));
         }
     }
 
@@ -151,7 +195,7 @@ impl<'a> Run<'a> {
                      or the next put moves it",
                     record.name
                 );
-                self.fail((Step::Switch, head), Status::new(Code::FailedPrecondition, message), 1)?;
+                self.fail(Step::Switch, head, Status::new(Code::FailedPrecondition, message), 1)?;
             }
             Some(_) => {}
         }
@@ -160,102 +204,137 @@ impl<'a> Run<'a> {
 
     /// Returns the steps that are still to take, the most urgent first.
     fn steps(&self, record: &Record) -> Vec<(Step, u64)> {
-        let mut steps = Vec::from_iter(record.head.map(|head| (Step::Switch, head)));
-        let is_behind = |it: &u64| record.head != Some(*it) && record.versions.contains_key(it);
-        steps.extend(self.current.or(self.linked).filter(is_behind).map(|served| (Step::Restore, served)));
+        let mut steps = Vec::new();
+        if let Some(head) = record.head {
+            steps.push((Step::Switch, head));
+        }
+        if let Some(served) = self.served()
+            && record.head != Some(served)
+            && record.versions.contains_key(&served)
+        {
+            steps.push((Step::Restore, served));
+        }
         let State { announced, unchecked, .. } = self.site.state();
-        let is_due = |current: &u64| ![announced, unchecked].contains(&Some(*current));
-        steps.extend(self.current.filter(is_due).map(|current| (Step::Announce, current)));
+        if let Some(current) = self.current
+            && announced != Some(current)
+            && unchecked != Some(current)
+        {
+            steps.push((Step::Announce, current));
+        }
         if !self.follow.ends {
             steps.extend(record.staged.map(|staged| (Step::Stage, staged)));
-            let mut sealed =
-                record.versions.iter().filter(|(_, it)| !it.is_committed && !it.holders.is_empty());
-            steps.extend(sealed.next_back().map(|(version, _)| (Step::Prefetch, *version)));
+            let newest_upload =
+                record.versions.iter().rfind(|(_, it)| !it.is_committed && !it.holders.is_empty());
+            steps.extend(newest_upload.map(|(version, _)| (Step::Prefetch, *version)));
         }
         steps.retain(|step| !self.done.contains(step));
         steps
     }
 
-    /// Returns false if a newer record has overtaken the step. An error comes with the number of attempts that it allows.
-    async fn take(&mut self, (step, version): (Step, u64), record: &Record) -> Result<bool, (Status, u32)> {
-        let Follow { releases: Releases { desk, .. }, check, exec, on_event, .. } = self.follow;
-        let installed = Installed::new(&self.site.shelf, version);
-        let endless = |error| (error, u32::MAX);
-        let failed =
-            |what, why| Status::new(Code::FailedPrecondition, format!("the {what} has failed: {why}"));
-        if step == Step::Announce {
-            exec(installed.clone())
-                .await
-                .map_err(|why| (failed("command after the switch", why), ATTEMPTS))?;
-            desk.on(&self.site, move |site| site.update(|it| it.announced = Some(version)))
-                .await
-                .map_err(|e| (e, ATTEMPTS))?;
-            on_event(FollowEvent::Current(installed));
-            self.has_spoken = true;
-            return Ok(true);
+    async fn take(&mut self, step: Step, version: u64, record: &Record) -> Result<(), Setback> {
+        if step != Step::Announce {
+            let obtained = self.unless_overtaken(version, record, self.obtain(version, record)).await?;
+            let has_new_files = obtained.map_err(Setback::retried)?;
+            if has_new_files {
+                self.forget_hooks(version).await.map_err(Setback::retried)?;
+            }
+            self.check(step, version, record).await?;
         }
-        let Some(obtained) = self.unless_overtaken(version, record, self.obtain(version, record)).await
-        else {
-            return Ok(false);
+        match step {
+            Step::Switch => self.switch(version, record).await?,
+            Step::Restore => self.current = Some(version),
+            Step::Announce => self.announce(version).await?,
+            Step::Stage => (self.follow.on_event)(FollowEvent::Staged(self.installed(version))),
+            Step::Prefetch => {}
+        }
+        Ok(())
+    }
+
+    /// Makes both hooks due again. A repair has undone what they have changed, and a service can have read the damaged files.
+    async fn forget_hooks(&mut self, version: u64) -> Result<(), DiskError> {
+        self.passed.remove(&version);
+        self.done.remove(&(Step::Announce, version));
+        let is_served = self.served() == Some(version);
+        let forget = move |state: &mut State| {
+            state.announced.take_if(|announced| *announced == version);
+            if is_served {
+                state.unchecked = Some(version);
+            }
         };
-        // A repair has undone what the commands have changed, and a service can have read the damaged files.
-        let is_linked = self.current.or(self.linked) == Some(version);
-        if obtained.map_err(endless)? {
-            self.passed.remove(&version);
-            self.done.remove(&(Step::Announce, version));
-            let forget = move |state: &mut State| {
-                state.announced.take_if(|announced| *announced == version);
-                state.unchecked = is_linked.then_some(version).or(state.unchecked);
-            };
-            desk.on(&self.site, move |site| site.update(forget)).await.map_err(endless)?;
-        }
+        self.update(forget).await
+    }
+
+    /// Runs the check of a version that is to become current, or that was repaired while it was. A refusal is final
+    /// until the next order.
+    async fn check(&mut self, step: Step, version: u64, record: &Record) -> Result<(), Setback> {
         let is_repaired = self.site.state().unchecked == Some(version);
-        let needs_check =
-            is_repaired || (self.current != Some(version) && matches!(step, Step::Switch | Step::Stage));
-        if needs_check && !self.passed.contains(&version) {
-            let Some(checked) = self.unless_overtaken(version, record, check(installed.clone())).await else {
-                return Ok(false);
-            };
-            checked.map_err(|why| (failed("check", why), 1))?;
+        let is_candidate = self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
+        if (is_repaired || is_candidate) && !self.passed.contains(&version) {
+            let checking = (self.follow.check)(self.installed(version));
+            let checked = self.unless_overtaken(version, record, checking).await?;
+            checked.map_err(|why| Setback::of_hook("check", why, 1))?;
             self.passed.insert(version);
         }
         if is_repaired {
-            desk.on(&self.site, |site| site.update(|it| it.unchecked = None)).await.map_err(endless)?;
+            self.update(|state| state.unchecked = None).await.map_err(Setback::retried)?;
         }
-        match step {
-            Step::Switch if self.records.borrow().as_ref().is_some_and(|now| now.head != Some(version)) => {
-                return Ok(false);
-            }
-            Step::Switch => {
-                let moved = record.moved.max(self.site.state().moved);
-                let is_first = !self.has_spoken;
-                let (switched, current) =
-                    desk.on(&self.site, move |it| (it.switch(version, moved), it.current())).await;
-                self.current = current;
-                self.done.retain(|(step, _)| *step != Step::Announce);
-                switched.map_err(endless)?;
-                // A follower that starts at the right version says so too.
-                if is_first && self.site.state().announced == current {
-                    on_event(FollowEvent::Current(installed));
-                }
-                self.has_spoken = true;
-            }
-            Step::Restore => self.current = Some(version),
-            Step::Stage => on_event(FollowEvent::Staged(installed)),
-            Step::Announce | Step::Prefetch => {}
-        }
-        Ok(true)
+        Ok(())
     }
 
+    /// Moves the link to a checked version, if that is still the head.
+    async fn switch(&mut self, version: u64, record: &Record) -> Result<(), Setback> {
+        if self.records.borrow().as_ref().is_some_and(|now| now.head != Some(version)) {
+            return Err(Setback::Overtaken);
+        }
+        let moved = record.moved.max(self.site.state().moved);
+        // The link can have moved even after an error.
+        let switching = move |site: &Site| (site.switch(version, moved), site.current());
+        let (switched, current) = self.follow.releases.transfers.blocking(&self.site, switching).await;
+        self.current = current;
+        self.done.retain(|(step, _)| *step != Step::Announce);
+        switched.map_err(Setback::retried)?;
+        // A follower that starts at the right version runs no command, but names its version too.
+        if !self.has_spoken && self.site.state().announced == current {
+            (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
+        }
+        self.has_spoken = true;
+        Ok(())
+    }
+
+    /// Runs the command after the switch, and only then records that it has run.
+    async fn announce(&mut self, version: u64) -> Result<(), Setback> {
+        let executed = (self.follow.exec)(self.installed(version)).await;
+        executed.map_err(|why| Setback::of_hook("command after the switch", why, ATTEMPTS))?;
+        let recorded = self.update(move |state| state.announced = Some(version)).await;
+        recorded.map_err(|error| Setback::Failed { error: error.into(), attempts: ATTEMPTS })?;
+        (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
+        self.has_spoken = true;
+        Ok(())
+    }
+
+    /// Returns the version of the link, even if its files are missing.
+    fn served(&self) -> Option<u64> {
+        self.current.or(self.linked)
+    }
+
+    fn installed(&self, version: u64) -> Installed {
+        Installed::new(&self.site.repository, version)
+    }
+
+    async fn update(&self, change: impl FnOnce(&mut State) + Send + 'static) -> Result<(), DiskError> {
+        self.follow.releases.transfers.blocking(&self.site, move |site| site.update(change)).await
+    }
+
+    /// Returns whether the version has needed a transfer.
     async fn obtain(&self, version: u64, record: &Record) -> Result<bool, Status> {
-        let Releases { client, desk, on_progress, .. } = &self.follow.releases;
-        let shelf = &self.site.shelf;
+        let Releases { client, transfers, on_progress, .. } = &self.follow.releases;
+        let repository = &self.site.repository;
         let name = &record.name;
         let content = record.versions[&version].content;
         let on_progress = on_progress.as_ref();
         let wanted =
-            Wanted { shelf, name, version, content, depth: Depth::Quick, room: u64::MAX, on_progress };
-        Box::pin(client.obtain(desk, wanted)).await
+            Wanted { repository, name, version, content, depth: Depth::Quick, room: u64::MAX, on_progress };
+        Box::pin(client.obtain(transfers, wanted)).await
     }
 
     /// Drops `work` for a version when that has ended, or when a new order has put another one first.
@@ -264,40 +343,42 @@ impl<'a> Run<'a> {
         version: u64,
         record: &Record,
         work: impl Future<Output = T>,
-    ) -> Option<T> {
+    ) -> Result<T, Setback> {
         let is_overtaken = |now: &Record| {
             !now.versions.contains_key(&version) || (now.moved != record.moved && now.head != Some(version))
         };
         let mut records = self.records.clone();
         tokio::select! {
             biased;
-            _ = records.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => None,
-            outcome = work => Some(outcome),
+            _ = records.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => Err(Setback::Overtaken),
+            outcome = work => Ok(outcome),
         }
     }
 
-    fn fail(&mut self, step: (Step, u64), error: Status, attempts: u32) -> Result<(), Status> {
+    /// Schedules the next attempt of a step. Returns the error if a follower that ends gives up.
+    fn fail(&mut self, step: Step, version: u64, error: Status, attempts: u32) -> Result<(), Status> {
         let Follow { releases, on_event, ends, .. } = self.follow;
-        let earlier = self.troubles.remove(&step);
+        let earlier = self.troubles.remove(&(step, version));
         let failures = earlier.as_ref().map_or(1, |earlier| earlier.failures.saturating_add(1));
-        let is_lasting = attempts == u32::MAX && !is_transient(&error);
+        let is_lasting = attempts == ENDLESS && !is_transient(&error);
         if *ends && (is_lasting || failures >= attempts.min(ATTEMPTS)) {
             return Err(error);
         }
         // A holder that restarts is not worth a message.
         let is_news = earlier.is_none_or(|earlier| earlier.error != error);
-        if step.0 != Step::Prefetch && (if is_transient(&error) { failures == 3 } else { is_news }) {
-            on_event(FollowEvent::Failed(step.1, error.message.clone()));
+        if step != Step::Prefetch && (if is_transient(&error) { failures == 3 } else { is_news }) {
+            on_event(FollowEvent::Failed(version, error.message.clone()));
         }
         let pause = RETRY.jittered(failures + if is_transient(&error) { 0 } else { 2 });
         // Each failed repair makes a holder read the whole version.
         let longest = if error.code == Code::DataLoss { 60 } else { 1 };
         let pause = if is_lasting && failures > 2 { LONG_PAUSE * (failures - 2).min(longest) } else { pause };
         let retry = (failures < attempts).then(|| releases.client.executor().deadline(pause));
-        self.troubles.insert(step, Trouble { failures, retry, error });
+        self.troubles.insert((step, version), Trouble { failures, retry, error });
         Ok(())
     }
 
+    /// Updates the report from which the cluster knows the state of this follower.
     fn publish(&self, record: &Record) {
         let mut troubles = self.troubles.iter().filter(|((step, _), _)| *step != Step::Prefetch);
         let refused = troubles.clone().filter(|(_, it)| it.retry.is_none()).map(|((_, version), _)| *version);

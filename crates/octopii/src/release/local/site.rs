@@ -1,18 +1,18 @@
-//! A shelf with the link `current`, for one process at a time. All methods block.
+//! A repository with the link `current`, for one process at a time. All methods block.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
-use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
 use octopii_vfs::{DirHandle, EntryKind, LockGuard, Vfs, read_file, write_file_durable};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{Depth, failed, summarize};
-use super::shelf::{FILES, INCOMING, Shelf, VERSIONS, installed, unless};
+use super::error::{Cause, DiskError, failed};
+use super::manifest::{Depth, summarize};
+use super::repository::{FILES, INCOMING, Repository, VERSIONS, installed, unless};
 use crate::certificates::now;
 
 /// Names the release. Octopii removes versions only from a directory with this file.
@@ -27,7 +27,7 @@ const GRACE: u64 = 600;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Site {
-    pub(crate) shelf: Shelf,
+    pub(crate) repository: Repository,
     state: Arc<Mutex<State>>,
     /// Orders the updates. Readers of `state` do not wait for their syncs.
     updating: Arc<Mutex<()>>,
@@ -59,19 +59,24 @@ fn has_lost(site: &DirHandle, version: u64) -> bool {
 impl Site {
     /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If it `was_own`, it can have
     /// the remains of a site without their marker, because a step can write while somebody removes the directory.
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path, name: &str, was_own: bool) -> Result<Self, Status> {
-        let shelf = Shelf::create_empty(vfs, path)?;
-        let refuse = |code, why: String| Err(Status::new(code, format!("{} {why}", display_path(path))));
-        let lock = match shelf.dir.lock_dir(Path::new("")) {
+    pub(crate) fn open(
+        vfs: &Arc<dyn Vfs>,
+        path: &Path,
+        name: &str,
+        was_own: bool,
+    ) -> Result<Self, DiskError> {
+        let repository = Repository::create_empty(vfs, path)?;
+        let refuse = |cause, why: String| Err(DiskError::new(cause, format!("{} {why}", display_path(path))));
+        let lock = match repository.dir.lock_dir(Path::new("")) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return refuse(
-                    Code::Unavailable,
+                    Cause::Busy,
                     "is in use by another follower or sender: wait for its end".into(),
                 );
             }
             lock => lock.map_err(failed(path))?,
         };
-        let marker = shelf.path.join(MARKER);
+        let marker = repository.path.join(MARKER);
         let mark =
             || write_file_durable(&**vfs, &marker, format!("{name}\n").as_bytes()).map_err(failed(&marker));
         match read_file(&**vfs, &marker, 1024)
@@ -79,15 +84,12 @@ impl Site {
         {
             Ok(own) if own == name => {}
             // A mistyped name has left nothing to protect.
-            Ok(_) if shelf.versions().is_ok_and(|versions| versions.is_empty()) => mark()?,
+            Ok(_) if repository.versions().is_ok_and(|versions| versions.is_empty()) => mark()?,
             Ok(own) => {
-                return refuse(
-                    Code::FailedPrecondition,
-                    format!("belongs to {own:?}: choose another directory"),
-                );
+                return refuse(Cause::Unusable, format!("belongs to {own:?}: choose another directory"));
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let mut names = shelf.dir.list(Path::new("")).map_err(failed(path))?;
+                let mut names = repository.dir.list(Path::new("")).map_err(failed(path))?;
                 let is_own = |name: &str| match name.trim_end_matches(".tmp") {
                     VERSIONS | INCOMING | STATE | CURRENT | NEXT => was_own,
                     own => own == MARKER || name == "lost+found",
@@ -95,17 +97,17 @@ impl Site {
                 if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
                     let other = display_path(other.as_ref());
                     let why = format!("has other content, such as {other}: choose a new or empty directory");
-                    return refuse(Code::FailedPrecondition, why);
+                    return refuse(Cause::Unusable, why);
                 }
                 mark()?;
             }
             Err(e) => return Err(failed(&marker)(e)),
         }
-        shelf.furnish()?;
+        repository.create_layout()?;
         let site = Self {
-            state: Arc::new(Mutex::new(shelf.load(STATE)?.unwrap_or_default())),
+            state: Arc::new(Mutex::new(repository.load(STATE)?.unwrap_or_default())),
             updating: Arc::default(),
-            shelf,
+            repository,
             _lock: Arc::new(lock),
         };
         site.update(|state| state.id = if state.id == 0 { rand::random() } else { state.id }).map(|()| site)
@@ -117,12 +119,12 @@ impl Site {
     }
 
     /// Changes the state durably.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), Status> {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), DiskError> {
         let _turn = self.updating.lock();
         let mut state = self.state();
         change(&mut state);
         if state != self.state() {
-            self.shelf.store(STATE, &state)?;
+            self.repository.store(STATE, &state)?;
             *self.state.lock() = state;
         }
         Ok(())
@@ -130,33 +132,35 @@ impl Site {
 
     /// Returns the version of the link.
     pub(crate) fn current(&self) -> Option<u64> {
-        let target = self.shelf.dir.read_link(Path::new(CURRENT)).ok()?;
+        let target = self.repository.dir.read_link(Path::new(CURRENT)).ok()?;
         let version = Path::new(&target).parent()?.file_name()?.to_str()?.parse().ok()?;
         (installed(version).join(FILES) == target).then_some(version)
     }
 
     /// Returns the version of the link, unless its files are missing. The command after the switch is then due again. If the
     /// site `was_own` and has lost its link, that comes back, because the head can be a version that fails its check.
-    pub(crate) fn resume(&self, was_own: bool) -> Result<Option<u64>, Status> {
-        let shelf = &self.shelf;
+    pub(crate) fn resume(&self, was_own: bool) -> Result<Option<u64>, DiskError> {
+        let repository = &self.repository;
         let State { history, moved, .. } = self.state();
         let is_intact = |version: &u64| {
-            let content = shelf.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
-            content.is_ok_and(|content| shelf.adopt(*version, &content, Depth::Quick).is_ok())
+            let content = repository.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
+            content.is_ok_and(|content| repository.adopt(*version, &content, Depth::Quick).is_ok())
         };
         let is_missing =
-            |path: &Path| shelf.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+            |path: &Path| repository.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
         let last = history.last().map(|(last, _)| *last).filter(|_| was_own && is_missing(CURRENT.as_ref()));
         last.filter(is_intact).map(|last| self.switch(last, moved)).transpose()?;
         match self.current() {
-            Some(lost) if has_lost(&shelf.dir, lost) => self.update(|it| it.announced = None).map(|()| None),
+            Some(lost) if has_lost(&repository.dir, lost) => {
+                self.update(|it| it.announced = None).map(|()| None)
+            }
             current => Ok(current),
         }
     }
 
     /// Returns whether somebody has removed or moved the directory, or a part that the version `current` or the next one needs.
     pub(crate) fn is_gone(&self, current: Option<u64>) -> bool {
-        let Shelf { vfs, path, dir, .. } = &self.shelf;
+        let Repository { vfs, path, dir, .. } = &self.repository;
         let mut parts = [VERSIONS, INCOMING].into_iter().chain(current.map(|_| CURRENT));
         let is_replaced = vfs.open_dir(path).and_then(|now| {
             parts.try_for_each(|part| now.attributes(Path::new(part)).map(drop))?;
@@ -167,13 +171,13 @@ impl Site {
     }
 
     /// Points the link at a verified version, in one step. Durable when this returns.
-    pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), Status> {
-        let dir = &self.shelf.dir;
+    pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), DiskError> {
+        let dir = &self.repository.dir;
         let current = self.current();
         if dir.attributes(Path::new(CURRENT)).is_ok_and(|it| it.kind == EntryKind::Directory) {
-            let path = display_path(&self.shelf.path.join(CURRENT));
-            return Err(Status::new(
-                Code::FailedPrecondition,
+            let path = display_path(&self.repository.path.join(CURRENT));
+            return Err(DiskError::new(
+                Cause::Unusable,
                 format!("{path} is a directory, not a link: move it away"),
             ));
         }
@@ -194,22 +198,22 @@ impl Site {
             }
             dir.sync_dir(Path::new(""))
         };
-        switch().map_err(failed(&self.shelf.path.join(CURRENT)))
+        switch().map_err(failed(&self.repository.path.join(CURRENT)))
     }
 
     /// Removes the versions that are neither recent nor `wanted`.
-    pub(crate) fn prune(&self, wanted: &[(u64, Content)]) -> Result<(), Status> {
+    pub(crate) fn prune(&self, wanted: &[(u64, Content)]) -> Result<(), DiskError> {
         // A switch can have failed before its sync. A power cut would then bring back a link to a removed version.
-        self.shelf.dir.sync_dir(Path::new("")).map_err(failed(&self.shelf.path))?;
+        self.repository.dir.sync_dir(Path::new("")).map_err(failed(&self.repository.path))?;
         let mut history = self.state().history;
         let older = history.len().saturating_sub(KEPT);
         history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
         let recent = history.iter().map(|(version, _)| *version);
         let kept: Vec<_> =
             recent.chain(self.current()).chain(wanted.iter().map(|(version, _)| *version)).collect();
-        let others = self.shelf.versions()?.into_iter().filter(|version| !kept.contains(version));
+        let others = self.repository.versions()?.into_iter().filter(|version| !kept.contains(version));
         let cleared =
-            self.shelf.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>());
+            self.repository.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>());
         // A full disk has room for the state only now.
         cleared.and(self.update(|state| state.history = history))
     }

@@ -10,25 +10,26 @@ use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::Address;
 use octopii_vfs::Vfs;
 
-use super::failover::{MemberConnections, RetryRule};
-use super::{Client, no_answer};
+use super::local::error::Cause;
+use crate::client::failover::{MemberConnections, RetryRule};
+use crate::client::{Client, no_answer};
+use crate::release::exchange::call::{Call, OnProgress, is_transient};
+use crate::release::exchange::transfers::{Permit, Transfers, label};
+use crate::release::local::manifest::Depth;
+use crate::release::local::repository::{Repository, installed, unfinished};
+use crate::release::protocol::{CHANGE, READ, Read, Sending, View, WORK, Work};
 use crate::service::connect_to_member;
-use crate::service::releases::{CHANGE, READ, Read, Sending, View, WORK, Work};
-use crate::versions::call::{Call, OnProgress, is_transient};
-use crate::versions::desk::{Desk, Permit, label};
-use crate::versions::manifest::Depth;
-use crate::versions::shelf::{Shelf, installed, unfinished};
 
 /// Longest wait of a member for a change.
 pub(crate) const READ_WAIT: Duration = Duration::from_secs(5);
 
-/// A version to copy to a shelf.
+/// A version to copy to a repository.
 pub(crate) struct Wanted<'a> {
-    pub(crate) shelf: &'a Shelf,
+    pub(crate) repository: &'a Repository,
     pub(crate) name: &'a str,
     pub(crate) version: u64,
     pub(crate) content: Content,
-    /// The check of a copy that the shelf has already.
+    /// The check of a copy that the repository has already.
     pub(crate) depth: Depth,
     /// Maximum size of the new files.
     pub(crate) room: u64,
@@ -37,16 +38,17 @@ pub(crate) struct Wanted<'a> {
 
 impl Client {
     /// Returns the transfer service of this client. The first call starts it.
-    pub(crate) fn desk(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Desk {
+    pub(crate) fn transfers(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Transfers {
         let start =
             || Transfer::start(&self.endpoint, Arc::clone(&vfs), options).expect("a client has no other one");
-        self.desk.get_or_init(|| Desk::install(&start(), &vfs)).clone()
+        self.transfers.get_or_init(|| Transfers::install(&start(), &vfs)).clone()
     }
 
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
         let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
         let end = self.executor().deadline(self.timeout.saturating_add(2 * hold));
-        let patient = Self { hold, ..self.clone() };
+        let mut patient = self.clone();
+        patient.hold = hold;
         let body = patient.ask_until(end, READ, Bincode::encode(read)?.into(), RetryRule::ReadOnly).await;
         Bincode::decode(&body.map_err(explain)?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
@@ -118,31 +120,37 @@ impl Client {
         Call::open(self.executor(), &self.rpc, member, WORK, &work).await.map_err(explain)
     }
 
-    /// Makes sure that a shelf has a version, verified and durable. Returns whether that has needed a transfer.
+    /// Makes sure that a repository has a version, verified and durable. Returns whether that has needed a transfer.
     ///
     /// A damaged copy is repaired in its place, because a link can lead there. What a program has added to a follower's
     /// copy stays.
-    pub(crate) async fn obtain(&self, desk: &Desk, wanted: Wanted<'_>) -> Result<bool, Status> {
-        let Wanted { shelf, name, version, content, depth, room, on_progress } = wanted;
-        let check = move |shelf: &Shelf| shelf.has(version).then(|| shelf.adopt(version, &content, depth));
-        let (place, mut how) = match desk.on(shelf, check).await {
-            Some(Err(damage)) if damage.code == Code::DataLoss => {
+    pub(crate) async fn obtain(&self, transfers: &Transfers, wanted: Wanted<'_>) -> Result<bool, Status> {
+        let Wanted { repository, name, version, content, depth, room, on_progress } = wanted;
+        let check = move |repository: &Repository| {
+            repository.has(version).then(|| repository.adopt(version, &content, depth))
+        };
+        let (place, mut how) = match transfers.blocking(repository, check).await {
+            Some(Err(damage)) if damage.cause == Cause::Damaged => {
                 tracing::warn!("version {version} of {name} is fetched again: {}", damage.message);
                 (installed(version), Sending { is_suspect: true, keeps_added: depth != Depth::Full })
             }
-            Some(adopted) => return adopted.map(|()| false),
+            Some(adopted) => return Ok(adopted.map(|()| false)?),
             None => (unfinished(&content, false), Sending::default()),
         };
-        let mut others = desk.on(shelf, Shelf::versions).await?;
+        let mut others = transfers.blocking(repository, Repository::versions).await?;
         others.retain(|other| *other != version);
         others.sort_by_key(|other| other.abs_diff(version));
         let link_dest: Vec<_> =
-            others.iter().take(2).map(|other| shelf.path.join(installed(*other))).collect();
+            others.iter().take(2).map(|other| repository.path.join(installed(*other))).collect();
         loop {
             let receive = async |member| {
-                let permit =
-                    Permit { from: None, root: shelf.path.join(&place), link_dest: link_dest.clone(), room };
-                let expectation = desk.expect(label(name, version, false), permit)?;
+                let permit = Permit {
+                    from: None,
+                    root: repository.path.join(&place),
+                    link_dest: link_dest.clone(),
+                    room,
+                };
+                let expectation = transfers.expect(label(name, version, false), permit)?;
                 if let Some(call) = self.begin_work(member, (name, version, Work::Send(how))).await? {
                     // The call ends only with the slowest receiver of its chain.
                     tokio::select! {
@@ -151,17 +159,17 @@ impl Client {
                         ended = call.finish(on_progress) => ended?,
                     }
                 }
-                Ok(shelf.knowing(expectation.close()))
+                Ok(repository.knowing(expectation.close()))
             };
             let at = place.clone();
             let depth = if how.keeps_added { Depth::Listed } else { Depth::Full };
-            let install = move |shelf: &Shelf| {
-                shelf.verify(&at, &content, depth).and_then(|()| shelf.install(&at, version))
+            let install = move |repository: &Repository| {
+                repository.verify(&at, &content, depth).and_then(|()| repository.install(&at, version))
             };
             let installed = match Box::pin(self.with_any_member(name, Some(version), is_transient, receive))
                 .await
             {
-                Ok(shelf) => desk.on_locked(&shelf, &place, install).await,
+                Ok(repository) => transfers.blocking_locked(&repository, &place, install).await,
                 Err(error) if is_transient(&error) => Err(Box::pin(self.blame(name, version, error)).await),
                 Err(error) => Err(error),
             };

@@ -1,15 +1,15 @@
-//! Methods and messages for releases. `keeper` serves them.
+//! Methods and messages for releases. `replicator` serves them.
 
 use octopii_raft::internal::releases::{Record, Report};
 use serde::{Deserialize, Serialize};
 
-use super::Member;
+use crate::service::Member;
 
 /// [`Read`] → [`View`], linearizably.
 pub(crate) const READ: &str = "octopii.read_releases";
 /// The name of a release and a [`Change`](octopii_raft::internal::releases::Change) → its revision.
 pub(crate) const CHANGE: &str = "octopii.change_release";
-/// The name of a release, a version and [`Work`] → a stream of [`Step`](crate::versions::call::Step)s.
+/// The name of a release, a version and [`Work`] → a stream of [`Step`](crate::release::exchange::call::Step)s.
 pub(crate) const WORK: &str = "octopii.release_content";
 
 #[derive(Debug, Default, Serialize, Deserialize)]

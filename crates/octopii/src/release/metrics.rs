@@ -33,7 +33,7 @@ pub struct ReleaseMetrics {
 }
 
 /// Sends no requests, so a member without a quorum reports what it has last known.
-pub(super) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, ConsensusError> {
+pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, ConsensusError> {
     let members = consensus.status().members;
     let voters: BTreeSet<_> = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
     let own = consensus.node_id();

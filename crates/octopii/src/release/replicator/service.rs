@@ -8,21 +8,22 @@ use octopii_raft::internal::releases::{Change, check_name};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
-use super::Keeper;
-use crate::client::releases::READ_WAIT;
+use super::Replicator;
+use crate::release::exchange::call::{Steps, done, respond};
+use crate::release::exchange::transfers::label;
+use crate::release::local::manifest::Depth;
+use crate::release::local::repository::Repository;
+use crate::release::protocol::{CHANGE, READ, Read, View, WORK, Work};
+use crate::release::requests::READ_WAIT;
 use crate::service::builtins::Builtins;
-use crate::service::releases::{CHANGE, READ, Read, View, WORK, Work};
 use crate::service::{change_status, explain, query_status, require_administrator, status};
-use crate::versions::call::{Steps, done, respond};
-use crate::versions::desk::label;
-use crate::versions::manifest::Depth;
-use crate::versions::shelf::Shelf;
 
-impl Keeper {
+impl Replicator {
     pub(crate) fn register(self: &Arc<Self>, router: &mut Builtins) {
-        router.add(READ, Right::Connect, self, async |keeper, context, read: Read| {
+        router.add(READ, Right::Connect, self, async |replicator, context, read: Read| {
             read.name.iter().try_for_each(|name| context.rights.check_release(name, false))?;
-            let mut view = keeper.view(read).await.map_err(|status| explain(&keeper.consensus, status))?;
+            let mut view =
+                replicator.view(read).await.map_err(|status| explain(&replicator.consensus, status))?;
             view.records.retain(|record| context.rights.check_release(&record.name, false).is_ok());
             Ok(view)
         });
@@ -30,20 +31,20 @@ impl Keeper {
             CHANGE,
             Right::Connect,
             self,
-            async |keeper, context, (name, change): (String, Change)| {
+            async |replicator, context, (name, change): (String, Change)| {
                 let change = admit(&context, &name, change)?;
-                keeper.consensus.change_release(&name, change).await.map_err(|error| match error {
+                replicator.consensus.change_release(&name, change).await.map_err(|error| match error {
                     // The usual message blames a state machine, which the user of releases does not know.
                     ConsensusError::Rejected(why) => Status::new(Code::FailedPrecondition, why.reason()),
                     error => change_status(error),
                 })
             },
         );
-        let keeper = Arc::clone(self);
+        let replicator = Arc::clone(self);
         router.require(WORK, Right::Connect).register_server_stream(
             WORK,
             move |context, (name, version, work)| {
-                Arc::clone(&keeper).work(context, name, version, work).boxed()
+                Arc::clone(&replicator).work(context, name, version, work).boxed()
             },
         );
     }
@@ -101,22 +102,22 @@ impl Keeper {
         match work {
             Work::Upload if known.is_committed || !known.holders.is_empty() => Ok(done()),
             Work::Upload => {
-                let opening = self.shelves.read().await;
-                let shelf = self.shelf(&name).await?;
+                let opening = self.repositories.read().await;
+                let repository = self.repository(&name).await?;
                 // The publisher can have left between the end of an upload and its record.
-                let is_adopted = move |shelf: &Shelf| match shelf.has(version) {
-                    true if shelf.adopt(version, &known.content, Depth::Full).is_ok() => Ok(true),
-                    true => shelf.remove(version).map(|()| false),
+                let is_adopted = move |repository: &Repository| match repository.has(version) {
+                    true if repository.adopt(version, &known.content, Depth::Full).is_ok() => Ok(true),
+                    true => repository.remove(version).map(|()| false),
                     false => Ok(false),
                 };
-                if self.desk.on(&shelf, is_adopted).await? {
+                if self.transfers.blocking(&repository, is_adopted).await? {
                     return self.change(&name, Change::Hold { version, node }).await.map(|()| done());
                 }
-                let (room, claim) = self.claim_room(&shelf, &known.content).await;
+                let (room, claim) = self.claim_room(&repository, &known.content).await;
                 let received = self
-                    .desk
+                    .transfers
                     .receive_upload(
-                        shelf,
+                        repository,
                         label(&name, version, true),
                         context.peer.node_id,
                         version,

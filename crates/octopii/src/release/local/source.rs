@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
-use octopii_rpc::{Code, Status};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, Vfs, VfsDir};
 
-use super::manifest::{Kind, failed, scan};
-use super::shelf::VERSIONS;
+use super::error::{Cause, DiskError, failed};
+use super::manifest::{Kind, scan};
+use super::repository::VERSIONS;
 use super::site::MARKER;
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the upload both read this
@@ -33,8 +33,8 @@ pub(crate) struct Selection {
 
 impl Selection {
     /// Opens a source, and returns it with its content. Follows a link to the source itself.
-    pub(crate) fn read(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> Result<(Self, Content), Status> {
-        let invalid = |why: String| Status::new(Code::InvalidArgument, why);
+    pub(crate) fn read(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> Result<(Self, Content), DiskError> {
+        let invalid = |why: String| DiskError::new(Cause::InvalidSource, why);
         exclude.check().map_err(|error| invalid(error.to_string()))?;
         if vfs.metadata(&path.join(MARKER)).is_ok() && vfs.metadata(&path.join(VERSIONS)).is_ok() {
             let current = path.join("current");
@@ -75,7 +75,7 @@ impl Selection {
     }
 
     /// Returns the stamp, with the content if it `reads_files`.
-    fn scan(&self, reads_files: bool) -> Result<(Content, u64), Status> {
+    fn scan(&self, reads_files: bool) -> Result<(Content, u64), DiskError> {
         let dir = Arc::new(self.clone()) as DirHandle;
         let mut stamp = DefaultHasher::new();
         let content = scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
-use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_rpc::{Bincode, Codec};
 use octopii_transfer::{Digest, display_path};
 use octopii_vfs::{
     DirHandle, EntryKind, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::manifest::{self, Depth, Hashed, Kind, OWN_NAMES, Writer, failed};
+use super::error::{Cause, DiskError, failed};
+use super::manifest::{self, Depth, Hashed, Kind, OWN_NAMES, Writer};
 use crate::certificates::now;
 
 pub(super) const VERSIONS: &str = "versions";
@@ -36,17 +37,17 @@ const PARTIAL_TTL: i64 = 24 * 3600;
 const MAX_PARTIAL: usize = 4;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Shelf {
+pub(crate) struct Repository {
     pub(super) vfs: Arc<dyn Vfs>,
     /// Absolute, and without links.
     pub(crate) path: PathBuf,
-    pub(super) dir: DirHandle,
+    pub(crate) dir: DirHandle,
     /// The versions that this process has synced. A killed one, or an operator, can have left others without a sync.
     durable: Arc<Mutex<BTreeSet<u64>>>,
     hashed: Arc<Hashed>,
 }
 
-/// Returns the place of a version, below its shelf.
+/// Returns the place of a version, below its repository.
 pub(crate) fn installed(version: u64) -> PathBuf {
     Path::new(VERSIONS).join(version.to_string())
 }
@@ -66,14 +67,14 @@ pub(super) fn unless(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<
     result.or_else(|e| if e.kind() == kind { Ok(()) } else { Err(e) })
 }
 
-impl Shelf {
-    /// Opens a shelf, and creates what is missing. Every user can read new directories.
-    pub(crate) fn create(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
-        let shelf = Self::create_empty(vfs, path)?;
-        shelf.furnish().map(|()| shelf)
+impl Repository {
+    /// Opens a repository, and creates what is missing. Every user can read new directories.
+    pub(crate) fn create(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
+        let repository = Self::create_empty(vfs, path)?;
+        repository.create_layout().map(|()| repository)
     }
 
-    pub(super) fn create_empty(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
+    pub(super) fn create_empty(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
         let missing: Vec<_> =
             path.ancestors().take_while(|dir| *dir != "" && vfs.metadata(dir).is_err()).collect();
         let open_up = |dir: &&Path| vfs.open_dir(dir)?.set_attributes(Path::new(""), 0o755, None);
@@ -83,15 +84,15 @@ impl Shelf {
         Self::open(vfs, path)
     }
 
-    pub(super) fn furnish(&self) -> Result<(), Status> {
+    pub(super) fn create_layout(&self) -> Result<(), DiskError> {
         let create = |name| unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(Path::new(name)));
         let created = create(VERSIONS).and_then(|()| create(INCOMING));
         let opened = created.and_then(|()| self.dir.set_attributes(Path::new(VERSIONS), 0o755, None));
         opened.and_then(|()| self.dir.sync_dir(Path::new(""))).map_err(failed(&self.path))
     }
 
-    /// Opens an existing shelf.
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
+    /// Opens an existing repository.
+    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
         let path = vfs.canonicalize(path).map_err(failed(path))?;
         let dir = vfs.open_dir(&path).map_err(failed(&path))?;
         Ok(Self { vfs: Arc::clone(vfs), dir, path, durable: Arc::default(), hashed: Arc::default() })
@@ -103,7 +104,7 @@ impl Shelf {
     }
 
     /// Returns the numbers of the versions, in their order.
-    pub(crate) fn versions(&self) -> Result<Vec<u64>, Status> {
+    pub(crate) fn versions(&self) -> Result<Vec<u64>, DiskError> {
         let names = self.dir.list(Path::new(VERSIONS)).map_err(failed(&self.path.join(VERSIONS)))?;
         let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
         let mut versions: Vec<_> = names.filter_map(|name| number(name.to_str()?)).collect();
@@ -125,20 +126,20 @@ impl Shelf {
     }
 
     /// Checks the version at `place`. Everything that is missing or unreadable counts as damage.
-    pub(crate) fn verify(&self, place: &Path, content: &Content, depth: Depth) -> Result<(), Status> {
+    pub(crate) fn verify(&self, place: &Path, content: &Content, depth: Depth) -> Result<(), DiskError> {
         let at = self.path.join(place).join(FILES);
         let (manifest, files) =
             self.manifest(place).and_then(|it| Ok((it, self.vfs.open_dir(&at)?))).map_err(|e| {
-                Status::new(
-                    Code::DataLoss,
+                DiskError::new(
+                    Cause::Damaged,
                     format!("{} is damaged: {e}", display_path(&self.path.join(place))),
                 )
             })?;
         manifest::check(&manifest, &files, &at, content, depth, &self.hashed)
     }
 
-    /// Checks a version that has its name already, and makes it durable. Only `DataLoss` calls for a repair.
-    pub(crate) fn adopt(&self, version: u64, content: &Content, depth: Depth) -> Result<(), Status> {
+    /// Checks a version that has its name already, and makes it durable. Only `Damaged` calls for a repair.
+    pub(crate) fn adopt(&self, version: u64, content: &Content, depth: Depth) -> Result<(), DiskError> {
         let place = installed(version);
         let Err(damage) = self.verify(&place, content, depth) else {
             if self.durable.lock().contains(&version) {
@@ -156,7 +157,7 @@ impl Shelf {
             let path = display_path(&self.path.join(place));
             let message =
                 format!("{path} is a version of another cluster: remove it, or choose a new directory");
-            return Err(Status::new(Code::FailedPrecondition, message));
+            return Err(DiskError::new(Cause::Unusable, message));
         }
         Err(damage)
     }
@@ -182,7 +183,7 @@ impl Shelf {
     }
 
     /// Creates the place for an upload, and postpones its expiry.
-    pub(super) fn prepare(&self, place: &Path) -> Result<(), Status> {
+    pub(crate) fn prepare(&self, place: &Path) -> Result<(), DiskError> {
         let time = Timestamp { seconds: now() as i64, nanoseconds: 0 };
         let created = unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(place));
         created
@@ -190,11 +191,11 @@ impl Shelf {
             .map_err(failed(&self.path.join(place)))
     }
 
-    /// Locks a directory against transfers. `Unavailable` means that one is running, or that a rival has taken the directory.
-    pub(super) fn lock(&self, place: &Path) -> Result<Option<Box<dyn LockGuard>>, Status> {
+    /// Locks a directory against transfers. `Busy` means that one is running, or that a rival has taken the directory.
+    pub(crate) fn lock(&self, place: &Path) -> Result<Option<Box<dyn LockGuard>>, DiskError> {
         self.dir.lock_dir(place).map_err(|e| match e.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => {
-                Status::new(Code::Unavailable, "another transfer has the same content: try again")
+                DiskError::new(Cause::Busy, "another transfer has the same content: try again")
             }
             _ => failed(&self.path.join(place))(e),
         })
@@ -204,7 +205,7 @@ impl Shelf {
     ///
     /// A changed file gets a later time than in the version before. Transfers, HTTP caches and Python would otherwise take
     /// it for unchanged.
-    pub(super) fn seal(&self, version: u64, content: &Content) -> Result<(), Status> {
+    pub(crate) fn seal(&self, version: u64, content: &Content) -> Result<(), DiskError> {
         let place = unfinished(content, true);
         let at = self.path.join(&place).join(FILES);
         let path = place.join(MANIFEST);
@@ -213,7 +214,7 @@ impl Shelf {
             unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
             let writer = Writer::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
             self.dir.set_attributes(&path, 0o444, None)?;
-            // The mode of the shelf decides who can read. A source from `mktemp -d` would be closed to every service.
+            // The mode of the repository decides who can read. A source from `mktemp -d` would be closed to every service.
             self.dir.set_attributes(&place.join(FILES), 0o755, None)?;
             Ok((writer, self.vfs.open_dir(&at)?))
         };
@@ -231,14 +232,14 @@ impl Shelf {
             writer.add(&entry).map_err(failed(&at))
         })?;
         if found != *content {
-            return Err(Status::new(Code::DataLoss, "the upload differs from the announced content"));
+            return Err(DiskError::new(Cause::Damaged, "the upload differs from the announced content"));
         }
         writer.finish().map_err(failed(&at))?;
         self.install(&place, version)
     }
 
     /// Makes the verified version at `place` durable under its number. It can have that name already.
-    pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), Status> {
+    pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), DiskError> {
         let install = || {
             self.sync(place)?;
             if place != installed(version) {
@@ -271,13 +272,13 @@ impl Shelf {
         &self,
         versions: impl Iterator<Item = u64>,
         wanted: &[Content],
-    ) -> Result<(), Status> {
+    ) -> Result<(), DiskError> {
         let errors: Vec<_> = versions.filter_map(|version| self.remove(version).err()).collect();
         errors.into_iter().next().map_or(Ok(()), Err).and(self.tidy(wanted))
     }
 
     /// Removes a version. A crash leaves it whole, or without its name.
-    pub(crate) fn remove(&self, version: u64) -> Result<(), Status> {
+    pub(crate) fn remove(&self, version: u64) -> Result<(), DiskError> {
         let place = Path::new(INCOMING).join(format!("{REMOVED}{version}"));
         self.durable.lock().remove(&version);
         let remove = || {
@@ -289,7 +290,7 @@ impl Shelf {
     }
 
     /// Removes unfinished versions after a day. Those with `wanted` content or a running transfer stay under any clock.
-    fn tidy(&self, wanted: &[Content]) -> Result<(), Status> {
+    fn tidy(&self, wanted: &[Content]) -> Result<(), DiskError> {
         let tidy = || {
             let is_wanted = |place: &PathBuf| {
                 wanted
@@ -319,8 +320,8 @@ impl Shelf {
         tidy().map_err(failed(&self.path.join(INCOMING)))
     }
 
-    /// Removes the shelf with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.
-    pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, Status> {
+    /// Removes the repository with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.
+    pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, DiskError> {
         let is_empty = |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
         let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
             return Ok(false);
@@ -338,7 +339,7 @@ impl Shelf {
         remove().map(|()| true).map_err(failed(&self.path))
     }
 
-    /// Gives the directory `files` of the shelf `hidden` the name `to` beside that shelf, and removes the shelf.
+    /// Gives the directory `files` of the repository `hidden` the name `to` beside that repository, and removes the repository.
     pub(crate) fn extract(&self, hidden: &Path, files: &Path, to: &Path) -> io::Result<()> {
         self.dir.rename(&hidden.join(files), to, true)?;
         self.dir.sync_dir(Path::new("")).and_then(|()| self.remove_tree(hidden))
@@ -365,8 +366,8 @@ impl Shelf {
         }
     }
 
-    /// Reads a small file of the shelf's owner.
-    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Status> {
+    /// Reads a small file of the repository's owner.
+    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, DiskError> {
         let path = self.path.join(name);
         let bytes = match read_file(&*self.vfs, &path, 1 << 20) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -374,16 +375,15 @@ impl Shelf {
         };
         let checked =
             bytes.split_last_chunk().filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
-        let damaged = || {
-            Status::new(Code::FailedPrecondition, format!("{} is damaged: remove it", display_path(&path)))
-        };
+        let damaged =
+            || DiskError::new(Cause::Unusable, format!("{} is damaged: remove it", display_path(&path)));
         checked.and_then(|(rest, _)| Bincode::decode(rest).ok()).ok_or_else(damaged).map(Some)
     }
 
     /// Replaces such a file durably.
-    pub(crate) fn store(&self, name: &str, value: &impl Serialize) -> Result<(), Status> {
+    pub(crate) fn store(&self, name: &str, value: &impl Serialize) -> Result<(), DiskError> {
         let path = self.path.join(name);
-        let mut bytes = Bincode::encode(value)?;
+        let mut bytes = Bincode::encode(value).map_err(io::Error::other).map_err(failed(&path))?;
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         write_file_durable(&*self.vfs, &path, &bytes).map_err(failed(&path))
     }

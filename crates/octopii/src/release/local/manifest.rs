@@ -7,12 +7,14 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use octopii_raft::internal::releases::Content;
-use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_rpc::{Bincode, Codec};
 use octopii_transfer::display_path;
 use octopii_transfer::internal::hash_file;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+
+use super::error::{Cause, DiskError, failed};
 
 const MAGIC: &[u8; 8] = b"OCTOREL1";
 
@@ -60,7 +62,7 @@ pub(crate) enum Depth {
 pub(crate) struct Hashed(BTreeMap<(u64, u64), (Attributes, [u8; 32])>);
 
 impl Hashed {
-    pub(super) fn add(&mut self, file: Attributes, digest: [u8; 32]) {
+    pub(crate) fn add(&mut self, file: Attributes, digest: [u8; 32]) {
         if self.0.len() < MAX_HASHED {
             self.0.insert(file.id, (file, digest));
         }
@@ -77,28 +79,15 @@ impl Entry {
     }
 }
 
-/// Converts an error of the disk.
-pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> Status {
-    move |error| {
-        let (code, advice) = match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                (Code::ResourceExhausted, "; free some space there")
-            }
-            _ => (Code::FailedPrecondition, ""),
-        };
-        Status::new(code, format!("{}: {error}{advice}", display_path(path)))
-    }
-}
-
 /// Reads the directory `root`, which has the path `at`, and passes each entry to `each`. A file with a `known` digest is
 /// not read.
 pub(crate) fn scan(
     root: &DirHandle,
     at: &Path,
     known: &dyn Fn(&Attributes) -> Option<[u8; 32]>,
-    each: &mut dyn FnMut(Entry) -> Result<(), Status>,
-) -> Result<Content, Status> {
-    let list = |dir: PathBuf| Ok::<_, Status>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
+    each: &mut dyn FnMut(Entry) -> Result<(), DiskError>,
+) -> Result<Content, DiskError> {
+    let list = |dir: PathBuf| Ok::<_, DiskError>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
     let mut open = vec![list(PathBuf::new())?];
     let mut summary = Summary::default();
     while let Some((names, dir)) = open.last_mut() {
@@ -140,7 +129,7 @@ fn describe(root: &DirHandle, path: &Path, found: Attributes, known: Option<[u8;
     })
 }
 
-/// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the code `DataLoss`.
+/// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the cause `Damaged`.
 pub(crate) fn check(
     manifest: &FileHandle,
     files: &DirHandle,
@@ -148,10 +137,10 @@ pub(crate) fn check(
     content: &Content,
     depth: Depth,
     hashed: &Hashed,
-) -> Result<(), Status> {
+) -> Result<(), DiskError> {
     let damaged = |path: &Path, why: &dyn std::fmt::Display| {
-        Status::new(
-            Code::DataLoss,
+        DiskError::new(
+            Cause::Damaged,
             format!("{} is damaged: {why}", display_path(at.join(path).components().as_path())),
         )
     };

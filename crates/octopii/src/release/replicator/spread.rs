@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::Keeper;
-use crate::service::releases::Sending;
-use crate::versions::call::{Steps, respond};
-use crate::versions::desk::{label, outcome, plan_for};
-use crate::versions::shelf::installed;
+use super::Replicator;
+use crate::release::exchange::call::{Steps, respond};
+use crate::release::exchange::transfers::{label, outcome, plan_for};
+use crate::release::local::repository::installed;
+use crate::release::protocol::Sending;
 
 /// A batch begins after this time without a new caller.
 const QUIET: Duration = Duration::from_millis(200);
@@ -47,7 +47,7 @@ struct Caller {
     sent: oneshot::Sender<Result<(), Status>>,
 }
 
-impl Keeper {
+impl Replicator {
     /// Adds the caller to the next batch.
     pub(super) fn send(self: Arc<Self>, request: Request, content: Content, context: &Context) -> Steps {
         let (sent, result) = oneshot::channel();
@@ -102,7 +102,7 @@ impl Keeper {
             if how.is_suspect {
                 self.inspect(name, *version, content).await?;
             }
-            let source = self.existing_shelf(name).await?.path.join(installed(*version));
+            let source = self.existing_repository(name).await?.path.join(installed(*version));
             let bars: BTreeMap<_, _> =
                 batch.iter().map(|caller| (caller.addr, Arc::clone(&caller.progress))).collect();
             let mut plan = plan_for(label(name, *version, false), TransferPlan::push());
@@ -116,8 +116,8 @@ impl Keeper {
                     .for_each(|(bar, tree)| *bar.lock() = tree);
             }));
             Ok(self
-                .desk
-                .transfer
+                .transfers
+                .service
                 .execute(source.into(), batch.iter().map(|caller| caller.addr).collect(), plan)
                 .await)
         };

@@ -20,8 +20,9 @@ use octopii_vfs::{Attributes, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::manifest::Hashed;
-use super::shelf::Shelf;
+use crate::release::local::error::{Cause, DiskError};
+use crate::release::local::manifest::Hashed;
+use crate::release::local::repository::Repository;
 
 /// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its files durable.
 pub(crate) const LOCK_PAUSE: Duration = Duration::from_millis(20);
@@ -29,8 +30,8 @@ const LOCK_ATTEMPTS: u32 = 1500;
 
 /// The transfer service of an endpoint, with the versions that it expects.
 #[derive(Debug, Clone)]
-pub(crate) struct Desk {
-    pub(crate) transfer: Transfer,
+pub(crate) struct Transfers {
+    pub(crate) service: Transfer,
     pub(crate) vfs: Arc<dyn Vfs>,
     policy: Policy,
 }
@@ -96,11 +97,11 @@ pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Res
     }
 }
 
-impl Desk {
+impl Transfers {
     pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
         let policy = Policy::default();
         transfer.receive_trees(RELEASE, policy.clone());
-        Self { transfer: transfer.clone(), vfs: Arc::clone(vfs), policy }
+        Self { service: transfer.clone(), vfs: Arc::clone(vfs), policy }
     }
 
     pub(crate) fn expect(&self, label: Bytes, permit: Permit) -> Result<Expectation, Status> {
@@ -121,32 +122,40 @@ impl Desk {
         Ok(Expectation(self.policy.clone(), label, expected))
     }
 
-    /// Runs work on a shelf, on a blocking thread.
-    pub(crate) async fn on<S: Clone + Send + 'static, T: Send + 'static>(
+    /// Runs `work` on a blocking thread, with a clone of `subject`, such as a repository or a site.
+    pub(crate) async fn blocking<S: Clone + Send + 'static, T: Send + 'static>(
         &self,
-        shelf: &S,
+        subject: &S,
         work: impl FnOnce(&S) -> T + Send + 'static,
     ) -> T {
-        let shelf = shelf.clone();
-        self.transfer.executor().blocking(move || work(&shelf)).await
+        let subject = subject.clone();
+        self.service.executor().blocking(move || work(&subject)).await
     }
 
-    /// Like [`on`](Self::on), when no transfer can write to `root` any more. End the expectation first.
-    pub(crate) async fn on_locked(
+    /// Like [`blocking`](Self::blocking), when no transfer can write to `root` any more. End the expectation first.
+    pub(crate) async fn blocking_locked(
         &self,
-        shelf: &Shelf,
+        repository: &Repository,
         root: &Path,
-        work: impl FnOnce(&Shelf) -> Result<(), Status> + Send + 'static,
+        work: impl FnOnce(&Repository) -> Result<(), DiskError> + Send + 'static,
     ) -> Result<(), Status> {
         let mut attempts = 0..LOCK_ATTEMPTS;
         loop {
             let root = root.to_owned();
-            match self.on(shelf, move |shelf| (shelf.lock(&root), shelf.dir.attributes(&root).is_ok())).await
+            match self
+                .blocking(repository, move |repository| {
+                    (repository.lock(&root), repository.dir.attributes(&root).is_ok())
+                })
+                .await
             {
-                (Err(busy), true) if busy.code == Code::Unavailable && attempts.next().is_some() => {
-                    self.transfer.executor().sleep(LOCK_PAUSE).await;
+                (Err(busy), true) if busy.cause == Cause::Busy && attempts.next().is_some() => {
+                    self.service.executor().sleep(LOCK_PAUSE).await;
                 }
-                (lock, _) => return self.on(shelf, move |shelf| lock.and_then(|_held| work(shelf))).await,
+                (lock, _) => {
+                    return Ok(self
+                        .blocking(repository, move |repository| lock.and_then(|_held| work(repository)))
+                        .await?);
+                }
             }
         }
     }

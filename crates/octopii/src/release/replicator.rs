@@ -21,14 +21,14 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::spread::Callers;
-use crate::client::releases::Wanted;
 use crate::config::ReleaseSettings;
+use crate::release::exchange::call::is_transient;
+use crate::release::exchange::transfers::Transfers;
+use crate::release::local::manifest::Depth;
+use crate::release::local::repository::{Repository, device, installed};
+use crate::release::requests::Wanted;
 use crate::service::builtins::Builtins;
 use crate::service::{change_status, query_status};
-use crate::versions::call::is_transient;
-use crate::versions::desk::Desk;
-use crate::versions::manifest::Depth;
-use crate::versions::shelf::{Shelf, device, installed};
 use crate::{Client, Settings};
 
 /// Interval in which a member compares its directories with records that have not changed.
@@ -51,26 +51,26 @@ const STORE_MARGIN: u64 = 128 << 20;
 /// Space that a file can take beyond its size.
 const BLOCK: u64 = 4096;
 
-/// File of a shelf with its [`Inheritance`].
+/// File of a repository with its [`Inheritance`].
 const INHERITED: &str = "inherited";
 
-pub(crate) struct Keeper {
+pub(crate) struct Replicator {
     pub(crate) consensus: Consensus,
     endpoint: Endpoint,
-    pub(crate) desk: Desk,
-    /// Has one shelf for each release.
+    pub(crate) transfers: Transfers,
+    /// Has one repository for each release.
     pub(crate) root: PathBuf,
     data_dir: PathBuf,
     places: Semaphore,
     callers: Callers,
     /// The room that each running transfer can take.
     claims: Mutex<Vec<Weak<u64>>>,
-    /// An upload shares this lock until its shelf has an entry, because an empty shelf is removed.
-    shelves: RwLock<()>,
+    /// An upload shares this lock until its repository has an entry, because an empty repository is removed.
+    repositories: RwLock<()>,
     is_closed: watch::Sender<bool>,
 }
 
-/// The versions that a shelf had before the current log. After a restore, they can be newer than the backup.
+/// The versions that a repository had before the current log. After a restore, they can be newer than the backup.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Inheritance {
     incarnation: u64,
@@ -82,31 +82,31 @@ pub(crate) fn shortened(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_TEXT)].to_owned()
 }
 
-impl Keeper {
+impl Replicator {
     /// Registers the methods for releases, and spawns the task that follows the records.
     pub(crate) fn start(
         router: &mut Builtins,
         consensus: Consensus,
         endpoint: &Endpoint,
-        desk: &Desk,
+        transfers: &Transfers,
         data_dir: &Path,
         settings: &ReleaseSettings,
     ) -> (Arc<Self>, AbortHandle) {
-        let keeper = Arc::new(Self {
+        let replicator = Arc::new(Self {
             consensus,
             endpoint: endpoint.clone(),
-            desk: desk.clone(),
+            transfers: transfers.clone(),
             root: settings.dir.clone().unwrap_or_else(|| data_dir.join("releases")),
             data_dir: data_dir.to_owned(),
             places: Semaphore::new(AT_ONCE),
             callers: Callers::default(),
             claims: Mutex::default(),
-            shelves: RwLock::default(),
+            repositories: RwLock::default(),
             is_closed: watch::Sender::default(),
         });
-        keeper.register(router);
-        let task = endpoint.executor().spawn(Arc::clone(&keeper).run());
-        (keeper, task.abort_handle())
+        replicator.register(router);
+        let task = endpoint.executor().spawn(Arc::clone(&replicator).run());
+        (replicator, task.abort_handle())
     }
 
     /// Ends the `task` of [`run`](Self::run), and the calls that only wait.
@@ -134,16 +134,16 @@ impl Keeper {
                     continue;
                 }
             };
-            let vfs = Arc::clone(&self.desk.vfs);
+            let vfs = Arc::clone(&self.transfers.vfs);
             let root = self.root.clone();
             let list = move || {
                 let names =
                     vfs.read_dir(&root).into_iter().flatten().filter_map(|it| it.name.into_string().ok());
                 // Other directories of that disk are not the business of this member.
-                let is_shelf = |name: &String| {
+                let is_repository = |name: &String| {
                     check_name(name).is_ok() && vfs.metadata(&root.join(name).join(INHERITED)).is_ok()
                 };
-                names.filter(is_shelf).map(|name| (name, 0)).collect()
+                names.filter(is_repository).map(|name| (name, 0)).collect()
             };
             let mut all: BTreeMap<_, _> = self.endpoint.executor().blocking(list).await;
             all.extend(records.into_iter().map(|record| (record.name, record.changed)));
@@ -201,17 +201,21 @@ impl Keeper {
         let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
         let recorded = versions.clone();
         let opened = async {
-            let open = move |shelf: &Shelf| {
-                Ok::<_, Status>((shelf.clone(), collect(shelf, incarnation, revision, &recorded)?))
+            let open = move |repository: &Repository| {
+                Ok::<_, Status>((repository.clone(), collect(repository, incarnation, revision, &recorded)?))
             };
-            self.desk.on(&self.shelf(name).await?, open).await
+            self.transfers.blocking(&self.repository(name).await?, open).await
         };
-        let (shelf, present) = match opened.await {
+        let (repository, present) = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
                 // A disk that only refuses writes can still send its copies.
-                let readable =
-                    async { self.desk.on(&self.existing_shelf(name).await?, Shelf::versions).await };
+                let readable = async {
+                    self.transfers
+                        .blocking(&self.existing_repository(name).await?, Repository::versions)
+                        .await
+                        .map_err(Status::from)
+                };
                 let readable = readable.await.unwrap_or_default();
                 let is_lost =
                     |(version, it): &(&u64, &Version)| it.is_held_by(node) && !readable.contains(version);
@@ -226,9 +230,11 @@ impl Keeper {
             }
         };
         if versions.is_empty()
-            && let Ok(_alone) = self.shelves.try_write()
+            && let Ok(_alone) = self.repositories.try_write()
         {
-            self.desk.on(&shelf, |shelf| shelf.remove_if_empty(Some(INHERITED))).await?;
+            self.transfers
+                .blocking(&repository, |repository| repository.remove_if_empty(Some(INHERITED)))
+                .await?;
         }
         let mut outcome = Ok(());
         for (&version, known) in versions.iter().rev() {
@@ -250,9 +256,8 @@ impl Keeper {
                 continue;
             }
             let (copying, has_ended) = watch::channel(());
-            let holding = self.hold(&shelf, name, version, known).inspect(|_| drop(copying));
-            let (held, ()) =
-                tokio::join!(biased; holding, self.hold_unfinished(&shelf, name, known.content, has_ended));
+            let holding = self.hold(&repository, name, version, known).inspect(|_| drop(copying));
+            let (held, ()) = tokio::join!(biased; holding, self.hold_unfinished(&repository, name, known.content, has_ended));
             let error = match held {
                 Ok(recorded) => return recorded,
                 Err(error) => error,
@@ -270,14 +275,14 @@ impl Keeper {
     /// version. No copy is dropped, because its transfer would go on and lock its place. The next job records the errors.
     async fn hold_unfinished(
         &self,
-        shelf: &Shelf,
+        repository: &Repository,
         name: &str,
         beside: Content,
         mut has_ended: watch::Receiver<()>,
     ) {
         let mut changes = self.consensus.release_changes();
         let node = self.consensus.node_id();
-        // Equal content has one place on the shelf.
+        // Equal content has one place on the repository.
         let mut copies = FuturesUnordered::new();
         let mut busy = BTreeSet::from([beside.digest]);
         while has_ended.has_changed().is_ok() || !copies.is_empty() {
@@ -289,7 +294,7 @@ impl Keeper {
             for (version, known) in records.pop().unwrap_or_default().versions {
                 if !known.is_committed && known.is_available_to(node) && busy.insert(known.content.digest) {
                     copies.push(async move {
-                        if let Err(error) = self.hold(shelf, name, version, &known).await.flatten() {
+                        if let Err(error) = self.hold(repository, name, version, &known).await.flatten() {
                             tracing::debug!("cannot get version {version} of the release {name}: {error}");
                             sleep(RETRY.pause(PATIENCE)).await;
                         }
@@ -313,37 +318,50 @@ impl Keeper {
     /// Gets a copy, and records it. The inner error is that of the record.
     async fn hold(
         &self,
-        shelf: &Shelf,
+        repository: &Repository,
         name: &str,
         version: u64,
         known: &Version,
     ) -> Result<Result<(), Status>, Status> {
-        Box::pin(self.copy(shelf, name, version, known)).await?;
+        Box::pin(self.copy(repository, name, version, known)).await?;
         Ok(self.change(name, Change::Hold { version, node: self.consensus.node_id() }).await)
     }
 
-    async fn copy(&self, shelf: &Shelf, name: &str, version: u64, known: &Version) -> Result<(), Status> {
+    async fn copy(
+        &self,
+        repository: &Repository,
+        name: &str,
+        version: u64,
+        known: &Version,
+    ) -> Result<(), Status> {
         let content = known.content;
         let depth = Depth::Full;
         if known.holders.is_empty() {
-            return self.desk.on(shelf, move |shelf| shelf.adopt(version, &content, depth)).await;
+            let adopt = move |repository: &Repository| repository.adopt(version, &content, depth);
+            return Ok(self.transfers.blocking(repository, adopt).await?);
         }
         let members = self.consensus.status().members;
         let address =
             |node| members.iter().find(|member| member.id == node).map(|member| member.addr.clone());
         let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
         let client = Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
-        let (room, _claim) = self.claim_room(shelf, &content).await;
+        let (room, _claim) = self.claim_room(repository, &content).await;
         client
-            .obtain(&self.desk, Wanted { shelf, name, version, content, depth, room, on_progress: None })
+            .obtain(
+                &self.transfers,
+                Wanted { repository, name, version, content, depth, room, on_progress: None },
+            )
             .await
             .map(drop)
     }
 
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
-        let verify = move |shelf: &Shelf| shelf.verify(&installed(version), &content, Depth::Full);
-        let verifying = async { self.desk.on(&self.existing_shelf(name).await?, verify).await };
+        let verify =
+            move |repository: &Repository| repository.verify(&installed(version), &content, Depth::Full);
+        let verifying = async {
+            Ok::<_, Status>(self.transfers.blocking(&self.existing_repository(name).await?, verify).await?)
+        };
         let Err(damage) = verifying.await else {
             return Ok(());
         };
@@ -374,33 +392,34 @@ impl Keeper {
         Ok((revision, records.pop().unwrap_or_default()))
     }
 
-    /// Opens the shelf for a valid name, without a write.
-    pub(crate) async fn existing_shelf(&self, name: &str) -> Result<Shelf, Status> {
+    /// Opens the repository for a valid name, without a write.
+    pub(crate) async fn existing_repository(&self, name: &str) -> Result<Repository, Status> {
         let path = self.root.join(name);
-        self.desk.on(&self.desk.vfs, move |vfs| Shelf::open(vfs, &path)).await
+        Ok(self.transfers.blocking(&self.transfers.vfs, move |vfs| Repository::open(vfs, &path)).await?)
     }
 
-    /// Opens or creates the shelf for a valid name.
-    pub(crate) async fn shelf(&self, name: &str) -> Result<Shelf, Status> {
-        let vfs = Arc::clone(&self.desk.vfs);
+    /// Opens or creates the repository for a valid name.
+    pub(crate) async fn repository(&self, name: &str) -> Result<Repository, Status> {
+        let vfs = Arc::clone(&self.transfers.vfs);
         let root = self.root.clone();
         let path = self.root.join(name);
         let open = move || {
             // Only the user of the node can read the releases.
             octopii_vfs::create_dir_all_durable(&*vfs, &root)
-                .map_err(crate::versions::manifest::failed(&root))?;
-            Shelf::create(&vfs, &path)
+                .map_err(crate::release::local::error::failed(&root))?;
+            Repository::create(&vfs, &path)
         };
-        self.endpoint.executor().blocking(open).await
+        Ok(self.endpoint.executor().blocking(open).await?)
     }
 
     /// Returns the bytes that new files can take from the disk of the store. Another disk has no such limit. Versions that
     /// arrive at the same time share the room, so keep the claim until the end of the transfer.
-    async fn claim_room(&self, shelf: &Shelf, content: &Content) -> (u64, Arc<u64>) {
-        let vfs = Arc::clone(&self.desk.vfs);
+    async fn claim_room(&self, repository: &Repository, content: &Content) -> (u64, Arc<u64>) {
+        let vfs = Arc::clone(&self.transfers.vfs);
         let data_dir = self.data_dir.clone();
-        let is_apart =
-            self.desk.on(shelf, move |shelf| device(&*vfs, &shelf.path) != device(&*vfs, &data_dir));
+        let is_apart = self.transfers.blocking(repository, move |repository| {
+            device(&*vfs, &repository.path) != device(&*vfs, &data_dir)
+        });
         let room = if is_apart.await { None } else { self.consensus.stats().store_room };
         let blocks = content.files.saturating_mul(BLOCK);
         let mut claims = self.claims.lock();
@@ -433,22 +452,22 @@ impl Keeper {
 
 /// Removes the versions that had no record at `revision`, and returns the others. Blocks.
 fn collect(
-    shelf: &Shelf,
+    repository: &Repository,
     incarnation: u64,
     revision: u64,
     recorded: &BTreeMap<u64, Version>,
 ) -> Result<Vec<u64>, Status> {
-    let mut present = shelf.versions()?;
-    let stored = shelf.load::<Inheritance>(INHERITED)?;
+    let mut present = repository.versions()?;
+    let stored = repository.load::<Inheritance>(INHERITED)?;
     let own = stored.clone().filter(|stored| stored.incarnation == incarnation);
     let is_unknown = |version: &u64| own.as_ref().is_none_or(|own| own.versions.contains(version));
     let versions =
         present.iter().copied().filter(|it| is_unknown(it) && !recorded.contains_key(it)).collect();
     let inherited = Inheritance { incarnation, versions };
     if stored.as_ref() != Some(&inherited) {
-        shelf.store(INHERITED, &inherited)?;
+        repository.store(INHERITED, &inherited)?;
         for version in &inherited.versions {
-            let path = shelf.path.join(installed(*version));
+            let path = repository.path.join(installed(*version));
             tracing::warn!("{} has no record in this cluster, and stays until you remove it", path.display());
         }
     }
@@ -456,7 +475,7 @@ fn collect(
     let is_garbage =
         |it: &mut u64| *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it);
     let wanted: Vec<_> = recorded.values().map(|version| version.content).collect();
-    if let Err(error) = shelf.clear(present.extract_if(.., is_garbage), &wanted) {
+    if let Err(error) = repository.clear(present.extract_if(.., is_garbage), &wanted) {
         tracing::warn!("cannot remove an old version: {}", error.message);
     }
     Ok(present)

@@ -11,9 +11,9 @@ use octopii_transfer::TransferPlan;
 use octopii_transport::NodeId;
 
 use super::call::Call;
-use super::desk::{Desk, Permit, outcome, plan_for};
-use super::shelf::{FILES, Shelf, unfinished};
-use super::source::Selection;
+use super::transfers::{Permit, Transfers, outcome, plan_for};
+use crate::release::local::repository::{FILES, Repository, unfinished};
+use crate::release::local::source::Selection;
 
 /// A source with the content that it has had.
 pub(crate) struct Upload {
@@ -23,11 +23,11 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    /// Sends the source to peers that have begun to [receive](Desk::receive_upload) it, and waits until each has installed it.
+    /// Sends the source to peers that have begun to [receive](Transfers::receive_upload) it, and waits until each has installed it.
     /// Returns the bytes that were sent to each.
     pub(crate) async fn send(
         &self,
-        desk: &Desk,
+        transfers: &Transfers,
         label: Bytes,
         calls: Vec<(SocketAddr, Call)>,
     ) -> Vec<Result<u64, Status>> {
@@ -35,7 +35,7 @@ impl Upload {
         // A fresh checkout has new times. The call ends with its connection, so the caller repeats both.
         plan.set_checksum(true).set_retries(0).set_exclude(Default::default());
         let peers = calls.iter().map(|(addr, _)| *addr).collect();
-        let sent = desk.transfer.execute(self.selection.source(), peers, plan).await;
+        let sent = transfers.service.execute(self.selection.source(), peers, plan).await;
         // An async closure here makes incremental builds of rustc 1.95 panic.
         let mut results = join_all(calls.into_iter().zip(sent).map(|((_, call), sent)| async move {
             outcome(sent.as_ref().map(|receipt| receipt.tree.as_deref()))?;
@@ -47,7 +47,9 @@ impl Upload {
         // A build that is still running can also change what the transfer has already passed.
         let content = self.content;
         if (is_suspect || results.iter().any(Result::is_ok))
-            && !desk.on(&self.selection, move |source| source.is_unchanged(&content, is_suspect)).await
+            && !transfers
+                .blocking(&self.selection, move |source| source.is_unchanged(&content, is_suspect))
+                .await
         {
             let message = "the source has changed during the upload, so nothing was published: wait for the end of the \
                            build, or exclude the files that change";
@@ -57,11 +59,11 @@ impl Upload {
     }
 }
 
-impl Desk {
+impl Transfers {
     /// Permits the upload of a version by the node `from`. The result waits for it, and installs it.
     pub(crate) async fn receive_upload(
         &self,
-        shelf: Shelf,
+        repository: Repository,
         label: Bytes,
         from: NodeId,
         version: u64,
@@ -70,16 +72,21 @@ impl Desk {
     ) -> Result<BoxFuture<'static, Result<(), Status>>, Status> {
         let place = unfinished(&content, true);
         let root = unfinished(&content, true).join(FILES);
-        let mut versions =
-            self.on(&shelf, move |shelf| shelf.prepare(&place).and_then(|()| shelf.versions())).await?;
-        let link_dest = Vec::from_iter(versions.pop().map(|newest| shelf.files(newest)));
-        let expectation =
-            self.expect(label, Permit { from: Some(from), root: shelf.path.join(&root), link_dest, room })?;
-        let desk = self.clone();
+        let mut versions = self
+            .blocking(&repository, move |repository| {
+                repository.prepare(&place).and_then(|()| repository.versions())
+            })
+            .await?;
+        let link_dest = Vec::from_iter(versions.pop().map(|newest| repository.files(newest)));
+        let expectation = self
+            .expect(label, Permit { from: Some(from), root: repository.path.join(&root), link_dest, room })?;
+        let transfers = self.clone();
         Ok(Box::pin(async move {
             expectation.ended().await?;
-            let shelf = shelf.knowing(expectation.close());
-            desk.on_locked(&shelf, &root, move |shelf| shelf.seal(version, &content)).await
+            let repository = repository.knowing(expectation.close());
+            transfers
+                .blocking_locked(&repository, &root, move |repository| repository.seal(version, &content))
+                .await
         }))
     }
 }
