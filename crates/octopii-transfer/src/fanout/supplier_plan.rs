@@ -95,6 +95,8 @@ struct Receiver {
     failed_fetches: u32,
     /// Number of moves because it lagged behind its supplier.
     lag_moves: u32,
+    /// The supplier that it has left for being slow, if that was its last move.
+    left_as_slow: Option<usize>,
 }
 
 /// All receivers of a distribution, by index. Times count from the start of the distribution.
@@ -235,6 +237,7 @@ impl SupplierPlan {
             let is_settled = self.receivers[from].supplier_since + SETTLE <= now;
             if is_settled && self.is_held_up(i, from, now) {
                 moves.push((i, self.move_ahead(i, now)));
+                self.receivers[i].left_as_slow = Some(from);
             } else if is_settled && self.is_behind_a_slow_head(i, from, now) {
                 self.receivers[i].stays_with_sender = true;
                 self.supply(i, Upstream::Sender, now);
@@ -287,7 +290,11 @@ impl SupplierPlan {
     fn is_left_behind(&self, i: usize, from: usize) -> bool {
         let own = &self.receivers[i];
         let supplier = &self.receivers[from];
-        own.lag_moves < TRIES && supplier.verified > own.verified + own.behind_then + self.far(i)
+        let far_ahead = own.verified + self.far(i);
+        // The distance to a supplier that has finished cannot grow, however slowly it sends.
+        let is_overtaken = own.left_as_slow.is_some_and(|left| self.receivers[left].verified > far_ahead);
+        let tolerated = if is_overtaken { 0 } else { own.behind_then };
+        own.lag_moves < TRIES && supplier.verified > far_ahead + tolerated
     }
 
     /// Returns whether the supplier of `i` is slow although it gets content from the sender, and the sender
@@ -331,6 +338,7 @@ impl SupplierPlan {
         };
         let receiver = &mut self.receivers[i];
         receiver.supply = supply;
+        receiver.left_as_slow = None;
         receiver.supplier_since = now;
         receiver.last_progress = now;
         receiver.verified_then = receiver.verified;

@@ -280,3 +280,19 @@ fn wrong_bytes_and_later_reports_count_against_the_new_supplier() {
         assert_eq!(after_a_lost_relay().next_supplier(2, why, now), Upstream::Sender, "{why}");
     }
 }
+
+/// Receiver 0 has everything, but sends slowly. Receiver 2 moves to it while receiver 1 catches up.
+#[test]
+fn receiver_returns_from_a_finished_relay_that_is_even_slower() {
+    let mut plan = chain(3);
+    plan.finished(0, 64 * MIB);
+    let mut review = |second, first: u64, last: u64| {
+        plan.progress(1, first * MIB, at(second));
+        plan.progress(2, last * MIB, at(second));
+        plan.review(at(second))
+    };
+    assert_eq!(review(3, 3, 3), [(1, Upstream::Sender)]);
+    assert_eq!(review(6, 15, 14), [(2, Upstream::Receiver(0))]);
+    assert_eq!(review(9, 27, 17), []);
+    assert_eq!(review(13, 43, 21), [(2, Upstream::Receiver(1))]);
+}
