@@ -1,4 +1,6 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+//!
+//! `HttpToken`, `TokenRefusal` and `watch::WatchStats` are the exceptions, because the crate `octopii` publishes them.
 
 pub use crate::consensus::formation::Formation;
 pub use crate::kv::access::message::{HttpToken, Idempotency, TokenRefusal};

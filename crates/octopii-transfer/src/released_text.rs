@@ -1,4 +1,4 @@
-//! Recognizes sentences of peers, where the released formats have no code. No other module of this crate reads a message.
+//! Recognizes sentences of peers, where the released formats have no code. No other module reads their messages.
 
 use crate::error::{CHECK_SUPPORT, GIVE_ACCESS};
 

@@ -18,6 +18,9 @@
 // `local` has the versions on one disk, and `exchange` moves them between machines. Neither knows consensus. `protocol`
 // and `requests` connect a client with the `replicator` of a member. The other modules are the API. The records are in
 // `kv/releases` of `octopii-raft`.
+//
+// The *head* of a record is the version that followers switch to, and a *staged* one is only fetched and checked. An *order*
+// is a put, use or undo that sets one of them. `follow/run.rs` has the steps of a switch.
 
 mod copies;
 pub(crate) mod direct;

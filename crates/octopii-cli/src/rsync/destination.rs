@@ -7,6 +7,8 @@
 //! 3. [`survey`] and [`compare`]: how do the existing entry and those of `--link-dest` differ from that? With `-H`, [`hard_links`] knows its other names.
 //! 4. [`choice`]: is it kept, linked or stored?
 //! 5. [`itemize`]: what does `-i` print?
+//!
+//! With `-H`, a scan precedes the copy (see [`Pass`]), and only the first name of a file takes step 4.
 
 mod choice;
 mod compare;
@@ -155,7 +157,8 @@ impl Destination {
         Ok(to)
     }
 
-    /// Creates the directory, except in a dry run. Returns its nearest existing ancestor and its own real path.
+    /// Creates the directory. Returns the directory to open, and its own real path. A dry run creates nothing, and opens the
+    /// nearest ancestor that exists.
     fn create(&self, is_first: bool) -> Result<(PathBuf, PathBuf), Refusal> {
         let options = &self.rules.options;
         let name = display_path(&self.dir);

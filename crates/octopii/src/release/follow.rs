@@ -43,7 +43,7 @@ pub struct Follow {
     check: Hook,
     exec: Hook,
     on_event: Arc<dyn Fn(FollowEvent) + Send + Sync>,
-    ends: bool,
+    runs_once: bool,
 }
 
 /// What a follower has done.
@@ -78,7 +78,7 @@ impl Releases {
         let releases = self.clone();
         let name = name.into();
         let dir = dir.into();
-        Follow { releases, name, dir, label: None, check, exec, on_event, ends: false }
+        Follow { releases, name, dir, label: None, check, exec, on_event, runs_once: false }
     }
 }
 
@@ -128,7 +128,7 @@ impl Follow {
 
     /// Ends the follower when it has reached the current version, or has failed to. It then does not appear in the status.
     pub fn once(self) -> Self {
-        Self { ends: true, ..self }
+        Self { runs_once: true, ..self }
     }
 
     /// Runs the follower until `stop` completes, and then removes it from the status, so that [`Releases::wait`] does not
@@ -141,7 +141,7 @@ impl Follow {
             () = stop => {}
             ended = Box::pin(self.run(&mut last)) => return ended.map(drop),
         }
-        if let Some(last) = last.filter(|_| !self.ends) {
+        if let Some(last) = last.filter(|_| !self.runs_once) {
             let report = Report { has_stopped: true, ..last.borrow().clone() };
             let leaving = Box::pin(client.change_release(&self.name, Change::Report(report)));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
@@ -176,41 +176,44 @@ impl Follow {
         let Self { releases: Releases { transfers, client, .. }, name, .. } = self;
         octopii_raft::internal::releases::check_name(name)
             .map_err(|why| Status::new(Code::InvalidArgument, why))?;
-        client.rights().check_release(name, !self.ends)?;
-        let was_own = last.is_some();
-        let site = self.open_site(was_own).await?;
+        client.rights().check_release(name, !self.runs_once)?;
+        let is_reopened = last.is_some();
+        let site = self.open_site(is_reopened).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.repository.path)));
         // Machines from one image have the same state, but other labels.
         let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
         let id = last.as_ref().map_or(mark ^ site.state().id, |last| last.borrow().id);
         // A first report without the version would let the cluster remove it.
-        let (current, linked) = transfers
-            .blocking(&site, move |site| site.resume(was_own).map(|it| (it, site.current())))
+        let (current, linked_at_start) = transfers
+            .blocking(&site, move |site| site.resume(is_reopened).map(|it| (it, site.current())))
             .await?;
         let reports = watch::Sender::new(Report { id, label, current, ..Report::default() });
         *last = Some(reports.subscribe());
         let records = watch::Sender::default();
         let reporting = self.report(reports.subscribe());
         let watching = self.watch(&site, &records);
-        let run = Run::new(self, site.clone(), linked, records.subscribe(), reports);
+        let run = Run::new(self, site.clone(), linked_at_start, records.subscribe(), reports);
         tokio::select! {
             biased;
             ended = Box::pin(run.run()) => ended,
             error = Box::pin(watching) => Err(error),
-            error = Box::pin(reporting), if !self.ends => Err(error),
+            error = Box::pin(reporting), if !self.runs_once => Err(error),
             () = client.closed() => Err(Status::new(Code::Unavailable, "the client is closed").nested()),
         }
     }
 
     /// Waits a moment for the lock, because a follower that has just been dropped keeps it until its last write ends.
-    async fn open_site(&self, was_own: bool) -> Result<Site, Status> {
+    async fn open_site(&self, is_reopened: bool) -> Result<Site, Status> {
         let transfers = &self.releases.transfers;
         let executor = self.releases.client.executor();
         let end = executor.deadline(LOCK_WAIT);
         loop {
             let name = self.name.clone();
             let dir = self.dir.clone();
-            match transfers.blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, &name, was_own)).await {
+            match transfers
+                .blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, &name, is_reopened))
+                .await
+            {
                 Err(busy) if busy.cause == Cause::Busy && executor.now() < end => {
                     executor.sleep(LOCK_PAUSE).await;
                 }
@@ -231,7 +234,7 @@ impl Follow {
             let (record, formation) =
                 match self.releases.read(&self.name, known, false).await.map_err(deny_if_revoked) {
                     Ok((record, view)) => (record, view.formation),
-                    Err(error) if is_fatal(&error) || (self.ends && known.is_none()) => return error,
+                    Err(error) if is_fatal(&error) || (self.runs_once && known.is_none()) => return error,
                     Err(error) => {
                         failures += 1;
                         if failures == 2 {

@@ -5,7 +5,7 @@ use octopii::transfer::FailureReason;
 
 use super::choice::{Choice, Facts};
 use super::entry::{Entry, Lookup};
-use super::hard_links::{Donor, FirstName, LinkKey, ScannedName};
+use super::hard_links::{Donor, FirstName, LinkKey, Name, ScannedName};
 use super::itemize::Line;
 use super::skip::should_skip;
 use super::survey::Survey;
@@ -44,35 +44,36 @@ impl Destination {
             return Ok(self.conclude(state, &entry, Action::Skip, notice.map(Change::Notice)));
         }
         let key = if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
-        let is_existing_directory = entry.is_directory() && entry.counterpart().is_some();
+        let is_existing_directory = entry.is_directory() && entry.occupant_of_its_class().is_some();
         if state.pass != Pass::Copy && !is_existing_directory {
             let action = self.scan(state, &entry, key)?;
             return Ok(self.conclude(state, &entry, action, None));
         }
         self.check_is_no_source(&entry, lookup)?;
 
-        let first_name = key.as_ref().and_then(|key| state.hard_links.first(key));
-        let first_of = if first_name.is_none() { key } else { None };
-        let mut survey = Survey::new(self, state, lookup, entry, first_of.as_ref());
+        let name = state.hard_links.classify(key);
+        let mut survey = Survey::new(self, state, lookup, entry, name.key_if_first());
         if survey.has_nothing_to_append() {
             return Ok(self.conclude(state, &entry, Action::Skip, None));
         }
-        let other_names = first_of.as_ref().map(|key| state.hard_links.names_in_snapshots(key));
+        let other_names = name.key_if_first().map(|key| state.hard_links.names_in_snapshots(key));
         survey.search_snapshots(&other_names.unwrap_or_default());
 
         if entry.is_directory() {
             return Ok(self.directory(state, &survey));
         }
-        if let Some(key) = &first_of {
+        if let Name::First(key) = &name {
             state.hard_links.reserve_first(key, entry.path, survey.later.as_ref())?;
         }
         if entry.replaces_directory() {
             state.replaced.insert(entry.path.to_owned());
         }
-        Ok(match first_name {
-            Some(first) => self.further_name(state, &survey, &first),
-            None => Decided::Tentative(Box::new(ContentDecision { survey, key: first_of, refused: 0 })),
-        })
+        let key = match name {
+            Name::Further(first) => return Ok(self.further_name(state, &survey, &first)),
+            Name::First(key) => Some(key),
+            Name::Only => None,
+        };
+        Ok(Decided::Tentative(Box::new(ContentDecision { survey, key, refused: 0 })))
     }
 
     /// In a pull, the host chooses the entries.
@@ -90,7 +91,7 @@ impl Destination {
     /// `--remove-source-files` would remove the only copy.
     fn check_is_no_source(&self, entry: &Entry<'_>, lookup: &dyn Lookup) -> Result<(), EntryFailure> {
         if self.rules.options.remove_source_files
-            && entry.counterpart().is_some()
+            && entry.occupant_of_its_class().is_some()
             && is_same_file(&entry.inode.attributes, &**lookup.base(), entry.path)
         {
             return Err(EntryFailure::new(
@@ -117,7 +118,7 @@ impl Destination {
         for found in self.snapshots().iter().filter_map(|snapshot| snapshot.dir.status(path).ok()) {
             state.hard_links.note_in_snapshot(&key, path, found.attributes.id)?;
         }
-        if let Some(found) = entry.counterpart() {
+        if let Some(found) = entry.occupant_of_its_class() {
             let real = self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
             let name = ScannedName { path: path.to_owned(), real, id: found.attributes.id };
             state.hard_links.note_at_destination(key, name)?;
@@ -250,8 +251,8 @@ impl ContentDecision<'_> {
         let Facts { existing, has_link_dest, .. } = self.facts();
         // An equal file can still have another time, within `--modify-window`. In a snapshot, that must stay too.
         let may_keep_time = self.survey.tolerates_time() || has_link_dest;
-        let is_final = may_keep_time && existing.is_some_and(|existing| existing.is_equal());
-        (!is_final).then(|| self.metadata())
+        let needs_no_correction = may_keep_time && existing.is_some_and(|existing| existing.is_equal());
+        (!needs_no_correction).then(|| self.metadata())
     }
 
     fn store(&self) -> Action {
@@ -271,7 +272,8 @@ impl ContentDecision<'_> {
             ));
         }
         let later = self.survey.later.as_ref()?;
-        Some(Basis::new(later.top.clone(), later.below_top().to_owned(), false))
+        let may_be_equal = false;
+        Some(Basis::new(later.top.clone(), later.below_top().to_owned(), may_be_equal))
     }
 
     fn metadata(&self) -> Metadata {

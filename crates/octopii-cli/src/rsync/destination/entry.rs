@@ -70,7 +70,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the occupant if it has the same class. rsync compares an entry with no other.
-    pub(super) fn counterpart(&self) -> Option<Status> {
+    pub(super) fn occupant_of_its_class(&self) -> Option<Status> {
         self.occupant.filter(|found| Class::of(found) == self.class)
     }
 

@@ -3,6 +3,10 @@
 //! The *first name* of a file in the manifest gets a decision of its own, and each further name becomes a link to it. That
 //! decision needs the names that the manifest lists later, because the destination or a snapshot can have the file only under
 //! one of those. A [scan](super::Pass::Scan) therefore collects them before the copy.
+//!
+//! Say the source has one file under `a`, `b` and `c`, and the destination has it only under `b`. The scan notes `b`. The first
+//! name `a` finds it as its *later name*, and becomes a link to it, which makes `b` its *donor*. Of the *further names*, `b`
+//! stays, and `c` becomes a link to `a`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,6 +39,14 @@ pub(super) struct HardLinks {
     in_snapshots: BTreeMap<LinkKey, Vec<(FileId, PathBuf)>>,
     first_bytes: usize,
     scanned_bytes: usize,
+}
+
+/// The place of an entry among the names of its file.
+pub(super) enum Name {
+    /// Without `-H`, every name counts as the only one.
+    Only,
+    First(LinkKey),
+    Further(FirstName),
 }
 
 /// The first name of a file in the manifest.
@@ -82,6 +94,15 @@ impl LinkKey {
     }
 }
 
+impl Name {
+    pub(super) fn key_if_first(&self) -> Option<&LinkKey> {
+        match self {
+            Self::First(key) => Some(key),
+            Self::Only | Self::Further(_) => None,
+        }
+    }
+}
+
 impl LaterName {
     pub(super) fn below_top(&self) -> &Path {
         self.real.strip_prefix("/").unwrap_or(&self.real)
@@ -95,7 +116,7 @@ impl HardLinks {
         name: ScannedName,
     ) -> Result<(), EntryFailure> {
         if !self.at_destination.contains_key(&key) {
-            count(&mut self.scanned_bytes, &key, &[&name.path, &name.real])?;
+            charge_memory(&mut self.scanned_bytes, &key, &[&name.path, &name.real])?;
             self.at_destination.insert(key, name);
         }
         Ok(())
@@ -122,7 +143,7 @@ impl HardLinks {
     ) -> Result<(), EntryFailure> {
         let names = self.in_snapshots.get(key).map_or(&[][..], Vec::as_slice);
         if names.len() < MAX_IN_SNAPSHOTS && names.iter().all(|(known, _)| *known != id) {
-            count(&mut self.scanned_bytes, key, &[path])?;
+            charge_memory(&mut self.scanned_bytes, key, &[path])?;
             self.in_snapshots.entry(key.clone()).or_default().push((id, path.to_owned()));
         }
         Ok(())
@@ -139,15 +160,20 @@ impl HardLinks {
         path: &Path,
         later: Option<&LaterName>,
     ) -> Result<(), EntryFailure> {
-        count(&mut self.first_bytes, key, &[path, later.map_or(Path::new(""), |later| &later.path)])
+        charge_memory(&mut self.first_bytes, key, &[path, later.map_or(Path::new(""), |later| &later.path)])
     }
 
     pub(super) fn note_first(&mut self, key: LinkKey, first: FirstName) {
         self.firsts.insert(key, first);
     }
 
-    pub(super) fn first(&self, key: &LinkKey) -> Option<FirstName> {
-        self.firsts.get(key).cloned()
+    /// Returns the place of the next entry among the names of its file.
+    pub(super) fn classify(&self, key: Option<LinkKey>) -> Name {
+        let Some(key) = key else { return Name::Only };
+        match self.firsts.get(&key) {
+            Some(first) => Name::Further(first.clone()),
+            None => Name::First(key),
+        }
     }
 
     /// Ends an attempt.
@@ -157,7 +183,7 @@ impl HardLinks {
     }
 }
 
-fn count(total: &mut usize, key: &LinkKey, paths: &[&Path]) -> Result<(), EntryFailure> {
+fn charge_memory(total: &mut usize, key: &LinkKey, paths: &[&Path]) -> Result<(), EntryFailure> {
     *total += NAME_COST + key.0.len() + paths.iter().map(|path| path.as_os_str().len()).sum::<usize>();
     if *total > MAX_NAMES {
         return Err(EntryFailure::new(FailureReason::Limit, "too many hard links: split the run"));

@@ -49,7 +49,7 @@ pub(super) struct Circumstances {
     /// Permissions that a new entry can have without `-p`.
     pub(super) new_mode: u32,
     /// Whether the entry only leads to the listed ones, and takes nothing from its source.
-    pub(super) is_bare: bool,
+    pub(super) ignores_source: bool,
 }
 
 /// The metadata of one entry. `None` stays as it is.
@@ -131,9 +131,10 @@ impl MetadataRules {
     }
 
     pub(super) fn wanted(&self, source: &Inode, circumstances: Circumstances) -> Wanted {
-        let Circumstances { class, found_mode, new_mode, is_bare } = circumstances;
-        let inherits = class == Class::Directory && found_mode.is_none() && (is_bare || !self.options.perms);
-        if is_bare {
+        let Circumstances { class, found_mode, new_mode, ignores_source } = circumstances;
+        let inherits =
+            class == Class::Directory && found_mode.is_none() && (ignores_source || !self.options.perms);
+        if ignores_source {
             return Wanted { mode: found_mode.unwrap_or(new_mode), inherits, ..Wanted::default() };
         }
         Wanted {
@@ -263,7 +264,7 @@ impl Setter {
     /// Returns the first error. Blocks.
     fn write(&self, target: io::Result<Box<dyn VfsInode>>, wanted: &Wanted) -> io::Result<()> {
         // Other runs can use the destination itself.
-        if self.circumstances.is_bare && self.path.as_os_str().is_empty() {
+        if self.circumstances.ignores_source && self.path.as_os_str().is_empty() {
             return Ok(());
         }
         let target = target?;

@@ -40,7 +40,7 @@ pub(super) fn should_skip(rules: &MetadataRules, entry: &Entry<'_>) -> Option<Sk
         return Some(Skip::New);
     }
     // New entries can lie in an existing directory.
-    let is_entered = entry.is_directory() && entry.counterpart().is_some();
+    let is_entered = entry.is_directory() && entry.occupant_of_its_class().is_some();
     if options.ignore_existing && entry.occupant.is_some() && !is_entered {
         return Some(Skip::Exists);
     }
@@ -68,7 +68,7 @@ fn is_copied(rules: &MetadataRules, class: Class) -> bool {
 }
 
 fn is_newer_at_destination(rules: &MetadataRules, entry: &Entry<'_>) -> bool {
-    let Some(found) = entry.counterpart() else { return false };
+    let Some(found) = entry.occupant_of_its_class() else { return false };
     let time = found.attributes.modified;
     time > entry.inode.modified && !rules.is_same_time(time, entry.inode.modified)
 }

@@ -41,10 +41,10 @@ impl<'a> Survey<'a> {
         first_of: Option<&LinkKey>,
     ) -> Self {
         let later = match first_of {
-            Some(key) if entry.counterpart().is_none() => state.hard_links.name_at_destination(key),
+            Some(key) if entry.occupant_of_its_class().is_none() => state.hard_links.name_at_destination(key),
             _ => None,
         };
-        let found = later.as_ref().map(|later| later.status).or(entry.counterpart());
+        let found = later.as_ref().map(|later| later.status).or(entry.occupant_of_its_class());
         let circumstances = destination.circumstances(state, lookup.base(), &entry, found);
         let wanted = destination.rules.wanted(entry.inode, circumstances);
         let comparer = Comparer { rules: &destination.rules, entry: &entry, wanted: &wanted, lookup };
@@ -88,7 +88,8 @@ impl<'a> Survey<'a> {
 
     /// Returns whether `--append-verify` leaves a changed file alone, because its copy is not shorter.
     pub(super) fn has_nothing_to_append(&self) -> bool {
-        let is_as_long = self.entry.counterpart().is_some_and(|found| found.attributes.len >= self.entry.len);
+        let is_as_long =
+            self.entry.occupant_of_its_class().is_some_and(|found| found.attributes.len >= self.entry.len);
         self.destination.rules.options.append_verify
             && self.entry.class == Class::File
             && is_as_long
@@ -122,7 +123,7 @@ impl<'a> Survey<'a> {
 
     /// Returns what to report when the entry is done.
     pub(super) fn change(&self, line: Line<'_>) -> Option<Change> {
-        if self.circumstances.is_bare {
+        if self.circumstances.ignores_source {
             return None;
         }
         line.item(&self.destination.rules, &self.entry, &self.wanted, self.existing.is_some())
@@ -138,19 +139,19 @@ impl Destination {
         entry: &Entry<'_>,
         found: Option<Status>,
     ) -> Circumstances {
-        let is_bare = if state.pass != Pass::Copy {
+        let ignores_source = if state.pass != Pass::Copy {
             true
         } else if entry.is_root() {
             !self.scope.has_root() || value(&entry.inode.attributes, NO_SOURCE).is_some()
         } else {
             self.is_only_implied(entry.path)
         };
-        let needs_new_mode = found.is_none() && (is_bare || !self.rules.options.perms);
+        let needs_new_mode = found.is_none() && (ignores_source || !self.rules.options.perms);
         Circumstances {
             class: entry.class,
             found_mode: found.map(|found| found.attributes.mode),
             new_mode: if needs_new_mode { self.new_mode(state, base, entry.path) } else { 0 },
-            is_bare,
+            ignores_source,
         }
     }
 

@@ -141,7 +141,7 @@ fn options_select_the_differences_of_a_file() {
         let entry = &entry("x", Class::File);
         let wanted = &rules.wanted(
             &SOURCE,
-            Circumstances { class: Class::File, found_mode: Some(mode), new_mode: 0, is_bare: false },
+            Circumstances { class: Class::File, found_mode: Some(mode), new_mode: 0, ignores_source: false },
         );
         let found = status(EntryKind::File, len, seconds, mode);
         let compared =
@@ -245,7 +245,7 @@ fn owners_and_attributes_follow_only_the_options_and_map_by_name() {
         let rules = rules(words);
         let wanted = rules.wanted(
             &inode,
-            Circumstances { class: Class::File, found_mode: None, new_mode: 0o755, is_bare: false },
+            Circumstances { class: Class::File, found_mode: None, new_mode: 0o755, ignores_source: false },
         );
         let attributes = rules.attributes(&wanted, 0).map(|it| it.values.into_owned()).unwrap_or_default();
         (

@@ -1,7 +1,7 @@
-//! Carries out the decisions of the rules. A dry run returns the same verdicts, and changes nothing. All methods block.
+//! Carries out the decisions of the rules. A dry run only returns verdicts. All methods block.
 //!
-//! Directories and corrections take effect at once. New entries wait under hidden names for the next [`commit`], and the
-//! [`removal`] of old ones waits for the end of the transfer.
+//! Directories, corrections and links that count as unchanged take effect at once. New entries wait under hidden names for the
+//! next [`commit`], and so does the [`removal`] of a directory in their way. Other removals wait for the end of the transfer.
 
 pub(super) mod commit;
 pub(super) mod directories;

@@ -38,7 +38,7 @@ pub struct Listed {
     pub content: Content,
     /// Metadata at the source, in an archive transfer.
     pub inode: Option<Inode>,
-    /// As the sender has chosen it. Only the root has an empty one.
+    /// As the sender has chosen it, so it can be invalid. That of the root is empty.
     pub(crate) name: Vec<u8>,
     /// Number of directories between the root and the entry.
     pub(crate) depth: usize,

@@ -1,4 +1,4 @@
-//! Decides what becomes of one entry. Rules read the disk, but leave every change to the receiver.
+//! Decides what becomes of one entry. Rules change none of the user's entries, only hidden files of their own.
 //!
 //! [`mirror`] has the rules of `send` and `get`, and [`release`] varies them. `octopii rsync` brings its own.
 
@@ -43,7 +43,7 @@ pub trait Rules: Send + Sync + fmt::Debug {
     /// Returns what holds for all entries.
     fn conventions(&self) -> Conventions;
 
-    /// Decides about an entry, in the order of the manifest. The receiver has checked its name and its limits.
+    /// Decides about an entry, in the order of the manifest. The receiver has checked its name.
     fn decide<'a>(
         &'a self,
         listed: &'a Listed,
@@ -90,7 +90,7 @@ pub struct Conventions {
     pub fails_content_of_failed: bool,
     /// Whether a directory fails with its content if the entries to remove cannot be listed.
     pub needs_listing: bool,
-    /// Whether an entry fails if the file system has it under another spelling of its name.
+    /// Whether an entry fails if the file system has it under another spelling. Only a transfer that removes finds that out.
     pub refuses_aliases: bool,
     /// Whether a dry run checks the limits and the free space.
     pub predicts_space: bool,
@@ -144,6 +144,7 @@ pub enum Action {
     /// Leaves the entry out, with all that it contains. It has no outcome.
     Skip,
     /// Like `Skip`, but the rules see the content of a directory, as if it were new. They can only skip that too.
+    /// For any other entry, this is `Skip`.
     Look,
     /// Creates or enters the directory. If it `prunes`, the receiver removes what the source lacks in it. Without a
     /// `setter`, the directory gets the metadata that its end states.
@@ -177,7 +178,7 @@ pub enum Node {
 pub struct Place<'a> {
     pub(super) root: &'a Root,
     pub(super) listed: &'a Listed,
-    /// Whether this transfer has created the directory of the entry, which then contains nothing else.
+    /// Whether the directory of the entry has not existed before this transfer, so that it contains nothing else.
     pub(super) is_new: bool,
     pub(super) archive: &'a Arc<ArchiveRules>,
     pub(super) pulse: &'a TransferActivity,

@@ -8,10 +8,8 @@ use octopii_transfer::internal::rules::{
     Action, Content, Conventions, Decision, EntryFailure, Listed, Node as NewNode, Order, Place, RootKind,
     RuleSet, Rules, SharedRoot,
 };
-use octopii_transfer::{
-    EntryError, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
-};
-use octopii_vfs::{DirHandle, EntryKind, Status};
+use octopii_transfer::{ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms};
+use octopii_vfs::DirHandle;
 
 use super::raw_tree::{READY, RawTree, link, opening, time};
 use crate::nodes::Node;

@@ -60,7 +60,11 @@ struct Expected {
 }
 
 /// Dropping it ends the permit.
-pub(crate) struct Expectation(Policy, Bytes, Arc<Expected>);
+pub(crate) struct Expectation {
+    policy: Policy,
+    label: Bytes,
+    expected: Arc<Expected>,
+}
 
 /// Returns the name of a transfer in its offer.
 pub(crate) fn label(name: &str, version: u64, is_upload: bool) -> Bytes {
@@ -119,7 +123,7 @@ impl Transfers {
             outcome: watch::Sender::default(),
         });
         all.insert(label.clone(), Arc::clone(&expected));
-        Ok(Expectation(self.policy.clone(), label, expected))
+        Ok(Expectation { policy: self.policy.clone(), label, expected })
     }
 
     /// Runs `work` on a blocking thread, with a clone of `subject`, such as a repository or a site.
@@ -142,21 +146,17 @@ impl Transfers {
         let mut attempts = 0..LOCK_ATTEMPTS;
         loop {
             let root = root.to_owned();
-            match self
-                .blocking(repository, move |repository| {
-                    (repository.lock(&root), repository.dir.attributes(&root).is_ok())
-                })
-                .await
-            {
-                (Err(busy), true) if busy.cause == Cause::Busy && attempts.next().is_some() => {
-                    self.service.executor().sleep(LOCK_PAUSE).await;
-                }
-                (lock, _) => {
-                    return Ok(self
-                        .blocking(repository, move |repository| lock.and_then(|_held| work(repository)))
-                        .await?);
-                }
+            // A directory that a rival has taken away does not come back.
+            let try_lock = move |repository: &Repository| {
+                (repository.lock(&root), repository.dir.attributes(&root).is_ok())
+            };
+            let (lock, exists) = self.blocking(repository, try_lock).await;
+            let is_busy = exists && lock.as_ref().is_err_and(|error| error.cause == Cause::Busy);
+            if !is_busy || attempts.next().is_none() {
+                let locked_work = move |repository: &Repository| lock.and_then(|_held| work(repository));
+                return Ok(self.blocking(repository, locked_work).await?);
             }
+            self.service.executor().sleep(LOCK_PAUSE).await;
         }
     }
 }
@@ -164,20 +164,20 @@ impl Transfers {
 impl Expectation {
     /// Waits for the end of the transfer. Cancel-safe.
     pub(crate) async fn ended(&self) -> Result<(), Status> {
-        let mut outcome = self.2.outcome.subscribe();
+        let mut outcome = self.expected.outcome.subscribe();
         let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
         ended.expect("the expectation owns the sender")
     }
 
     /// Ends the permit, and returns what the transfer has hashed.
     pub(crate) fn close(self) -> Hashed {
-        std::mem::take(&mut self.2.hashed.lock())
+        std::mem::take(&mut self.expected.hashed.lock())
     }
 }
 
 impl Drop for Expectation {
     fn drop(&mut self) {
-        self.0.0.lock().remove(&self.1);
+        self.policy.0.lock().remove(&self.label);
     }
 }
 

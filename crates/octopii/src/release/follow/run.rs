@@ -1,7 +1,7 @@
 //! The steps that bring a follower's directory to the state of the latest record.
 //!
 //! After each record and each step, the follower lists the [`Step`]s that are left, and takes the most urgent one that is due. A new
-//! head needs two of them. `Switch` fetches the version, runs the check and moves the link. `Announce` then runs the command after the
+//! head needs two of them. `Switch` fetches the version, runs the check and moves the link. `Exec` then runs the command after the
 //! switch. The site records its success, so the command is due again after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,15 +30,21 @@ const LONG_PAUSE: Duration = Duration::from_secs(60);
 const ATTEMPTS: u32 = 5;
 const ENDLESS: u32 = u32::MAX;
 
+/// Number of failures before the follower reports an error that can pass, or takes long pauses after one that cannot.
+const QUIET_FAILURES: u32 = 2;
+
+/// Maximum number of long pauses between two repairs. Each failed repair makes a holder read the whole version.
+const MAX_REPAIR_PAUSES: u32 = 60;
+
 /// The steps for a version, in the order of their urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     /// Makes the head the current version.
     Switch,
     /// Repairs the version of the link, while the follower cannot switch.
-    Restore,
+    Repair,
     /// Runs the command after the switch.
-    Announce,
+    Exec,
     /// Fetches and checks a version, and leaves the link alone.
     Stage,
     /// Joins the chain of a version before its commit.
@@ -79,10 +85,10 @@ pub(super) struct Run<'a> {
     /// The latest record. `None` before the first contact.
     records: watch::Receiver<Option<Record>>,
     reports: watch::Sender<Report>,
-    /// The version of the link, unless its files are missing.
+    /// The version that programs can use. `None` without a link, or if the files behind it are missing.
     current: Option<u64>,
     /// The version of the link at the start, even if its files are missing.
-    linked: Option<u64>,
+    linked_at_start: Option<u64>,
     /// Whether a switch or its command has succeeded in this process.
     has_spoken: bool,
     /// Versions that have passed the check in this process.
@@ -97,7 +103,7 @@ impl<'a> Run<'a> {
     pub(super) fn new(
         follow: &'a Follow,
         site: Site,
-        linked: Option<u64>,
+        linked_at_start: Option<u64>,
         records: watch::Receiver<Option<Record>>,
         reports: watch::Sender<Report>,
     ) -> Self {
@@ -108,7 +114,7 @@ impl<'a> Run<'a> {
             records,
             reports,
             current,
-            linked,
+            linked_at_start,
             has_spoken: false,
             passed: BTreeSet::new(),
             done: BTreeSet::new(),
@@ -118,13 +124,13 @@ impl<'a> Run<'a> {
 
     /// Returns `None` if the directory is gone.
     pub(super) async fn run(mut self) -> Result<Option<Installed>, Status> {
-        let Follow { releases: Releases { transfers, client, .. }, ends, .. } = self.follow;
+        let Follow { releases: Releases { transfers, client, .. }, runs_once, .. } = self.follow;
         let executor = client.executor();
         // Revision of the latest put, use or undo. `None` before the first contact.
         let mut ordered = None;
         loop {
             let current = self.current;
-            if !ends && transfers.blocking(&self.site, move |site| site.is_gone(current)).await {
+            if !runs_once && transfers.blocking(&self.site, move |site| site.is_gone(current)).await {
                 return Ok(None);
             }
             let latest = self.records.borrow_and_update().clone();
@@ -142,7 +148,7 @@ impl<'a> Run<'a> {
             let record = latest.unwrap_or_default();
             let steps = self.steps(&record);
             self.troubles.retain(|step, _| steps.contains(step));
-            self.publish(&record);
+            self.update_report(&record);
 
             let due_at =
                 |step: &(Step, u64)| self.troubles.get(step).map_or(Some(executor.now()), |it| it.retry);
@@ -161,7 +167,7 @@ impl<'a> Run<'a> {
             // Without a record, the follower cannot know what it will need.
             if ordered.is_some() {
                 self.prune(&record).await;
-                if *ends
+                if *runs_once
                     && steps.is_empty()
                     && let Some(version) = self.current
                 {
@@ -187,7 +193,7 @@ impl<'a> Run<'a> {
 
     fn begin_order(&mut self, record: &Record) -> Result<(), Status> {
         match record.head {
-            None if self.follow.ends => return find(record, None).map(drop),
+            None if self.follow.runs_once => return find(record, None).map(drop),
             None => (self.follow.on_event)(FollowEvent::Waiting),
             Some(head) if record.moved < self.site.state().moved && self.current != Some(head) => {
                 let message = format!(
@@ -212,16 +218,16 @@ impl<'a> Run<'a> {
             && record.head != Some(served)
             && record.versions.contains_key(&served)
         {
-            steps.push((Step::Restore, served));
+            steps.push((Step::Repair, served));
         }
         let State { announced, unchecked, .. } = self.site.state();
         if let Some(current) = self.current
             && announced != Some(current)
             && unchecked != Some(current)
         {
-            steps.push((Step::Announce, current));
+            steps.push((Step::Exec, current));
         }
-        if !self.follow.ends {
+        if !self.follow.runs_once {
             steps.extend(record.staged.map(|staged| (Step::Stage, staged)));
             let newest_upload =
                 record.versions.iter().rfind(|(_, it)| !it.is_committed && !it.holders.is_empty());
@@ -232,7 +238,7 @@ impl<'a> Run<'a> {
     }
 
     async fn take(&mut self, step: Step, version: u64, record: &Record) -> Result<(), Setback> {
-        if step != Step::Announce {
+        if step != Step::Exec {
             let obtained = self.unless_overtaken(version, record, self.obtain(version, record)).await?;
             let has_new_files = obtained.map_err(Setback::retried)?;
             if has_new_files {
@@ -242,8 +248,8 @@ impl<'a> Run<'a> {
         }
         match step {
             Step::Switch => self.switch(version, record).await?,
-            Step::Restore => self.current = Some(version),
-            Step::Announce => self.announce(version).await?,
+            Step::Repair => self.current = Some(version),
+            Step::Exec => self.exec(version).await?,
             Step::Stage => (self.follow.on_event)(FollowEvent::Staged(self.installed(version))),
             Step::Prefetch => {}
         }
@@ -253,7 +259,7 @@ impl<'a> Run<'a> {
     /// Makes both hooks due again. A repair has undone what they have changed, and a service can have read the damaged files.
     async fn forget_hooks(&mut self, version: u64) -> Result<(), DiskError> {
         self.passed.remove(&version);
-        self.done.remove(&(Step::Announce, version));
+        self.done.remove(&(Step::Exec, version));
         let is_served = self.served() == Some(version);
         let forget = move |state: &mut State| {
             state.announced.take_if(|announced| *announced == version);
@@ -286,12 +292,12 @@ impl<'a> Run<'a> {
         if self.records.borrow().as_ref().is_some_and(|now| now.head != Some(version)) {
             return Err(Setback::Overtaken);
         }
-        let moved = record.moved.max(self.site.state().moved);
+        let head_revision = record.moved.max(self.site.state().moved);
         // The link can have moved even after an error.
-        let switching = move |site: &Site| (site.switch(version, moved), site.current());
+        let switching = move |site: &Site| (site.switch(version, head_revision), site.current());
         let (switched, current) = self.follow.releases.transfers.blocking(&self.site, switching).await;
         self.current = current;
-        self.done.retain(|(step, _)| *step != Step::Announce);
+        self.done.retain(|(step, _)| *step != Step::Exec);
         switched.map_err(Setback::retried)?;
         // A follower that starts at the right version runs no command, but names its version too.
         if !self.has_spoken && self.site.state().announced == current {
@@ -302,7 +308,7 @@ impl<'a> Run<'a> {
     }
 
     /// Runs the command after the switch, and only then records that it has run.
-    async fn announce(&mut self, version: u64) -> Result<(), Setback> {
+    async fn exec(&mut self, version: u64) -> Result<(), Setback> {
         let executed = (self.follow.exec)(self.installed(version)).await;
         executed.map_err(|why| Setback::of_hook("command after the switch", why, ATTEMPTS))?;
         let recorded = self.update(move |state| state.announced = Some(version)).await;
@@ -314,7 +320,7 @@ impl<'a> Run<'a> {
 
     /// Returns the version of the link, even if its files are missing.
     fn served(&self) -> Option<u64> {
-        self.current.or(self.linked)
+        self.current.or(self.linked_at_start)
     }
 
     fn installed(&self, version: u64) -> Installed {
@@ -357,46 +363,42 @@ impl<'a> Run<'a> {
 
     /// Schedules the next attempt of a step. Returns the error if a follower that ends gives up.
     fn fail(&mut self, step: Step, version: u64, error: Status, attempts: u32) -> Result<(), Status> {
-        let Follow { releases, on_event, ends, .. } = self.follow;
+        let Follow { releases, on_event, runs_once, .. } = self.follow;
         let earlier = self.troubles.remove(&(step, version));
         let failures = earlier.as_ref().map_or(1, |earlier| earlier.failures.saturating_add(1));
         let is_lasting = attempts == ENDLESS && !is_transient(&error);
-        if *ends && (is_lasting || failures >= attempts.min(ATTEMPTS)) {
+        if *runs_once && (is_lasting || failures >= attempts.min(ATTEMPTS)) {
             return Err(error);
         }
         // A holder that restarts is not worth a message.
         let is_news = earlier.is_none_or(|earlier| earlier.error != error);
-        if step != Step::Prefetch && (if is_transient(&error) { failures == 3 } else { is_news }) {
+        if step != Step::Prefetch
+            && (if is_transient(&error) { failures == QUIET_FAILURES + 1 } else { is_news })
+        {
             on_event(FollowEvent::Failed(version, error.message.clone()));
         }
-        let pause = RETRY.jittered(failures + if is_transient(&error) { 0 } else { 2 });
-        // Each failed repair makes a holder read the whole version.
-        let longest = if error.code == Code::DataLoss { 60 } else { 1 };
-        let pause = if is_lasting && failures > 2 { LONG_PAUSE * (failures - 2).min(longest) } else { pause };
+        let pause = retry_pause(&error, failures, is_lasting);
         let retry = (failures < attempts).then(|| releases.client.executor().deadline(pause));
         self.troubles.insert((step, version), Trouble { failures, retry, error });
         Ok(())
     }
 
     /// Updates the report from which the cluster knows the state of this follower.
-    fn publish(&self, record: &Record) {
-        let mut troubles = self.troubles.iter().filter(|((step, _), _)| *step != Step::Prefetch);
-        let refused = troubles.clone().filter(|(_, it)| it.retry.is_none()).map(|((_, version), _)| *version);
-        // A refusal of the head stands until its next attempt ends. Another order would otherwise make it the previous version.
-        let is_open = |step| !self.done.contains(&step) && !self.troubles.contains_key(&step);
-        let is_refused =
-            |head: &u64| is_open((Step::Switch, *head)) && self.reports.borrow().refused.contains(head);
-        let refused = refused.chain(record.head.filter(is_refused)).collect();
-        let error =
-            troubles.next().map(|((_, version), it)| format!("version {version}: {}", it.error.message));
-        // An order for the version of the link checks its files again.
+    fn update_report(&self, record: &Record) {
+        let refused = self.refused_versions(record).collect();
+        let error = self
+            .reported_troubles()
+            .next()
+            .map(|(version, it)| format!("version {version}: {}", it.error.message));
+        // An order for the version of the link verifies its files again, so the link alone proves nothing.
         let switch = self.current.map(|current| (Step::Switch, current));
-        let is_checked = self.current == record.head && switch.is_some_and(|step| self.done.contains(&step));
+        let has_switched_to_head =
+            self.current == record.head && switch.is_some_and(|step| self.done.contains(&step));
         let is_announced = switch.is_some_and(|step| !self.troubles.contains_key(&step))
             && self.site.state().announced == self.current;
         let staged = record.staged.filter(|staged| self.done.contains(&(Step::Stage, *staged)));
         // Only a result needs the order. Each further report would be an entry of the log.
-        let has_result = (is_announced && is_checked) || staged.is_some() || error.is_some();
+        let has_result = (is_announced && has_switched_to_head) || staged.is_some() || error.is_some();
         self.reports.send_if_modified(|report| {
             let now = Report {
                 current: self.current,
@@ -410,4 +412,31 @@ impl<'a> Run<'a> {
             std::mem::replace(report, now) != *report
         });
     }
+
+    /// Returns the failing steps with their versions. A prefetch is only an attempt to save time.
+    fn reported_troubles(&self) -> impl Iterator<Item = (u64, &Trouble)> {
+        let reported = self.troubles.iter().filter(|((step, _), _)| *step != Step::Prefetch);
+        reported.map(|((_, version), trouble)| (*version, trouble))
+    }
+
+    /// Returns the versions for which the follower has given a step up.
+    fn refused_versions(&self, record: &Record) -> impl Iterator<Item = u64> {
+        let given_up = self.reported_troubles().filter(|(_, trouble)| trouble.retry.is_none());
+        // A refusal of the head stands until its next attempt ends. Another order would otherwise make it the previous version.
+        let is_open = |step| !self.done.contains(&step) && !self.troubles.contains_key(&step);
+        let is_still_refused =
+            |head: &u64| is_open((Step::Switch, *head)) && self.reports.borrow().refused.contains(head);
+        given_up.map(|(version, _)| version).chain(record.head.filter(is_still_refused))
+    }
+}
+
+/// Returns the pause after this number of `failures`. An error that `is_lasting` needs an operator.
+fn retry_pause(error: &Status, failures: u32, is_lasting: bool) -> Duration {
+    let skipped_steps = if is_transient(error) { 0 } else { 2 };
+    let short = RETRY.jittered(failures + skipped_steps);
+    if !is_lasting || failures <= QUIET_FAILURES {
+        return short;
+    }
+    let most = if error.code == Code::DataLoss { MAX_REPAIR_PAUSES } else { 1 };
+    LONG_PAUSE * (failures - QUIET_FAILURES).min(most)
 }

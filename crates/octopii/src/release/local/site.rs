@@ -57,13 +57,13 @@ fn has_lost(site: &DirHandle, version: u64) -> bool {
 }
 
 impl Site {
-    /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If it `was_own`, it can have
+    /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If it `is_reopened`, it can have
     /// the remains of a site without their marker, because a step can write while somebody removes the directory.
     pub(crate) fn open(
         vfs: &Arc<dyn Vfs>,
         path: &Path,
         name: &str,
-        was_own: bool,
+        is_reopened: bool,
     ) -> Result<Self, DiskError> {
         let repository = Repository::create_empty(vfs, path)?;
         let refuse = |cause, why: String| Err(DiskError::new(cause, format!("{} {why}", display_path(path))));
@@ -91,7 +91,7 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let mut names = repository.dir.list(Path::new("")).map_err(failed(path))?;
                 let is_own = |name: &str| match name.trim_end_matches(".tmp") {
-                    VERSIONS | INCOMING | STATE | CURRENT | NEXT => was_own,
+                    VERSIONS | INCOMING | STATE | CURRENT | NEXT => is_reopened,
                     own => own == MARKER || name == "lost+found",
                 };
                 if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
@@ -138,8 +138,8 @@ impl Site {
     }
 
     /// Returns the version of the link, unless its files are missing. The command after the switch is then due again. If the
-    /// site `was_own` and has lost its link, that comes back, because the head can be a version that fails its check.
-    pub(crate) fn resume(&self, was_own: bool) -> Result<Option<u64>, DiskError> {
+    /// site `is_reopened` and has lost its link, that comes back, because the head can be a version that fails its check.
+    pub(crate) fn resume(&self, is_reopened: bool) -> Result<Option<u64>, DiskError> {
         let repository = &self.repository;
         let State { history, moved, .. } = self.state();
         let is_intact = |version: &u64| {
@@ -148,8 +148,13 @@ impl Site {
         };
         let is_missing =
             |path: &Path| repository.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
-        let last = history.last().map(|(last, _)| *last).filter(|_| was_own && is_missing(CURRENT.as_ref()));
-        last.filter(is_intact).map(|last| self.switch(last, moved)).transpose()?;
+        if is_reopened
+            && let Some((last, _)) = history.last()
+            && is_missing(CURRENT.as_ref())
+            && is_intact(last)
+        {
+            self.switch(*last, moved)?;
+        }
         match self.current() {
             Some(lost) if has_lost(&repository.dir, lost) => {
                 self.update(|it| it.announced = None).map(|()| None)

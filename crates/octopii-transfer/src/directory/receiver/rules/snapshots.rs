@@ -68,6 +68,9 @@ impl Snapshots {
         }
         if !snapshots.dirs.is_empty() {
             snapshots.top = vfs.open_dir(Path::new("/")).ok();
+            if snapshots.top.is_none() {
+                unreadable = typed.first().map(PathBuf::as_path);
+            }
         }
         (snapshots, unreadable)
     }
