@@ -1,4 +1,6 @@
 //! The sender of a request, with its rights.
+//!
+//! A handler reaches the store only through its `Caller`, which checks the rights of the token.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

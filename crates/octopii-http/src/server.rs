@@ -1,4 +1,6 @@
 //! The listener and its lifetime.
+//!
+//! The server has its own thread. Handshakes and large JSON then cannot delay a heartbeat.
 
 mod connection;
 mod guard;

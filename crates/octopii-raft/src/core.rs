@@ -4,6 +4,8 @@
 //! notices awaits the core's task to get the cause. If this caller is cancelled, the next one panics inside
 //! openraft (0.10.0-alpha.37, `RaftInner::get_core_stop_error`). This module converts that panic to
 //! [`Fatal::Stopped`].
+//!
+//! openraft stays replaceable. Its types appear neither in the API, nor on disk, nor on the wire.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;

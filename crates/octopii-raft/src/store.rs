@@ -1,4 +1,8 @@
 //! Interface to the embedded store that holds the state of a [`DiskStateMachine`](crate::DiskStateMachine).
+//!
+//! The log is the write-ahead log of the store. Commands change a map in memory. A checkpoint moves many of them to
+//! the store in one atomic write, with their position and the sessions. Commands therefore wait for the store only
+//! if it falls 96 MiB behind.
 
 mod blobs;
 mod compactor;

@@ -1,4 +1,14 @@
 //! Reflection: descriptions of the methods of a server.
+//!
+//! Each question about types has one answer. Does bincode carry this value to that type: `reflection/value.rs`.
+//! Does it carry every value of a type: `reflection/compare.rs`. Did a type keep all of a value:
+//! `codec/self_describing/loss.rs`. What remains for an older type: `narrow.rs`. `codec/position.rs` follows a
+//! description for them. Two callers have their own rules: `Replicated` for stored data, and `octopii call` for
+//! JSON.
+//!
+//! Reflection runs `Deserialize`. A probing deserializer records the requested types, so users need no derive
+//! macro. serde-reflection is similar, but covers only binary formats, requires unique type names and does not
+//! detect optional fields.
 
 mod compare;
 mod explore;

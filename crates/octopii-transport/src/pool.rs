@@ -1,5 +1,9 @@
 //! Pool of connections, with one live connection per peer address. Concurrent callers share one dial, and
 //! failed dials have a jittered backoff.
+//!
+//! Two nodes share one connection, except over TCP. A node dials from its listening port, so the peer can use the
+//! same connection for its own calls. If both dial at once, they keep the connection that the lower node id
+//! dialled. After a restart, the peer's new connection replaces its old one.
 
 pub(crate) mod names;
 

@@ -12,6 +12,9 @@
 //! # }
 //! ```
 
+// Figures belong to a node, not to the process. Each layer keeps its own counters, and `octopii/src/metrics.rs`
+// collects them. The metrics crates would need global registries or shared atomics.
+
 pub(crate) mod verdict;
 
 use std::collections::BTreeMap;

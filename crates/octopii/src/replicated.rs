@@ -1,4 +1,7 @@
 //! Replicated state as a serde type.
+//!
+//! The types of a `Replicated` are part of the cluster version. An upgraded member writes only the parts that the
+//! cluster has agreed on. All members migrate their state at one position of the log.
 
 mod definition;
 mod encoding;

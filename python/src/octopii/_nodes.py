@@ -1,4 +1,7 @@
-"""Requests that fail over between nodes."""
+"""Requests that fail over between nodes.
+
+All retries are here. httpx cannot interrupt a wait, so a cancellable request has its own thread.
+"""
 
 import functools
 import json

@@ -1,4 +1,9 @@
 //! The end on the host. The command asks it for its events until the last one. `docs/formats/ssh.md` describes that.
+//!
+//! A slow reader of the output thus slows the transfer down, instead of filling a queue.
+//!
+//! A host keeps nothing between logins. After a loss, the next remote side gets the same job, and finds the
+//! complete files unchanged.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

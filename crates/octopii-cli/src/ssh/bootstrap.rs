@@ -1,4 +1,7 @@
 //! The script that finds or installs Octopii on a host, and this side of the dialogue with it.
+//!
+//! A constant script passes the login shell. Paths and keys follow in frames, so no shell needs quoting. Only
+//! `octopii rsync` lets `/bin/sh` on the host expand a path, with everything but its wildcards quoted.
 
 use std::fs::File;
 use std::io::{self, Read};

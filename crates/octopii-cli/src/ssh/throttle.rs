@@ -2,6 +2,8 @@
 //!
 //! A low rate alone means nothing: the disk, the source or `--limit-rate` can cause it. A network that throttles UDP also
 //! drops its packets, or delays them more than those of ssh.
+//!
+//! The comparison is with padding on the ssh connection, so a link that is slow for both keeps UDP.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! The conditional headers of RFC 9110, section 13.
+//!
+//! A condition is a part of the write. `If-Match` becomes a condition of the transaction (`api/keys.rs`), and
+//! `If-None-Match: *` on an upload a rename that replaces nothing.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,7 @@
 //! The data of the status page. Its shape belongs to the page, and is no API.
+//!
+//! The status page is three static files. It polls, and computes its plots from counters. Its content security
+//! policy forbids scripts to write markup.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

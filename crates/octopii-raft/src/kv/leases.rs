@@ -2,6 +2,9 @@
 //!
 //! A lease is stored under `l` and its id. Each of its keys has an entry directly behind it: `l`, the id, `/` and
 //! the key.
+//!
+//! Only the leader reads a clock. It proposes the end of a lease as a command, which names the renewal that has
+//! expired.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -5,6 +5,8 @@
 //!
 //! While a lock can have waiters, the map contains `q` and its name. The value is the revision at which the search for
 //! waiters begins, behind the removed ones.
+//!
+//! A waiter's lease lasts at most 10 s, and grows when it has the lock.
 
 use std::io;
 

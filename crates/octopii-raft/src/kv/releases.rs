@@ -9,6 +9,8 @@
 //! | `hg`, node id | the revision at which an operator has given up the content of this member; ends with a lease |
 //!
 //! The log and the store contain these types, so their variants and fields keep their order.
+//!
+//! Records are outside the keys of users. Otherwise, every writer could choose the code that followers run.
 
 mod apply;
 #[cfg(test)]

@@ -1,4 +1,8 @@
 //! Renewals of leases without log entries.
+//!
+//! Renewals pass a long command. They read a copy of the state that follows only timers, tokens and checkpoints
+//! (`apply/state.rs`), and the store announces slow commands, so that these run on a blocking thread. The leader
+//! looks into its unapplied entries, and leaves the renewal of a lease that one of them ends to the log.
 
 use std::io;
 

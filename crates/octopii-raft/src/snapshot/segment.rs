@@ -1,6 +1,8 @@
 //! Splits a checkpoint into *segments*: snapshot files with consecutive ranges of its keys.
 //!
 //! A member imports one segment while it receives the next. It never holds the whole snapshot twice.
+//!
+//! It switches to the new content in one atomic step.
 
 use std::sync::Arc;
 

@@ -6,6 +6,8 @@
 //!
 //! The collector of fjall is off. With random keys, it needs a compaction of the whole store, and it opens any
 //! number of files at once.
+//!
+//! Octopii itself runs the compactions (`compactor.rs`), after old views have ended (`views.rs`).
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;

@@ -3,6 +3,9 @@
 //! A removed key stays in memory and in the tables until a compaction drops it, and a search would pass it each time. A
 //! search therefore reports each stretch that was slow and had no key. The state remembers it as a *gap*, and later
 //! searches continue behind it. Gaps are only in memory and change no result, so each member has its own.
+//!
+//! A compaction would come too late for a work queue. Gaps belong to a view of the state, so a reader needs no lock
+//! for them.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,6 @@
 //! Reads long values that nobody will ask for again soon, so they do not displace others from the cache of fjall.
+//!
+//! A snapshot reads several of them at a time, where fjall would make a system call for each.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,5 +1,9 @@
 //! Caller's side of lanes. Small unary calls to one peer share a stream, so that many of them leave in one
 //! packet.
+//!
+//! Large and streaming calls have their own streams, so they do not wait for a lost packet of another call. On a
+//! path with loss, small calls have their own streams too. That begins above 1 % of loss and 2 ms of round trip,
+//! and ends after ten seconds without loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

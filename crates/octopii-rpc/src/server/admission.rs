@@ -1,5 +1,11 @@
 //! Admission of calls and memory for requests: limits for all peers together and for each peer, with fair
 //! shares.
+//!
+//! A call counts as active only when its request is complete. Before that, it only uses memory from its sender's
+//! share.
+//!
+//! Counting a call takes no extra lock. The server counts under the lock of its admission, and times only a sample
+//! of many calls. Consensus reads the clock once for a batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

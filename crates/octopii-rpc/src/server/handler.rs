@@ -1,5 +1,8 @@
 //! Steps of every call, on its own stream or on a lane: decodes the request, admits the call and runs its
 //! handler.
+//!
+//! Most handlers run without a task of their own. A handler starts in the task that read its request. If it has to
+//! wait, it continues as a separate task. A method with long computations starts as one.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;

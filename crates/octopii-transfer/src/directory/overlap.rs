@@ -4,6 +4,8 @@
 //! Paths prove nothing, because links, mounts and containers give a directory many of them. The sender therefore
 //! states *marks* of its directory and of those above it, and the receiver compares them with its own. It answers with
 //! the mark of the destination, which the sender looks for among the directories that it lists.
+//!
+//! The receiver does the check, so that one check serves every route.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,6 +1,10 @@
 //! Limits the bytes in flight to what the path needs.
 //!
 //! More bytes in flight than bandwidth × round-trip time only wait in a queue, and delay all other streams.
+//!
+//! Streams have a large window, because QUIC fixes it before the round trip is known, so senders must limit
+//! themselves. Without calls beside a transfer, the limit also covers 4 ms of delay, so that both ends can work at
+//! the same time.
 
 use std::time::{Duration, Instant};
 

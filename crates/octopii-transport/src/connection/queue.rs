@@ -1,4 +1,6 @@
 //! Limits requests to a peer that has no capacity for more.
+//!
+//! A full peer refuses new requests. They wait in the sender's `RequestQueue`, so the peer's memory stays bounded.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

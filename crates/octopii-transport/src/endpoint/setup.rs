@@ -1,4 +1,6 @@
 //! Builds the parts of a new endpoint from its options.
+//!
+//! Stateless resets survive a restart. Their key is a file of its own, because the identity can be replaced.
 
 use std::sync::Arc;
 

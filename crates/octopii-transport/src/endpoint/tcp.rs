@@ -2,6 +2,8 @@
 //!
 //! Each is a tunnel, under an address that no datagram can come from. It can therefore neither take the path of another
 //! peer, nor be mistaken for UDP to the same one.
+//!
+//! A tunnel carries one QUIC connection, in the frames that ssh uses. A dial can try both paths at once.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,8 @@
 //! The welcome: both sides of a new connection confirm it to each other. Its stream then carries the reports
 //! about bulk streams.
+//!
+//! In TLS 1.3, a client finishes its handshake before the server has verified its certificate. Without the welcome,
+//! a dial with an invalid certificate would seem to succeed.
 
 use std::convert::Infallible;
 use std::sync::Arc;

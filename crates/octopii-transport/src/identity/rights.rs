@@ -1,4 +1,11 @@
 //! The rights of a client. Certificates and HTTP tokens share this check.
+//!
+//! Rights never change, so the node that gets a request checks them. The store checks the rest when it applies the
+//! command: the owner of a lease, and for a token its revocation and copies. Rights travel beside the role, on
+//! `Connection` and `Context`, because `PeerIdentity` cannot get a field. Without limits they are an empty
+//! `Option`.
+//!
+//! A limited certificate has a name that earlier releases refuse, and a node refuses a right that it does not know.
 
 use std::fmt;
 use std::str::FromStr;

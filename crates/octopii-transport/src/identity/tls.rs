@@ -1,5 +1,9 @@
 //! TLS configuration: version 1.3 only, with certificates on both sides. The trusted roots are those of the
 //! cluster.
+//!
+//! Certificates pass the standard verifier, because they contain the cluster's name as a DNS name. Only joining
+//! nodes, and certificates of a company's authority, need verifiers of our own. Both leave chains and signatures to
+//! the library.
 
 use std::sync::Arc;
 

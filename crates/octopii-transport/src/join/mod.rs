@@ -2,6 +2,11 @@
 //!
 //! The token pins the authority of the cluster. The joining node proves that it holds the token, without
 //! disclosing its secret. A [`Ticket`] does the same for two machines without a cluster, in one short word.
+//!
+//! Joining nodes use a separate TLS configuration. Members therefore always need a client certificate.
+//!
+//! The secret of a join token is a signing key. The issuing node stores only the public half. A proof is bound to
+//! its connection, so it cannot be reused.
 
 mod base32;
 mod client;

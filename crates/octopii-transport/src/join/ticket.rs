@@ -1,4 +1,8 @@
 //! Text form of tickets.
+//!
+//! A ticket is a small join token. Its issuer has an authority in memory, and its holder joins with the ticket.
+//! Everything above the handshake is the same as in a cluster. Only the holder opens connections, so only the
+//! issuer needs an open port.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,9 @@
 //! Reports that datagrams have met a closed port, on their way from the socket to the connections.
+//!
+//! A closed port puts a connection in doubt, and its next datagram withdraws the doubt. The connection stays open,
+//! because a firewall or a forger can cause the same ICMP error. The errors come from the endpoint's own socket
+//! (`socket/system.rs`). Linux sends only a few of them to each machine, so a probe from another socket would come
+//! too late.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,4 +1,11 @@
 //! Tunnels: reliable paths to single peers, beside the UDP socket of an endpoint.
+//!
+//! Without UDP, the ssh connection carries the same datagrams. A *tunnel* replaces UDP for one address, below QUIC.
+//! A connection can therefore move into it with its streams, and there is one transfer protocol. The cost is a
+//! second encryption.
+//!
+//! The window is the backpressure of a tunnel. Its queue is longer than the window, so it drops nothing. A socket
+//! that blocks would stop the connections to all other hosts too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};

@@ -1,4 +1,7 @@
 //! The system calls that differ between Linux and other systems. All other code of the crate is shared.
+//!
+//! If the POSIX back end lacks a call, the shared code takes the path that it has for old Linux kernels. A binary for Linux
+//! contains neither that back end nor notify.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -1,4 +1,6 @@
 //! Removal of any number of keys.
+//!
+//! The client divides a large deletion. Each step is an ordinary transaction, so older members apply it too.
 
 use octopii_raft::{KeyRange, KvQuery, KvResponse};
 use octopii_rpc::{Code, Status};

@@ -1,4 +1,8 @@
 //! Calls and files for callers without a certificate.
+//!
+//! A token's holder is a `Guest`. Its calls and files pass the handlers, policies and shares of the node in the
+//! same process, under an identity of its own. A connection of the node to itself would lend it the node's
+//! certificate.
 
 use std::net::SocketAddr;
 

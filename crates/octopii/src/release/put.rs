@@ -1,4 +1,6 @@
 //! Publishes a version: pin, upload, wait for a majority, commit.
+//!
+//! The publisher uploads to one member. With several, a source that changes could give them different trees.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

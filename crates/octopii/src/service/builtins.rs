@@ -1,4 +1,7 @@
 //! The registration of the methods `octopii.*`.
+//!
+//! A built-in method is registered with the right that it needs. Its keys pass a `StoreCaller` (`kv/rights.rs`).
+//! Add a row for each new method, route or kind of stream to `octopii-http/tests/it/rights/table.rs`.
 
 use octopii_rpc::{Context, Router, Status};
 use octopii_transport::Right;

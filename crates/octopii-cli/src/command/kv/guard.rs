@@ -2,6 +2,8 @@
 //!
 //! A holder that is killed or stopped cannot end the command. The guard does it then. If the guard is killed, the
 //! holder does it. They exchange lines of JSON over a socket, which the command does not inherit.
+//!
+//! Holder and guard both adopt orphans. A process group would miss daemons, and take the terminal from the command.
 
 use std::ffi::OsString;
 use std::io;

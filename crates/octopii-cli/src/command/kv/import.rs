@@ -1,4 +1,7 @@
 //! `octopii kv import`.
+//!
+//! An import checks everything before it writes. An export needs no trailer, because it ends a line only when it
+//! has the next one, so a cut-off export ends inside a line.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Seek, Write};

@@ -6,6 +6,8 @@
 //!
 //! The question replaces the pre-vote. For a pre-vote, each voter would have to end the lease, and openraft would not renew
 //! it for the rest of the term. The question leaves no state behind.
+//!
+//! A leader that stops in order needs none of this, because it hands over (`handover.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Turns changes of the leader, the quorum and the members into events. It sends no requests.
+//!
+//! It only compares states, so it cannot disturb an election.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! The leader checks commands before it appends them: their types, and the disk space that they need.
+//!
+//! The leader refuses growth, not the state machine. Free space differs between members, so `apply` never reads it.
 
 use std::sync::Arc;
 

@@ -1,5 +1,8 @@
 //! The leader raises the cluster version when every member supports a newer one, and then refuses older joiners.
 //! It also refuses joiners with another kind of state machine.
+//!
+//! An entry raises the cluster version. A member without the new version stops at that entry, so it never skips a
+//! command that another member applies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,6 +3,8 @@
 //! A new directory gets the kind of its program, and the members compare their kinds before they admit it. A directory of
 //! an earlier release gets the kind when all voters agree. A lone voter has nobody to ask, so it waits until its program
 //! has accepted a new command.
+//!
+//! The record is a file, not an entry, because a start must check it before it applies anything.
 
 use std::io;
 use std::path::Path;

@@ -8,6 +8,8 @@
 //! | `hw`, token | the weight of its entries |
 //!
 //! A timer removes the entries that existed when it was set. No member reads a clock for this, so an entry never ends early.
+//!
+//! A full table refuses new keys, because an evicted key would turn a retry into a second write.
 
 use std::io;
 use std::time::Duration;

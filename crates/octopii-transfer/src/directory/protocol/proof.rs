@@ -1,4 +1,7 @@
 //! Messages that keep a receiver from removing what the source has.
+//!
+//! A greeting tells both sides that the other is newer than 0.1.1. Older receivers take it for a comment, whereas a
+//! new flag would cost a refused offer in each transfer.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;

@@ -2,6 +2,8 @@
 //!
 //! This module selects the name of the root, locks it and records its owner. Only a new root needs a right to its
 //! parent.
+//!
+//! The lock is on the directory itself. It excludes other users too, and leaves no file.
 
 use std::ffi::OsStr;
 use std::io;

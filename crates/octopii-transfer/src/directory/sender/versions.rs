@@ -5,6 +5,9 @@
 //! Length and time cannot tell a file that has grown from a longer one that has replaced it. The beginning of the
 //! longer one would be a damaged file. The sender therefore takes a sample of a longer file. The sample shows whether
 //! any further change is growth.
+//!
+//! A small file travels in its announcement, and a large one stays open, so a further save cannot overtake the
+//! round trip.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -2,6 +2,9 @@
 //!
 //! The sender computes one difference with the first receiver of such a chain, and the others relay it. Receivers
 //! without an older version get the whole content, from any other receiver.
+//!
+//! Peers share a difference if the samples of their older versions are equal. A digest would cost each peer a pass
+//! over its file. After a wrong guess, the peer moves to another chain.
 
 use std::time::Duration;
 

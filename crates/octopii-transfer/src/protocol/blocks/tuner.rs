@@ -2,6 +2,9 @@
 //!
 //! All times are seconds per byte. The tuner compares the time that the sender waits for the link with the time
 //! that it needs to compress. Both are measured by the clock, so a busy processor makes compression expensive.
+//!
+//! The rate of a transfer would mislead, because a slow receiver lowers it too. The sender compresses a block
+//! directly before it sends it, so that a new decision applies at once.
 
 use std::num::NonZeroU64;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A partial file has a hidden name during the transfer. It gets its final name when the content is
 //! complete, and is removed if the transfer fails. If the transfer can be resumed, the file and its
 //! journal are kept for some time.
+//!
+//! A partial file has one descriptor. Locks on SMB are mandatory. Writes that bypass the cache set `O_DIRECT` on
+//! that descriptor.
 
 use std::ffi::OsStr;
 use std::io;

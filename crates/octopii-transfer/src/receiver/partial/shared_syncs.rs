@@ -2,6 +2,9 @@
 //!
 //! Each file still takes its own steps: sync, rename, sync, acknowledge. One sync of the file system serves all files
 //! that wait at such a step. A lone file neither waits nor syncs the file system, which also has the writes of others.
+//!
+//! Names, policies and retries stay those of a lone file. Files overlap only with the consent of the receiver,
+//! because a policy can depend on their order or number.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,6 @@
 //! Searches take turns with the memory of their node.
+//!
+//! A search that cannot wait for memory sends whole blocks, so no transfer depends on another one.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! The window of a stream suits long paths. Without this limit, each transfer to a slow disk would fill it, and
 //! with it the memory of the receiver.
+//!
+//! Inside quinn, the content would take new memory and be copied again. A directory has no messages about progress,
+//! so it uses the reports of the transport (`credit.rs`).
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,10 @@
 //! The back end for macOS, with the calls of POSIX. Tests also run it on Linux; `os` has the differences.
+//!
+//! `fsync` replaces `F_FULLFSYNC` only where a file system lacks it. After any other error, a second sync could
+//! hide lost data.
+//!
+//! Some answers of macOS are not trusted. Its creation times change, so directories are recognized by samples. A
+//! hole is read before it is skipped. An empty directory must still have its name.
 
 mod inode;
 mod os;

@@ -1,4 +1,9 @@
 //! The issuing node: join tokens, and the certificates that nodes get for them.
+//!
+//! Only the issuing node holds the authority's key. It signs tokens and revocations for operators only. No other
+//! member can revoke a node or raise its own role.
+//!
+//! The issuing node keeps its records in files, not in the log. It need not take part in consensus.
 
 mod record;
 mod service;

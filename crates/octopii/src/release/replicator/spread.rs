@@ -2,6 +2,8 @@
 //!
 //! Members and followers learn of a version at the same moment, and ask the same holder. It gathers them, so that it uploads
 //! one copy for a whole batch.
+//!
+//! This one path serves new versions, late joiners and repairs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -9,6 +9,9 @@
 //!
 //! A sync of the whole file system is not reliable everywhere. The receiver then syncs each file before its
 //! rename, and each directory above it afterwards.
+//!
+//! Large files share the syncs of small ones. A sync of their own would wait for the journal of all files beside
+//! them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

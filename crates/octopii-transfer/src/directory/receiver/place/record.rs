@@ -2,6 +2,9 @@
 //!
 //! The record is in the receiver's state directory. Without a usable one, it is a note on the directory itself.
 //! Without notes too, it is beside the directory, where version 0.1.0 keeps all records.
+//!
+//! The record of the source is not in the tree, because other tools would copy it. It identifies the directory by
+//! its creation time, because inodes change with a mount.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
