@@ -294,7 +294,8 @@ impl SupplierPlan {
         // The distance to a supplier that has finished cannot grow, however slowly it sends.
         let is_overtaken = own.left_as_slow.is_some_and(|left| self.receivers[left].verified > far_ahead);
         let tolerated = if is_overtaken { 0 } else { own.behind_then };
-        own.lag_moves < TRIES && supplier.verified > far_ahead + tolerated
+        // A return needs no try, because the strikes of the supplier limit the returns.
+        (is_overtaken || own.lag_moves < TRIES) && supplier.verified > far_ahead + tolerated
     }
 
     /// Returns whether the supplier of `i` is slow although it gets content from the sender, and the sender

@@ -285,7 +285,7 @@ fn wrong_bytes_and_later_reports_count_against_the_new_supplier() {
 #[test]
 fn receiver_returns_from_a_finished_relay_that_is_even_slower() {
     let mut plan = chain(3);
-    plan.finished(0, 64 * MIB);
+    plan.finished(0, 1024 * MIB);
     let mut review = |second, first: u64, last: u64| {
         plan.progress(1, first * MIB, at(second));
         plan.progress(2, last * MIB, at(second));
@@ -295,4 +295,7 @@ fn receiver_returns_from_a_finished_relay_that_is_even_slower() {
     assert_eq!(review(6, 15, 14), [(2, Upstream::Receiver(0))]);
     assert_eq!(review(9, 27, 17), []);
     assert_eq!(review(13, 43, 21), [(2, Upstream::Receiver(1))]);
+    assert_eq!(review(17, 60, 59), [(2, Upstream::Receiver(0))]);
+    assert_eq!(review(24, 90, 66), [(2, Upstream::Receiver(1))]);
+    assert_eq!(review(28, 110, 109), [], "the slow relay has had its three strikes");
 }
