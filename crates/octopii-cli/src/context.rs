@@ -1,7 +1,4 @@
 //! What a command runs with, and what it has opened.
-//!
-//! A `Context` owns what a command opens: nodes, clients and the HTTP port. `main` closes them, so a command can
-//! return at any point.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

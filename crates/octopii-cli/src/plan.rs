@@ -3,7 +3,7 @@
 //! A command resolves its arguments once, into a [`Plan`]. That finds the usage errors and checks the local files, but
 //! uses no network. The code that runs a plan never sees the arguments.
 //!
-//! A new option is a field of `TransferArgs` and a line of `plan.rs`. The library's `TransferPlan` carries it on
+//! A new option is a field of `TransferArgs` and a line of this module. The library's `TransferPlan` carries it on
 //! every route. Only an option that needs the consent of an ssh host is also part of the host's task.
 
 mod list;

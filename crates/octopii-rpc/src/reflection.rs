@@ -2,7 +2,7 @@
 //!
 //! Each question about types has one answer. Does bincode carry this value to that type: `reflection/value.rs`.
 //! Does it carry every value of a type: `reflection/compare.rs`. Did a type keep all of a value:
-//! `codec/self_describing/loss.rs`. What remains for an older type: `narrow.rs`. `codec/position.rs` follows a
+//! `codec/self_describing/loss.rs`. What remains for an older type: `codec/self_describing/narrow.rs`. `codec/position.rs` follows a
 //! description for them. Two callers have their own rules: `Replicated` for stored data, and `octopii call` for
 //! JSON.
 //!

@@ -12,7 +12,7 @@
 //! # }
 //! ```
 
-// Figures belong to a node, not to the process. Each layer keeps its own counters, and `octopii/src/metrics.rs`
+// Figures belong to a node, not to the process. Each layer keeps its own counters, and this module
 // collects them. The metrics crates would need global registries or shared atomics.
 
 pub(crate) mod verdict;

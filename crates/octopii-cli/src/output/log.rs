@@ -1,6 +1,6 @@
 //! Lines that only inform. A reader that is slow or gone loses them, but never delays or fails the command.
 //!
-//! Any layer warns the user with one log message, whose target is `octopii::advice`. `output/log.rs` prints it as a
+//! Any layer warns the user with one log message, whose target is `octopii::advice`. This module prints it as a
 //! plain line, and the command repeats such lines of an ssh host.
 
 use std::fmt::Display;

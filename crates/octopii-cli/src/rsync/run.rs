@@ -1,7 +1,7 @@
 //! A run, as the command sees it: a local copy, a push or a pull.
 //!
 //! A local copy is a node that sends to itself, through a tunnel in memory. Its content takes a bulk connection in
-//! memory, or is cloned (`directory/receiver/clones.rs`).
+//! memory, or is cloned (`octopii-transfer/src/directory/receiver/clones.rs`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

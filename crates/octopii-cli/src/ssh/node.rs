@@ -1,7 +1,4 @@
 //! The temporary node that each side runs.
-//!
-//! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the standard verifier and
-//! older hosts accept them.
 
 use std::fs::Permissions;
 use std::io::{self, Write};

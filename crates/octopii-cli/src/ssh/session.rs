@@ -1,4 +1,7 @@
 //! The local node of a command, connected to all its hosts.
+//!
+//! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the standard verifier and
+//! older hosts accept them.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;

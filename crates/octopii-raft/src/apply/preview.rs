@@ -1,6 +1,6 @@
 //! Shows the state that a stopped member will have after a recovery, which commits its whole log.
 //!
-//! `cluster recover` can thus name the missing versions before the operator decides.
+//! `cluster recover` can thus name the missing versions of releases before the operator decides.
 
 use std::io;
 use std::path::Path;

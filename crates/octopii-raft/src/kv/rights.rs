@@ -1,7 +1,4 @@
 //! Applies the [`Rights`] of a certificate to its requests. [`guard`] has the rules that depend on the state.
-//!
-//! The node derives the session of a limited certificate from its id and rights, because a client chooses its
-//! session, and a session holds replies.
 
 pub(super) mod guard;
 

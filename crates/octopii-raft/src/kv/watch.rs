@@ -10,9 +10,6 @@
 //!
 //! There are two queues, and both are short. If that of a client on the node is full, its session continues in the
 //! history on disk. If that of a watch on the client is full, the watch polls the history until it has caught up.
-//!
-//! An interval tree selects the clients of each event. The tree is our own, because it must hold equal ranges and
-//! open ends.
 
 mod feed;
 mod index;

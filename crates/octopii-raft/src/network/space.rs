@@ -2,6 +2,8 @@
 //!
 //! While the other voters form a majority, such a member gets nothing that makes its store larger, and keeps its reserve.
 //! When commits depend on it, the leader refuses growth instead, and the member uses its reserve for the entries that it lacks.
+//!
+//! Only the leader knows whether commits need the member.
 
 use std::collections::BTreeSet;
 

@@ -2,9 +2,6 @@
 //!
 //! The store contains the latest checkpoint. After each one, the file `checkpoint` records its position and
 //! membership. With this record, a node detects a store that has lost content, and finds members that can replace it.
-//!
-//! Replies are not part of the agreed state. They only answer retries, so a node that is short of space drops large
-//! ones from its checkpoints.
 
 use std::io;
 use std::path::{Path, PathBuf};

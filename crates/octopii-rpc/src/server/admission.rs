@@ -5,7 +5,7 @@
 //! share.
 //!
 //! Counting a call takes no extra lock. The server counts under the lock of its admission, and times only a sample
-//! of many calls. Consensus reads the clock once for a batch.
+//! of many calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

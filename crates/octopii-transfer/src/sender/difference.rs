@@ -4,8 +4,8 @@
 //! `search` finds long pieces, and `batch` examines the gaps between them twice, with shorter pieces. Each step
 //! works on another batch, so their round trips overlap.
 //!
-//! The search can therefore change without a new format. Hashes are short, because a false match only damages a
-//! block, which is then repaired.
+//! Because the receiver only hashes, the search can change without a new format. Hashes are short, because a false
+//! match only damages a block, which is then repaired.
 
 mod batch;
 mod index;

@@ -6,7 +6,7 @@
 //! 1. It sends a little less than the path carries. If the queue disappears, it was its own.
 //! 2. Otherwise, it nearly pauses for two round trips, and measures the round trip without its own packets.
 //!
-//! Without such competition, a transfer would get a sixth of a link that it shares with TCP.
+//! Beside TCP, a transfer competes. With a short queue, it would get a sixth of the link.
 
 use std::time::{Duration, Instant};
 

@@ -2,9 +2,6 @@
 //!
 //! A change of the path is a new connection, because QUIC fixes the size of the datagrams, and only a client can
 //! migrate.
-//!
-//! Over TCP, consensus has a second connection. One lost segment stops everything behind it, and the window of a
-//! transfer can take seconds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -3,8 +3,6 @@
 //! quinn's own socket cannot be used with `IP_RECVERR`. An error for one peer fails the next call for any peer, and quinn
 //! would drop that datagram. After the first error, tokio also takes the socket as writable for ever, so a sender with a
 //! full buffer would spin.
-//!
-//! Datagrams arrive in steps of 128 KiB, so their buffers are reused instead of being returned to the system.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IoSliceMut};

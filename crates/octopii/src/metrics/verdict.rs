@@ -1,4 +1,6 @@
 //! Judges the health of a cluster. The command, the metrics and the status page all show this verdict.
+//!
+//! A scrape sends no requests, so only the leader's metrics judge the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 

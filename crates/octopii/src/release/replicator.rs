@@ -282,7 +282,7 @@ impl Replicator {
     ) {
         let mut changes = self.consensus.release_changes();
         let node = self.consensus.node_id();
-        // Equal content has one place on the repository.
+        // Equal content has one place in the repository.
         let mut copies = FuturesUnordered::new();
         let mut busy = BTreeSet::from([beside.digest]);
         while has_ended.has_changed().is_ok() || !copies.is_empty() {

@@ -1,7 +1,8 @@
 //! The registration of the methods `octopii.*`.
 //!
-//! A built-in method is registered with the right that it needs. Its keys pass a `StoreCaller` (`kv/rights.rs`).
-//! Add a row for each new method, route or kind of stream to `octopii-http/tests/it/rights/table.rs`.
+//! A built-in method is registered with the right that it needs. Its keys pass a `StoreCaller`
+//! (`octopii-raft/src/kv/rights.rs`). Add a row for each new method, route or kind of stream to
+//! `octopii-http/tests/it/rights/table.rs`.
 
 use octopii_rpc::{Context, Router, Status};
 use octopii_transport::Right;

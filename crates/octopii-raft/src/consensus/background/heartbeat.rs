@@ -1,9 +1,6 @@
 //! Sends the heartbeats of the leader, and stops the clock of openraft while no election can be due.
 //!
 //! This clock wakes a node five times per heartbeat interval.
-//!
-//! Elections disturb little. With pre-vote, a node that cannot win does not raise the term. A restarted leader must
-//! be elected again. A leader without a quorum pauses its heartbeats at intervals, so that others can elect one.
 
 use std::sync::Arc;
 

@@ -2,6 +2,8 @@
 //!
 //! The index is an interval tree: a search tree by the start of the ranges, in which each node also has the
 //! farthest end below it. Random priorities balance the tree (a treap). They do not affect any result.
+//!
+//! The interval tree is our own, because it must hold equal ranges and open ends.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

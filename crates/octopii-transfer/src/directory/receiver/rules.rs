@@ -1,4 +1,4 @@
-//! Decides what becomes of one entry. Rules change none of the user's entries, only hidden files of their own.
+//! Decides what becomes of one entry. A decision changes none of the user's entries, only hidden files of the rules.
 //!
 //! [`mirror`] has the rules of `send` and `get`, and [`release`] varies them. `octopii rsync` brings its own.
 

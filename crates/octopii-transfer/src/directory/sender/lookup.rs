@@ -3,8 +3,7 @@
 //! A listing is no snapshot. On btrfs, it can miss a name that a rename replaces. On any file system, it misses a file
 //! that an editor has moved away to write it anew.
 //!
-//! A removal needs proof. The sender has listed the whole directory without the name, and looks it up again when
-//! the receiver asks. In any doubt, the sender lists the name as omitted, which protects the copy.
+//! In any doubt, the sender lists the name as omitted, which protects the copy.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};

@@ -4,7 +4,7 @@
 //! with it the memory of the receiver.
 //!
 //! Inside quinn, the content would take new memory and be copied again. A directory has no messages about progress,
-//! so it uses the reports of the transport (`credit.rs`).
+//! so it uses the reports of the transport (`octopii-transport/src/connection/credit.rs`).
 
 use std::collections::VecDeque;
 

@@ -26,7 +26,7 @@ use crate::release::requests::Wanted;
 /// Pause after an error that needs an operator, such as a full disk. Also the interval of the removal of old versions.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
 
-/// Number of attempts of the hook after a switch, and of every other step of a follower that ends.
+/// Number of attempts of the hook after a switch, and of every other step of a follower that runs once.
 const ATTEMPTS: u32 = 5;
 const ENDLESS: u32 = u32::MAX;
 
@@ -361,7 +361,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Schedules the next attempt of a step. Returns the error if a follower that ends gives up.
+    /// Schedules the next attempt of a step. Returns the error if a follower that runs once gives up.
     fn fail(&mut self, step: Step, version: u64, error: Status, attempts: u32) -> Result<(), Status> {
         let Follow { releases, on_event, runs_once, .. } = self.follow;
         let earlier = self.troubles.remove(&(step, version));

@@ -3,8 +3,7 @@
 //! The table has a record for each file with names that the walk has not reached. If these names lie outside the
 //! directory, the record stays to the end. A record therefore takes only about 45 bytes and its name.
 //!
-//! The sender finds hard links, and names the first path in each further entry. The receiver then stores only two
-//! bits for an entry.
+//! The sender names the first path in each further entry. The receiver then stores only two bits for an entry.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
