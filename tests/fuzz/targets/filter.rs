@@ -1,10 +1,17 @@
 //! Reads arbitrary bytes as rsync's filter rules, and matches a path with them. Each merged file, also in a
 //! directory, has the same rules. An earlier rule must decide before all later ones, unless the list is cleared.
+//! Also reads the path as the flags of `-i` from a host.
 #![no_main]
 
 // The command has no library.
+#[path = "../../../crates/octopii-cli/src/rsync/error.rs"]
+#[expect(dead_code, reason = "the rules have only some of the errors")]
+mod error;
 #[path = "../../../crates/octopii-cli/src/rsync/filter.rs"]
 mod filter;
+#[path = "../../../crates/octopii-cli/src/rsync/flags.rs"]
+#[expect(dead_code, reason = "only the parser is fuzzed")]
+mod flags;
 #[path = "../../../crates/octopii-cli/src/rsync/pattern.rs"]
 mod pattern;
 
@@ -13,6 +20,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use filter::{Parser, Question};
+use flags::Flags;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
@@ -20,6 +28,8 @@ fuzz_target!(|data: &[u8]| {
     let mut parts = data[..data.len().min(1024)].splitn(2, |byte| *byte == b'\n');
     let (path, rules) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let path = Path::new(OsStr::from_bytes(&path[..path.len().min(128)]));
+    let flags = Flags::from(path.to_string_lossy().into_owned());
+    assert_eq!(Flags::from(flags.to_string()), flags);
     let read = |_: &Path| Ok(rules.to_vec());
     for modifiers in ["", "o-", "w", "C"] {
         let mut parser = Parser::new(false, false, &read);
