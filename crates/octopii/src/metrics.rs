@@ -68,7 +68,7 @@ pub struct Metrics {
     pub revocations: usize,
     /// Number of requests that each limit has refused or delayed.
     pub limit_hits: BTreeMap<&'static str, u64>,
-    /// The answers that this node gives to others, for a [`Verdict`].
+    /// The answers that this node gives to others, for a [`Verdict`](verdict::Verdict).
     #[doc(hidden)]
     pub answers: (NodeStatus, Report),
 }
