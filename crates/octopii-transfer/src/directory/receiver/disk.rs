@@ -338,9 +338,12 @@ impl ReceiverDisk {
         &mut self,
         outcomes: Vec<(PathBuf, Outcome)>,
     ) -> Vec<(PathBuf, EntryOutcome)> {
-        let record =
-            |(path, outcome): (PathBuf, _)| (self.root.within(&path).to_owned(), self.record(&path, outcome));
-        outcomes.into_iter().map(record).collect()
+        let mut settled = Vec::with_capacity(outcomes.len());
+        for (path, outcome) in outcomes {
+            let outcome = self.record(&path, outcome);
+            settled.push((self.root.within(&path).to_owned(), outcome));
+        }
+        settled
     }
 
     /// Records outcomes of entries, and returns them.
