@@ -36,7 +36,7 @@ const SLOW: u64 = 1 << 20;
 /// Time after which this rate is judged.
 const SLOW_FOR: Duration = Duration::from_secs(5);
 /// Maximum number of moves for a receiver that lags behind its suppliers. After that, its
-/// own link is the slow one.
+/// own link is the slow one, unless a supplier that it has left overtakes it.
 const TRIES: u32 = 2;
 /// Number of failed fetches after which a receiver no longer supplies others.
 const STRIKES: u32 = 3;
@@ -294,7 +294,7 @@ impl SupplierPlan {
         // The distance to a supplier that has finished cannot grow, however slowly it sends.
         let is_overtaken = own.left_as_slow.is_some_and(|left| self.receivers[left].verified > far_ahead);
         let tolerated = if is_overtaken { 0 } else { own.behind_then };
-        // A return needs no try, because the strikes of the supplier limit the returns.
+        // A return counts as a try, but is allowed without one: the strikes of the supplier limit the returns.
         (is_overtaken || own.lag_moves < TRIES) && supplier.verified > far_ahead + tolerated
     }
 
