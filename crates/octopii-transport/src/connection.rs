@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod bulk_state;
 pub(crate) mod credit;
+pub(crate) mod farewell;
 pub(crate) mod queue;
 pub(crate) mod sampler;
 pub(crate) mod slots;
@@ -60,6 +61,10 @@ pub(crate) struct State {
     instance: AtomicU64,
     /// The connection is in doubt while it has received fewer bytes than this.
     doubted_below: watch::Sender<u64>,
+    /// Held by the caller that dials in place of a connection in doubt.
+    pub(crate) redialling: tokio::sync::Mutex<()>,
+    /// Index behind the last stream of the peer that can have started a call.
+    pub(crate) first_unserved: AtomicU64,
     queues: [RequestQueue; StreamKind::ALL.len()],
     attached: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(crate) tcp: OnceLock<OverTcp>,
@@ -126,6 +131,8 @@ impl Connection {
             assumed_streams: limits.assumed_streams(),
             instance: AtomicU64::new(0),
             doubted_below: watch::Sender::new(0),
+            redialling: tokio::sync::Mutex::default(),
+            first_unserved: AtomicU64::new(0),
             queues: Default::default(),
             attached: OnceLock::new(),
             tcp: OnceLock::new(),
@@ -374,6 +381,19 @@ impl Connection {
 
     pub(crate) fn doubt_for_ever(&self) {
         self.state.doubted_below.send_replace(u64::MAX);
+    }
+
+    /// Records that a stream of the peer can start calls, for [`Endpoint::end_calls`](crate::Endpoint::end_calls).
+    #[doc(hidden)]
+    pub fn mark_served(&self, stream: &RecvStream) {
+        self.state.first_unserved.fetch_max(stream.index() + 1, Ordering::SeqCst);
+    }
+
+    /// Returns whether the peer has closed the connection, and has said that it started no call of this stream.
+    #[doc(hidden)]
+    pub fn was_unserved(&self, stream: &RecvStream) -> bool {
+        let first_unserved = self.inner.close_reason().as_ref().and_then(farewell::decode);
+        first_unserved.is_some_and(|first| stream.index() >= first)
     }
 
     /// Closes the connection and all its streams. The peer receives `reason`.

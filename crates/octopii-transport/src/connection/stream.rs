@@ -3,6 +3,8 @@
 //! The futures of streams lie at the bottom of every call, and the compiler limits the depth of a future. A deeper one
 //! would break programs that are near that limit, so the rare paths are boxed.
 
+use super::farewell;
+
 pub(crate) mod backlog;
 pub(crate) mod detours;
 pub(crate) mod quic_send;
@@ -98,6 +100,9 @@ const DEFAULT_PRIORITY: i32 = 0;
 const ABANDONED: u32 = 0;
 
 pub(crate) fn lost(e: &quinn::ConnectionError) -> StreamError {
+    if farewell::decode(e).is_some() {
+        return StreamError::ConnectionLost("closed by peer: the node is shutting down".to_owned());
+    }
     StreamError::ConnectionLost(e.to_string())
 }
 

@@ -2,6 +2,7 @@
 
 mod accept;
 mod acceptor;
+mod calls;
 pub(crate) mod connections;
 mod credentials;
 mod dial;
@@ -37,6 +38,7 @@ use crate::identity::public_key_of;
 use crate::identity::revocation::Authorities;
 use crate::join::JoinServer;
 use crate::pool::Pool;
+use crate::pool::names::MAX_ADDRESSES;
 use crate::pool::names::Names;
 use crate::socket::batch::Batching;
 use crate::socket::closed_ports::ClosedPorts;
@@ -143,6 +145,7 @@ impl Endpoint {
             bulk,
             monitor,
             closing: OnceLock::new(),
+            has_ended_calls: false.into(),
             ended: CancellationToken::new(),
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),
@@ -243,14 +246,25 @@ impl Endpoint {
     /// Returns the addresses that [`connect`](Self::connect) would try, in its order. There is at least one. Cancel-safe.
     #[doc(hidden)]
     pub async fn resolve(&self, address: &Address) -> Result<Vec<SocketAddr>, ConnectError> {
+        self.resolve_up_to(MAX_ADDRESSES, address).await
+    }
+
+    /// Like [`resolve`](Self::resolve), for a caller that can use more addresses.
+    #[doc(hidden)]
+    pub async fn resolve_up_to(
+        &self,
+        limit: usize,
+        address: &Address,
+    ) -> Result<Vec<SocketAddr>, ConnectError> {
         let Some(host) = address.host().map(str::to_owned) else { return Ok(Vec::from_iter(address.ip())) };
         let names = Arc::clone(&self.shared.names);
-        let mut found = self.dial(Box::pin(async move { names.addresses(&host).await })).await?;
+        let mut found = self.dial(Box::pin(async move { names.all_addresses(&host).await })).await?;
         // An address of the other family must not hide why the usable ones fail.
         let is_usable = |addr: &SocketAddr| dial::other_family(self.local_addr(), *addr).is_none();
         if found.iter().any(is_usable) {
             found.retain(is_usable);
         }
+        found.truncate(limit);
         Ok(found)
     }
 
@@ -281,7 +295,7 @@ impl Endpoint {
     pub fn disconnect(&self, addr: SocketAddr) {
         let live = self.shared.connections.live();
         for connection in live.iter().filter(|connection| connection.remote_addr() == canonical(addr)) {
-            connection.close("disconnected");
+            self.shared.close_connection(connection, "disconnected");
         }
     }
 

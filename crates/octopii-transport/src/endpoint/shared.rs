@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use super::acceptor::Dispatch;
 use super::credentials::Credentials;
 use super::tcp::Tcp;
 use crate::bulk::Bulk;
+use crate::connection::farewell;
 use crate::endpoint::connections::Connections;
 use crate::endpoint::port::Port;
 use crate::join::JoinServer;
@@ -38,6 +40,8 @@ pub(crate) struct Shared {
     /// Cancelled when the endpoint begins to close, or its runtime ends.
     pub(super) ended: CancellationToken,
     pub(super) closed: tokio::sync::OnceCell<()>,
+    /// Whether the server of the application starts no more calls.
+    pub(super) has_ended_calls: AtomicBool,
     pub(super) node_id: NodeId,
     pub(super) cluster: ClusterId,
     pub(super) join_server: Option<JoinServer>,
@@ -81,9 +85,23 @@ impl Shared {
     /// Closes all connections. Returns those that were open before the first call.
     fn disconnect(&self) -> &[Connection] {
         let open = self.closing.get_or_init(|| self.connections.live());
-        self.quic.close(0u32.into(), b"the node is shutting down");
+        let reason = "the node is shutting down";
+        open.iter().for_each(|connection| self.close_connection(connection, reason));
+        self.quic.close(0u32.into(), reason.as_bytes());
         self.ended.cancel();
         open
+    }
+
+    pub(super) fn close_connection(&self, connection: &Connection, reason: &str) {
+        // quinn would forget why the connection has ended.
+        if connection.is_closed() {
+            return;
+        }
+        if !self.has_ended_calls.load(Ordering::SeqCst) {
+            return connection.close(reason);
+        }
+        let first_unserved = connection.state().first_unserved.load(Ordering::SeqCst);
+        connection.quic().close(farewell::encode(first_unserved), reason.as_bytes());
     }
 
     /// Closes the connections, waits until the peers have confirmed it, and frees the port.

@@ -90,7 +90,7 @@ const MAX_NAMES: usize = 4096;
 const LOOK_UPS: usize = 4;
 
 /// Maximum number of addresses of one name that are dialled, and that are read from an answer.
-const MAX_ADDRESSES: usize = 8;
+pub(crate) const MAX_ADDRESSES: usize = 8;
 const MAX_ANSWER: usize = 64;
 
 /// Time without an answer after which the next address is dialled (RFC 8305 recommends 250 ms).
@@ -237,6 +237,13 @@ impl Names {
     /// Resolves `HOST:PORT` to at most eight addresses, alternating between IPv6 and IPv4. Cancel-safe: the
     /// look-up continues for other callers.
     pub(crate) async fn addresses(self: &Arc<Self>, host: &str) -> Result<Vec<SocketAddr>, ConnectError> {
+        let mut addresses = self.all_addresses(host).await?;
+        addresses.truncate(MAX_ADDRESSES);
+        Ok(addresses)
+    }
+
+    /// Like [`addresses`](Self::addresses), with all that were read from the answer.
+    pub(crate) async fn all_addresses(self: &Arc<Self>, host: &str) -> Result<Vec<SocketAddr>, ConnectError> {
         let patience = Instant::now() + NEXT_AFTER;
         loop {
             match self.ask(host) {
@@ -407,14 +414,13 @@ fn in_turn(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
             other.push_back(addr);
         }
     }
-    while ordered.len() < MAX_ADDRESSES && !(first.is_empty() && other.is_empty()) {
+    while !(first.is_empty() && other.is_empty()) {
         for queue in [&mut first, &mut other] {
             if let Some(addr) = queue.pop_front().filter(|addr| !ordered.contains(addr)) {
                 ordered.push(addr);
             }
         }
     }
-    ordered.truncate(MAX_ADDRESSES);
     ordered
 }
 
@@ -454,7 +460,7 @@ mod tests {
         let v6 = |n: u16| SocketAddr::from(([1, 0, 0, 0, 0, 0, 0, 1], n));
         let found = [v6(1), v6(2), v6(2), v6(3), v4(1), v4(2)];
         assert_eq!(in_turn(found.into_iter()), [v6(1), v4(1), v6(2), v4(2), v6(3)]);
-        assert_eq!(in_turn((0..100).map(v4)).len(), MAX_ADDRESSES);
+        assert_eq!(in_turn((0..100).map(v4)).len(), MAX_ANSWER);
         assert!(in_turn(std::iter::empty()).is_empty());
     }
 }

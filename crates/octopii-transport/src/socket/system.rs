@@ -69,7 +69,7 @@ impl SystemSocket {
         let ports = closed_ports.clone();
         let reading_errors = async move {
             let read = || {
-                errors::read(&failing, &ports, None);
+                errors::read(&failing, &ports);
                 Err(ErrorKind::WouldBlock.into())
             };
             failing.async_io(Interest::ERROR, read).await
@@ -95,7 +95,7 @@ impl SystemSocket {
                 // The queue of the network device has dropped the datagram. That is ordinary loss.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => return Ok(()),
                 Err(error) if error.kind() != ErrorKind::WouldBlock => {
-                    errors::read(socket, &self.closed_ports, Some(error));
+                    errors::read(socket, &self.closed_ports);
                 }
                 sent => return sent,
             }
@@ -132,7 +132,7 @@ impl AsyncUdpSocket for SystemSocket {
         while self.io.poll_recv_ready(cx)?.is_ready() {
             match self.io.try_io(Interest::READABLE, || self.state.recv((&self.io).into(), bufs, meta)) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => errors::read(&self.io, &self.closed_ports, Some(error)),
+                Err(_) => errors::read(&self.io, &self.closed_ports),
                 Ok(count) => {
                     let longest = meta[..count].iter().fold(1, |longest, it| it.len.max(longest));
                     self.buffers.store((RECEIVE_STEP / longest).max(1), Relaxed);
@@ -197,33 +197,54 @@ impl UdpPoller for Room {
 
 #[cfg(target_os = "linux")]
 mod errors {
-    use std::mem::MaybeUninit;
+    use std::net::SocketAddr;
+    use std::os::fd::AsRawFd;
 
-    use socket2::{Domain, SockRef, Socket, Type};
+    use nix::sys::socket::ControlMessageOwned::{Ipv4RecvErr, Ipv6RecvErr};
+    use nix::sys::socket::{MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
 
     use super::{ClosedPorts, UdpSocket, io};
 
+    /// Room for the cause of an error, and for the other control messages that quinn has asked for.
+    #[repr(align(8))]
+    struct Control([u8; 512]);
+
     pub(super) fn enable(socket: &UdpSocket) -> io::Result<()> {
-        // A new state changes other options of its socket, which quinn's version does not expect.
-        let spare = Socket::new(Domain::for_address(socket.local_addr()?), Type::DGRAM, None)?;
-        quinn_udp::UdpSocketState::new((&spare).into())?.enable_transport_errors(socket.into())
+        if socket.local_addr()?.is_ipv6() {
+            setsockopt(socket, sockopt::Ipv6RecvErr, &true)?;
+        }
+        // A socket on `[::]` has peers of both families.
+        Ok(setsockopt(socket, sockopt::Ipv4RecvErr, &true)?)
     }
 
-    /// Empties the queue of errors, and reports the closed ports. `taken` is the error that a call has just returned.
+    /// Empties the queue of errors, and reports the closed ports.
     ///
-    /// Safe code can read only the destination of an entry. Its cause is the pending error of the socket, which the kernel
-    /// sets again for each entry. If another thread takes that error first, the report is lost.
-    pub(super) fn read(socket: &UdpSocket, closed_ports: &ClosedPorts, mut taken: Option<io::Error>) {
-        let socket = SockRef::from(socket);
-        let mut quoted = [MaybeUninit::uninit()];
-        while let cause = socket.take_error().ok().flatten().or(taken.take())
-            && let Ok((_, destination)) = socket.recv_from_with_flags(&mut quoted, libc::MSG_ERRQUEUE)
-        {
+    /// Each entry carries its own cause. The error that a call returns belongs to the newest entry, so it proves nothing about others.
+    pub(super) fn read(socket: &UdpSocket, closed_ports: &ClosedPorts) {
+        let mut control = Control([0; _]);
+        while let Ok(entry) = recvmsg::<SockaddrStorage>(
+            socket.as_raw_fd(),
+            &mut [],
+            Some(&mut control.0),
+            MsgFlags::MSG_ERRQUEUE,
+        ) {
             // An unreachable network or too large a datagram says nothing about the peer's process.
-            let is_refused = cause.is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
-            if let Some(addr) = destination.as_socket().filter(|_| is_refused) {
-                closed_ports.report(addr);
+            let is_refused = entry.cmsgs().into_iter().flatten().any(|message| match message {
+                Ipv4RecvErr(cause, _) | Ipv6RecvErr(cause, _) => {
+                    cause.ee_errno == libc::ECONNREFUSED.unsigned_abs()
+                }
+                _ => false,
+            });
+            if is_refused && let Some(destination) = entry.address.as_ref().and_then(socket_addr) {
+                closed_ports.report(destination);
             }
+        }
+    }
+
+    fn socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
+        match address.as_sockaddr_in() {
+            Some(v4) => Some((*v4).into()),
+            None => address.as_sockaddr_in6().map(|v6| (*v6).into()),
         }
     }
 }
@@ -237,7 +258,7 @@ mod errors {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub(super) fn read(_: &UdpSocket, _: &ClosedPorts, _: Option<io::Error>) {}
+    pub(super) fn read(_: &UdpSocket, _: &ClosedPorts) {}
 }
 
 #[cfg(test)]
@@ -324,28 +345,17 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs IPv6: just system-tests"]
-    async fn oversized_datagram_is_no_closed_port() {
+    async fn refusal_of_another_port_does_not_explain_an_earlier_error() {
         let own = socket("[::1]:0").unwrap();
-        let peer = socket("[::1]:0").unwrap();
+        let live = socket("[::1]:0").unwrap();
+        let (_held, closed) = closed_port("[::1]:0");
+        let raw = SockRef::from(&*own.io);
         // Together with its headers, this exceeds the MTU of the loopback device.
-        send(&own, peer.local_addr().unwrap(), &vec![0; 65_500]);
-        errors::read(&own.io, &own.closed_ports, None);
-        assert!(timeout(Duration::from_millis(20), own.closed_ports.take()).await.is_err());
-    }
-
-    #[tokio::test]
-    async fn only_a_refusal_is_a_closed_port() {
-        let (own, (_held, closed)) = (socket("127.0.0.1:0").unwrap(), closed_port("127.0.0.1:0"));
-        for (cause, is_reported) in
-            [(ErrorKind::NetworkUnreachable, false), (ErrorKind::ConnectionRefused, true)]
-        {
-            send(&own, closed, b"lost");
-            // Loopback produces only refusals, so the test replaces the cause.
-            let taking =
-                own.io.async_io(Interest::ERROR, || own.io.take_error()?.ok_or(ErrorKind::WouldBlock.into()));
-            timeout(PATIENCE, taking).await.unwrap().unwrap();
-            errors::read(&own.io, &own.closed_ports, Some(cause.into()));
-            assert_eq!(own.closed_ports.wait_for(closed).now_or_never().is_some(), is_reported, "{cause}");
+        raw.send_to(&vec![0; 65_500], &live.local_addr().unwrap().into()).unwrap_err();
+        raw.send_to(b"lost", &closed.into()).unwrap();
+        tokio::select! {
+            byte = receive(&own) => panic!("the error arrived as the datagram {byte}"),
+            taken = timeout(PATIENCE, own.closed_ports.take()) => assert_eq!(taken, Ok([closed].into())),
         }
     }
 

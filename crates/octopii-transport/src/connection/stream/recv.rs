@@ -53,6 +53,11 @@ impl RecvStream {
         Self { _in_use: Some(in_use), account: Some(account), ..self }
     }
 
+    /// Returns the number of streams that the same side has opened before this one.
+    pub(crate) fn index(&self) -> u64 {
+        self.inner.id().index()
+    }
+
     /// Reports to the peer how far this side has read. The counterpart of [`SendStream::set_bulk`](crate::SendStream::set_bulk).
     pub fn set_bulk(&mut self) {
         if let Some(account) = &mut self.account {
