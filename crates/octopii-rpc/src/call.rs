@@ -1,6 +1,9 @@
 //! Calls in the form that handlers and middleware receive: any shape, with bodies as bytes.
 
 pub(crate) mod context;
+pub(crate) mod extensions;
+pub(crate) mod intercept;
+pub(crate) mod span;
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -8,9 +11,11 @@ use std::task::{Poll, ready};
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt};
 use serde::de::DeserializeOwned;
 
+use crate::status::Code;
 use crate::wire::body::Format;
 use crate::{Context, Status};
 
@@ -74,7 +79,7 @@ impl std::fmt::Debug for Reply {
 /// Unread requests stay in the flow-control windows of the connection, so a slow handler slows its caller
 /// down.
 pub struct Requests<T> {
-    inner: BoxStream<'static, Result<Bytes, Status>>,
+    inner: Fuse<BoxStream<'static, Result<Bytes, Status>>>,
     format: Format,
     decoded: PhantomData<fn() -> T>,
 }
@@ -87,7 +92,7 @@ impl<T> std::fmt::Debug for Requests<T> {
 
 impl<T: DeserializeOwned> Requests<T> {
     pub(crate) fn new(inner: BoxStream<'static, Result<Bytes, Status>>, format: Format) -> Self {
-        Self { inner, format, decoded: PhantomData }
+        Self { inner: inner.fuse(), format, decoded: PhantomData }
     }
 
     /// Returns the next request, or `None` after the caller has finished. Cancel-safe.
@@ -107,4 +112,8 @@ impl<T: DeserializeOwned> Stream for Requests<T> {
         let format = self.format;
         Poll::Ready(item.map(|item| Ok(format.decode(&item?)?)))
     }
+}
+
+pub(crate) fn late() -> Status {
+    Status::new(Code::DeadlineExceeded, "the handler exceeded the deadline")
 }

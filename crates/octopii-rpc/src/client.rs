@@ -1,9 +1,13 @@
 //! Client for the methods of peers.
 //!
-//! A unary call passes these modules in order: `retry`, `attempt`, and then `lane` or `own_stream`.
+//! A unary call passes these modules in order: `unary`, `retry` or `balance`, `attempt`, and then `lane` or `own_stream`.
 
 mod attempt;
+mod balance;
+mod inquiry;
 mod lane;
+pub(crate) mod layers;
+mod open;
 mod options;
 mod own_stream;
 mod prepared;
@@ -11,24 +15,31 @@ mod retry;
 mod schema;
 mod stream;
 mod typed;
+mod unary;
 
+use std::any::Any;
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
-use octopii_transport::{Address, Connection, Endpoint, StreamKind};
+use octopii_transport::{Connection, Endpoint, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::attempt::Attempt;
+pub use self::balance::{Registry, Servers, changing_servers};
 use self::lane::Lanes;
+use self::layers::CallService;
 pub use self::options::{CallOptions, ClientOptions, RetryPolicy};
 use self::prepared::Progress;
 use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
 use self::typed::{CallTypes, TypedRequest};
-use crate::codec::{Reencode, reencode};
+use self::unary::{Answered, Outbound};
+use crate::evolution::MethodTypes;
 use crate::reflection::explore;
 use crate::wire::body::Format;
+use crate::wire::body::ReaderId;
 use crate::{Code, CodecError, Encoding, Status};
 
 /// Calls methods of peers. Clones are cheap, and share retry budget and lanes. Calls can be awaited on any
@@ -41,7 +52,9 @@ pub struct Client {
     endpoint: Endpoint,
     kind: StreamKind,
     shared: Arc<ClientShared>,
-    reencode: Option<Reencode>,
+    /// The types of the next call, if `service!` makes it.
+    declared: Option<&'static MethodTypes>,
+    layers: Option<CallService>,
 }
 
 #[derive(Debug)]
@@ -49,6 +62,8 @@ struct ClientShared {
     options: ClientOptions,
     budget: RetryBudget,
     lanes: Lanes,
+    /// See [`Client::keep_alive`].
+    owner: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
 impl Client {
@@ -63,20 +78,35 @@ impl Client {
         Self {
             endpoint: endpoint.clone(),
             kind,
-            shared: Arc::new(ClientShared { options, budget, lanes: Lanes::default() }),
-            reencode: None,
+            shared: Arc::new(ClientShared {
+                options,
+                budget,
+                lanes: Lanes::default(),
+                owner: OnceLock::new(),
+            }),
+            declared: None,
+            layers: None,
         }
     }
 
-    /// For `service!`. Returns a client that refuses responses with a field that `Resp` drops from serde's
-    /// buffer.
+    /// For `service!`. Returns a client that can tell whether another version of these types loses a field.
     #[doc(hidden)]
     #[must_use]
-    pub fn verifying<Resp: Serialize + DeserializeOwned>(&self) -> Self {
-        Self { reencode: Some(reencode::<Resp>), ..self.clone() }
+    pub fn declaring(&self, types: &'static MethodTypes) -> Self {
+        Self { declared: Some(types), ..self.clone() }
     }
 
-    /// Calls `method` at `addr` with a typed request and response.
+    /// Keeps `runtime` as long as this client or one of its clones exists.
+    #[doc(hidden)]
+    pub fn keep_alive(&self, runtime: impl Any + Send + Sync) {
+        self.shared.owner.get_or_init(|| Box::new(runtime));
+    }
+
+    fn response_format(&self, encoding: Encoding, reader: Option<ReaderId>) -> Format {
+        Format { encoding, reader, reencode: self.declared.map(|types| types.response.reencode) }
+    }
+
+    /// Calls `method` with a typed request and response, at an address or at one of several [`Servers`].
     ///
     /// The first call of a method on a connection also exchanges types with the peer. If the peer would decode
     /// another value, the call fails before the handler starts. For example, `&700` is an `i32`, but the method
@@ -99,7 +129,7 @@ impl Client {
     /// Dropping the future cancels the handler.
     pub async fn call<Req, Resp>(
         &self,
-        addr: impl Into<Address>,
+        addr: impl Into<Servers>,
         method: &str,
         request: &Req,
         options: impl Into<CallOptions>,
@@ -108,17 +138,23 @@ impl Client {
         Req: Serialize + Sync + ?Sized,
         Resp: DeserializeOwned,
     {
-        let prepared = &self.prepare(options.into(), Progress::default());
-        let encoding = prepared.options.encoding;
+        let options = options.into();
+        let encoding = options.encoding;
         let encoded = encoding.encode(&request);
         let typed = TypedRequest { value: &request, bincode: &encoded };
         let types = CallTypes { request: Some(typed), response: explore::<Resp> };
         let request = self.first_body(encoding, &encoded)?;
         let types = self.checks(encoding).then_some(types);
-        let response =
-            Attempt { client: self, method, request, prepared, types }.with_retries(addr.into()).await;
-        let format = Format { encoding, reader: prepared.reader(), reencode: self.reencode };
-        format.decode(&response?).map_err(|e| malformed(&e))
+        let call = Outbound { servers: &addr.into(), method, request, types };
+        let Answered { body, reader, inquiry } = self.unary(call, options).await?;
+        let format = self.response_format(encoding, reader);
+        let error = match format.decode(&body) {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let Some(inquiry) = inquiry else { return Err(malformed(&error)) };
+        let reduced = inquiry.reduce(body, error).await?;
+        format.decode(&reduced).map_err(|error| malformed(&error))
     }
 
     /// Returns the body of a request before the check of its types. The check decides about a request that
@@ -140,15 +176,13 @@ impl Client {
     /// [`call`](Self::call).
     pub async fn call_raw(
         &self,
-        addr: impl Into<Address>,
+        addr: impl Into<Servers>,
         method: &str,
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        let prepared = &self.prepare(options.into(), Progress::default());
-        Attempt { client: self, method, request: &request, prepared, types: None }
-            .with_retries(addr.into())
-            .await
+        let call = Outbound { servers: &addr.into(), method, request: &request, types: None };
+        Ok(self.unary(call, options.into()).await?.body)
     }
 
     /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw). Sends the
@@ -160,7 +194,7 @@ impl Client {
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        let prepared = &self.prepare(options.into(), Progress::on_connection());
+        let prepared = &self.prepare(method, options.into(), Progress::on_connection());
         let attempt = Attempt { client: self, method, request: &request, prepared, types: None };
         prepared.within(self.endpoint.executor(), method, attempt.in_turn(connection, false)).await
     }

@@ -208,8 +208,16 @@ impl SelfDescribing {
         if before == after {
             return Ok(None);
         }
-        let found = Limits::STORED.run(|level| self_describing::find_loss(before, after, level));
+        let found = Limits::STORED.run(|level| self_describing::find_loss(before, after, false, level));
         found.map_err(cannot_decode)?.map_err(cannot_decode)
+    }
+
+    /// Returns whether `whole` has every field of `part`, with the same value.
+    pub(crate) fn contains(whole: &[u8], part: &[u8]) -> bool {
+        matches!(
+            Limits::STORED.run(|level| self_describing::find_loss(part, whole, true, level)),
+            Ok(Ok(None))
+        )
     }
 
     /// Removes the fields that the type `root` of [`describe`](crate::internal::describe) lacks. Also returns the first variant

@@ -46,6 +46,7 @@ pub fn decode(data: &[u8]) {
 fn request(frame: Bytes) {
     let Ok(RequestFrame { head, body }) = RequestFrame::decode(frame) else { return };
     let same = Head {
+        wants_confirmation: head.wants_confirmation,
         method: head.method.as_str(),
         shape: head.shape,
         encoding: head.encoding,
@@ -134,6 +135,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut metadata = Metadata::new();
     metadata.insert("tenant", "acme").expect("a valid entry");
     let head = Head {
+        wants_confirmation: true,
         method: "bank.balance",
         shape: crate::Shape::Bidirectional,
         encoding: crate::Encoding::Json,

@@ -1,4 +1,8 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
 
+pub use octopii_macros::service;
+
+pub use crate::client::{Registry, changing_servers};
+pub use crate::evolution::{MethodTypes, find_lost_field};
 pub use crate::reflection::describe;
-pub use crate::status::{caller_revoked, is_caller_revoked};
+pub use crate::status::{caller_revoked, dial_status, is_caller_revoked};

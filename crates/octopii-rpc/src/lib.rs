@@ -2,8 +2,8 @@
 //!
 //! - [`Router`] contains handlers by method name. [`Server`] runs them, and [`Client`] calls them. Requests
 //!   and responses are single messages or streams. A slow call or a bulk transfer never blocks other calls.
-//! - [`service!`] generates a trait for the server and a typed client from one definition.
-//! - [`Router::layer`] and [`Client::channel`] connect `tower` middleware. [`Router::with_reflection`] lets
+//! - [`service!`] generates a trait for the server and a typed client from one definition. [`Servers`] spreads its calls.
+//! - [`Router::layer`] and [`Client::layer`] connect `tower` middleware. [`Router::with_reflection`] lets
 //!   callers list the methods and their types.
 //! - [`Messenger`] sends one-way messages. It waits until the application of the peer has taken the message.
 //! - [`Status`] is the error of a call. Its [`Code`] and its [`Advice`] state whether to retry.
@@ -21,14 +21,16 @@ mod call;
 mod client;
 mod codec;
 mod compat;
+mod evolution;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
 #[doc(hidden)]
 pub mod internal;
 mod message;
-mod middleware;
+pub mod middleware;
 mod reflection;
+mod released_text;
 mod router;
 mod server;
 mod service;
@@ -37,8 +39,9 @@ mod status;
 mod wire;
 
 pub use call::context::{Cancellation, Context};
+pub use call::extensions::Extensions;
 pub use call::{Body, Reply, Request, Requests, ResponseStream};
-pub use client::{CallOptions, Client, ClientOptions, Responses, RetryPolicy, Sender, Upload};
+pub use client::{CallOptions, Client, ClientOptions, Responses, RetryPolicy, Sender, Servers, Upload};
 pub use codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 pub use codec::{Bincode, Codec, CodecError, Encoding, Json, SelfDescribing};
 pub use message::{Message, Messenger, MessengerOptions};

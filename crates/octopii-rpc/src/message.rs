@@ -14,6 +14,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
+use crate::status::dial_status;
 use crate::wire::{REFUSED, RESPONSE_OVERHEAD, Response, failure_frame, response_head};
 use crate::{Code, Status};
 
@@ -130,7 +131,8 @@ impl Messenger {
     pub async fn send(&self, addr: SocketAddr, payload: Bytes, deadline: Duration) -> Result<(), Status> {
         let exchange = async {
             let unsent = |e: &dyn std::fmt::Display| Status::new(Code::Unavailable, e.to_string());
-            let connection = self.endpoint.connect(addr).await.map_err(|e| unsent(&e))?;
+            let connection =
+                self.endpoint.connect(addr).await.map_err(|e| dial_status(&self.endpoint, &e))?;
             let (mut send, mut recv) = connection.open(StreamKind::Message).await.map_err(|e| unsent(&e))?;
             // If the write fails, the answer contains the reason, or is missing.
             if send.write_frame(&payload).await.is_ok() {

@@ -1,4 +1,6 @@
-//! Integration of `tower`: layers around handlers, and peers as services.
+//! What a `tower` layer needs, for [`Router::layer`] around handlers and [`Client::layer`] around calls.
+//!
+//! For a check or a change before a call, [`Router::intercept`] and [`Client::intercept`] are shorter.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,12 +8,19 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+pub use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt};
 use octopii_transport::Address;
 use parking_lot::Mutex;
-use tower_layer::Layer;
-use tower_service::Service;
+use tokio::time::sleep_until;
+pub use tower_layer::{Layer, layer_fn};
+pub use tower_service::Service;
 
+use crate::call::context::{Context, Inherited};
+use crate::call::intercept::Intercept;
+use crate::call::{late, span};
+pub use crate::client::layers::{CallService, OutgoingCall};
 use crate::router::{Handler, Replying};
 use crate::{CallOptions, Client, Reply, Request, Router, Status};
 
@@ -39,7 +48,7 @@ impl Service<Request> for HandlerService {
     fn call(&mut self, request: Request) -> Self::Future {
         let call = request.context.cancellation.clone();
         call.start_run();
-        let replying = (self.handler)(request);
+        let replying = in_scope(&self.handler, request);
         let mut is_refused = false;
         let convert = move |status: Status| {
             let status = status.of_handler();
@@ -50,6 +59,47 @@ impl Service<Request> for HandlerService {
         };
         Box::pin(async move { map_errors(replying.await, convert) })
     }
+}
+
+/// Starts a handler with the deadline, the trace and the extensions that a layer has left in its context.
+fn in_scope(handler: &Handler, mut request: Request) -> Replying {
+    let context = &mut request.context;
+    // There is none if the layer has moved the call to a task of its own.
+    let outer = Inherited::current();
+    let is_shorter = outer.as_ref().is_none_or(|outer| context.deadline < outer.deadline);
+    if let Some(outer) = outer {
+        context.deadline = context.deadline.min(outer.deadline);
+        span::record_trace(&context.span, context.trace.filter(|_| context.trace != outer.trace));
+    }
+    let inherited = context.inherited();
+    let mut replying = inherited.enter(|| handler(request));
+    // The server enforces the original deadline, and a timer costs more than a small call.
+    let mut timer = is_shorter.then(|| Box::pin(sleep_until(inherited.deadline)));
+    let mut is_late =
+        move |cx: &mut TaskContext<'_>| timer.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready());
+    Box::pin(async move {
+        let replying = std::future::poll_fn(|cx| match is_late(cx) {
+            true => Poll::Ready(Err(late())),
+            false => inherited.enter(|| replying.poll_unpin(cx)),
+        });
+        let mut responses = match replying.await? {
+            Reply::Stream(responses) => responses,
+            whole => return Ok(whole),
+        };
+        let mut has_ended = false;
+        let next = move |cx: &mut TaskContext<'_>| {
+            if has_ended {
+                return Poll::Ready(None);
+            }
+            has_ended = is_late(cx);
+            if has_ended {
+                Poll::Ready(Some(Err(late())))
+            } else {
+                inherited.enter(|| responses.poll_next_unpin(cx))
+            }
+        };
+        Ok(Reply::Stream(futures_util::stream::poll_fn(next).boxed()))
+    })
 }
 
 /// Converts the failure of a call, or the failures in its stream of responses.
@@ -71,6 +121,8 @@ impl Router {
     /// reply. The server clones the service for each call and waits until it is ready, within the deadline of
     /// the call. A [`Status`] in a boxed error stays unchanged.
     ///
+    /// An earlier deadline, a trace and extensions that the layer sets in the [`Context`] reach the handler and its nested calls.
+    ///
     /// A layer can refuse a call with a [retryable](crate::Code::is_retryable) code until it starts the
     /// handler. After that, the caller receives [`Code::Unknown`](crate::Code::Unknown) instead, unless the
     /// handler has refused the call too.
@@ -86,6 +138,25 @@ impl Router {
             *method = layered(service);
         }
         self
+    }
+
+    /// Runs `check` before every handler registered so far, as a [layer](Self::layer). It can change the context, and its error
+    /// refuses the call.
+    ///
+    /// ```
+    /// # use octopii_rpc::{Code, Router, Status};
+    /// # let mut router = Router::new();
+    /// router.intercept(|context| match context.metadata.get_str("tenant") {
+    ///     Some("blue") => Ok(()),
+    ///     _ => Err(Status::new(Code::PermissionDenied, "this server has only the tenant blue")),
+    /// });
+    /// ```
+    pub fn intercept(
+        &mut self,
+        check: impl Fn(&mut Context) -> Result<(), Status> + Send + Sync + 'static,
+    ) -> &mut Self {
+        let check = Arc::new(move |request: &mut Request| check(&mut request.context));
+        self.layer(layer_fn(|inner| Intercept { inner, check: check.clone() }))
     }
 }
 
@@ -108,6 +179,10 @@ where
                 service.call(request).await.map_err(Into::into)
             };
             let convert = move |status: Status| {
+                if status.is_nested() {
+                    // The layer may have forwarded the call.
+                    call.decide_effect(true);
+                }
                 if call.runs() > before { status.after_start() } else { status.into_own() }
             };
             map_errors(replying.await, convert)

@@ -1,7 +1,8 @@
 //! Reflection: descriptions of the methods of a server.
 //!
 //! Each question about types has one answer. Does bincode carry this value to that type: `reflection/value.rs`.
-//! Does it carry every value of a type: `reflection/compare.rs`. Did a type keep all of a value:
+//! Does it carry every value of a type: `reflection/compare.rs`. Do names carry them: `reflection/growth.rs`.
+//! Did a type keep all of a value:
 //! `codec/self_describing/loss.rs`. What remains for an older type: `codec/self_describing/narrow.rs`. `codec/position.rs` follows a
 //! description for them. Two callers have their own rules: `Replicated` for stored data, and `octopii call` for
 //! JSON.
@@ -12,6 +13,7 @@
 
 mod compare;
 mod explore;
+mod growth;
 mod probe;
 mod render;
 mod run;
@@ -24,13 +26,16 @@ use serde::{Deserialize, Serialize};
 
 use self::compare::TypeMismatch;
 use self::explore::TypeList;
+use self::growth::Growth;
 pub(crate) use self::probe::explore;
 pub(crate) use self::run::ProbeFn;
 pub(crate) use self::value::Fit;
 use crate::Shape;
 use crate::codec::Writable;
+use crate::codec::position::At;
 use crate::codec::position::Types;
 use crate::codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
+use crate::codec::{CodecError, SelfDescribing};
 
 /// Method that lists all methods, including itself. It takes no request and returns a `Vec<MethodInfo>`.
 pub const METHODS: &str = "octopii.methods";
@@ -42,6 +47,10 @@ pub(crate) const SCHEMA: &str = "octopii.schema";
 /// Like [`SCHEMA`], but also takes the caller's response type as an encoded [`Layout`]. Returns the id of that
 /// type too, if the method is typed.
 pub(crate) const TYPES: &str = "octopii.types";
+
+/// Takes a method, one of its responses, and the part of it that the caller's type keeps. Fails if that part is too little.
+/// Returns whether the service is extensible.
+pub(crate) const KEEPS: &str = "octopii.keeps";
 
 /// Description of a method.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,16 +84,12 @@ pub struct MethodInfo {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TypeProbes {
     request: Option<ProbeFn>,
-    response: Option<ProbeFn>,
+    pub(crate) response: Option<ProbeFn>,
 }
 
 impl TypeProbes {
     pub(crate) fn set_request<Req: DeserializeOwned>(&mut self) {
         self.request = Some(explore::<Req>);
-    }
-
-    pub(crate) fn set_response<Resp: DeserializeOwned>(&mut self) {
-        self.response = Some(explore::<Resp>);
     }
 
     /// Adds the types to `info`, and subtracts their cost from `left`. Does nothing if `left` is used up.
@@ -143,7 +148,7 @@ pub(crate) fn request_fits(method: &MethodInfo, request: &dyn Writable) -> Resul
     value::fit(Types(&method.types), expected, request, "the request")
 }
 
-/// A response type, as bincode decodes it.
+/// A type, as bincode decodes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layout {
     types: Vec<TypeInfo>,
@@ -166,6 +171,23 @@ impl Layout {
     /// Compares a response with this type.
     pub(crate) fn fit(&self, response: &dyn Writable) -> Result<Fit, TypeMismatch> {
         value::fit(Types(&self.types), self.root, response, "the response")
+    }
+
+    /// Returns the type `root` of a method from [`SCHEMA`], if the peer has described it.
+    pub(crate) fn of_peer(method: &MethodInfo, root: Option<u32>) -> Option<Self> {
+        root.map(|root| Self { types: method.types.clone(), root })
+    }
+
+    /// Checks that this type reads the self-describing values of `writer`. Returns whether those have fields that it lacks.
+    pub(crate) fn reads(&self, writer: &Self, may_skip: bool) -> Result<bool, TypeMismatch> {
+        let mut growth = Growth::new(Types(&self.types), Types(&writer.types), may_skip);
+        growth.compare(At::Type(self.root), At::Type(writer.root), "the response", 0)?;
+        Ok(growth.has_new_fields)
+    }
+
+    /// Returns a self-describing value without the fields that this type lacks.
+    pub(crate) fn narrow(&self, value: &[u8]) -> Result<Vec<u8>, CodecError> {
+        SelfDescribing::narrow(value, &self.types, self.root).map(|(narrowed, _)| narrowed)
     }
 
     /// Compares this type with the response of a method from [`SCHEMA`].

@@ -2,6 +2,7 @@
 
 pub(crate) mod compute_score;
 mod describe;
+mod raw_name;
 
 use std::any::type_name;
 use std::collections::BTreeMap;
@@ -169,9 +170,9 @@ impl Router {
         F: Fn(Request) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Reply, Status>> + Send + 'static,
     {
-        let handler: Handler = Arc::new(move |request| {
-            request.context.announce_start();
-            Box::pin(handler(request))
+        let handler: Handler = Arc::new(move |request| match request.context.announce_start() {
+            Ok(()) => Box::pin(handler(request)),
+            Err(status) => Box::pin(async { Err(status) }),
         });
         self.insert(method.into(), shape, handler);
         self
@@ -189,7 +190,8 @@ impl Router {
     pub(crate) fn check_rights(&self, method: &str, rights: &Rights) -> Result<(), Status> {
         if rights.is_limited() {
             let default = if method.starts_with("octopii.") { Right::Unlimited } else { Right::Call };
-            rights.check(self.required.get(method).copied().unwrap_or(default))?;
+            let required = self.required.get(method).or_else(|| self.required.get(&raw_name::strip(method)?));
+            rights.check(required.copied().unwrap_or(default))?;
         }
         Ok(())
     }
@@ -243,9 +245,10 @@ impl Router {
             Box::pin(async move {
                 let (handler, bodies) = &*shared;
                 let Context { encoding, reader, .. } = request.context;
-                let format = Format { encoding, reader, reencode: bodies.reencode_request.get().copied() };
-                let (context, taken) = take(format, request)?;
-                context.announce_start();
+                let reencode = bodies.declared.get().map(|types| types.request.reencode);
+                let format = Format { encoding, reader, reencode };
+                let (context, taken) = take(format, request).map_err(Status::declined)?;
+                context.announce_start()?;
                 give(bodies, format, handler(context, taken).await?)
             })
         });
@@ -268,10 +271,19 @@ impl Router {
         self.methods.keys().map(String::as_str)
     }
 
-    pub(crate) fn method(&self, name: &str, shape: Shape) -> Result<&Method, Status> {
-        let method = self.methods.get(name).ok_or_else(|| {
-            Status::new(Code::Unimplemented, format!("there is no method {:?}", Brief(name)))
-        })?;
+    /// Finds a method, and sets `name` to its registered form. Rights and middleware thus see one name for each method.
+    pub(crate) fn method(&self, name: &mut String, shape: Shape) -> Result<&Method, Status> {
+        let method = match self.methods.get(name) {
+            Some(method) => method,
+            None => {
+                let unknown =
+                    || Status::new(Code::Unimplemented, format!("there is no method {:?}", Brief(name)));
+                let method =
+                    raw_name::add(name).and_then(|raw| self.methods.get(&raw)).ok_or_else(unknown)?;
+                name.clone_from(&method.info.name);
+                method
+            }
+        };
         if method.shape == shape {
             Ok(method)
         } else {

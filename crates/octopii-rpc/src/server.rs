@@ -81,6 +81,7 @@ impl Default for ServerOptions {
 /// closes.
 #[derive(Debug)]
 pub struct Server {
+    kind: StreamKind,
     accepting: AbortHandle,
     admission: Arc<Admission>,
     /// Weak, because a handler can own this server.
@@ -94,11 +95,12 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.accepting.abort();
         // Stops new calls on open lanes too.
-        self.admission.stop();
+        self.stop();
     }
 }
 
 struct ServerShared {
+    kind: StreamKind,
     executor: Executor,
     router: Router,
     options: ServerOptions,
@@ -116,9 +118,10 @@ impl Server {
         let acceptor = endpoint.acceptor(kind)?;
         let admission = Arc::new(Admission::new(&options, Arc::clone(endpoint.monitor())));
         let executor = endpoint.executor().clone();
-        let shared = Arc::new(ServerShared { executor, router, options, admission: Arc::clone(&admission) });
+        let shared =
+            Arc::new(ServerShared { kind, executor, router, options, admission: Arc::clone(&admission) });
         let accepting = endpoint.executor().spawn(accept(acceptor, Arc::clone(&shared))).abort_handle();
-        Ok(Self { accepting, admission, shared: Arc::downgrade(&shared), endpoint: endpoint.clone() })
+        Ok(Self { kind, accepting, admission, shared: Arc::downgrade(&shared), endpoint: endpoint.clone() })
     }
 
     /// Returns the number of calls in progress.
@@ -142,10 +145,17 @@ impl Server {
     /// New calls fail with [`Code::Unavailable`](crate::Code) and [`Advice::Elsewhere`](crate::Advice).
     /// Cancel-safe, but dropping the future does not permit new calls again.
     pub async fn drain(&self, limit: Duration) -> usize {
-        self.admission.stop();
+        self.stop();
         // The return value shows whether the time was sufficient.
         let _ = self.endpoint.executor().timeout(limit, self.admission.idle()).await;
         self.admission.active_calls()
+    }
+
+    fn stop(&self) {
+        self.admission.stop();
+        if self.kind == StreamKind::Rpc {
+            self.endpoint.end_calls();
+        }
     }
 }
 

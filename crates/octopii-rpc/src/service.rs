@@ -6,13 +6,28 @@
 ///
 /// - `Service`: the trait that an implementation provides.
 /// - `register`: adds an implementation to a [`Router`](crate::Router).
-/// - `Client`: calls the service at a peer.
+/// - `Client`: calls the service at a peer, or at several [`Servers`](crate::Servers).
 ///
 /// The methods have the names `<service>.<method>`. The request, the response or both can be a `stream`. The
 /// client can retry `idempotent` methods. Several arguments form a tuple, which is an array in JSON.
 ///
 /// Doc comments in the definition become those of the trait and the client. `octopii call --list` also prints
-/// them.
+/// them. Other attributes, such as `cfg` and `deprecated`, apply to both. A method without a return type returns `()`.
+/// Callers reach `fn r#move` as `move` and as `r#move`, and its handler sees the latter name.
+///
+/// # Types that grow
+///
+/// A struct in a request or a response can gain a field with a default, and an enum can gain a variant. Either side can be
+/// upgraded first. A call fails only if it carries the new variant, or the new field with another value, to a side that lacks it.
+///
+/// In a `pub extensible mod`, an older caller skips such a field of a response instead. Leave the word out if callers write
+/// responses back, because they would erase the field. The word of the server counts, and that of the caller if the server
+/// cannot say, as before 0.1.3.
+///
+/// Reflection cannot see into flattened structs, and into enums that are tagged, untagged or have `alias` or `other`. For a new
+/// field there, an older caller asks the server about the response, which takes a round trip. In a request, give such a field
+/// `skip_serializing_if`, or upgrade the servers first. To serde, an untagged variant with all fields of an older one is that
+/// variant with new fields, so do not add one to an extensible service.
 ///
 /// ```
 /// use octopii_rpc::{Context, Requests, ResponseStream, Router, Status};
@@ -84,135 +99,7 @@
 /// ```
 #[macro_export]
 macro_rules! service {
-    (
-        $(#[$meta:meta])*
-        $vis:vis mod $module:ident = $name:literal { $($methods:tt)* }
-    ) => {
-        $crate::service! { @method [$(#[$meta])* $vis mod $module = $name] [] $($methods)* }
-    };
-
-    // Converts one method after the other to the parts that depend on its shape. The last rule names them.
-    (@method [$($head:tt)*] [$($done:tt)*]
-        $(#[doc = $doc:expr])* idempotent fn $($rest:tt)*
-    ) => { $crate::service! { @shape [$($head)*] [$($done)*] true ($($doc),*) $($rest)* } };
-    (@method [$($head:tt)*] [$($done:tt)*]
-        $(#[doc = $doc:expr])* fn $($rest:tt)*
-    ) => { $crate::service! { @shape [$($head)*] [$($done)*] false ($($doc),*) $($rest)* } };
-    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
-        $method:ident ($argument:ident : stream $request:ty) -> stream $response:ty; $($rest:tt)*
-    ) => {
-        $crate::service! { @method $head [$($done)* {
-            register_bidirectional bidirectional $idempotent $doc $method (stringify!(($argument: stream $request) -> stream $response))
-            ($argument: $request) ($argument: $crate::Requests<$request>) []
-            ($response) ($crate::ResponseStream<$response>) (($crate::Sender<$request>, $crate::Responses<$response>))
-        }] $($rest)* }
-    };
-    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
-        $method:ident ($argument:ident : stream $request:ty) -> $response:ty; $($rest:tt)*
-    ) => {
-        $crate::service! { @method $head [$($done)* {
-            register_client_stream client_stream $idempotent $doc $method (stringify!(($argument: stream $request) -> $response))
-            ($argument: $request) ($argument: $crate::Requests<$request>) []
-            ($response) ($response) ($crate::Upload<$request, $response>)
-        }] $($rest)* }
-    };
-    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
-        $method:ident ($($argument:ident : $request:ty),* $(,)?) -> stream $response:ty; $($rest:tt)*
-    ) => {
-        $crate::service! { @method $head [$($done)* {
-            register_server_stream server_stream $idempotent $doc $method (stringify!(($($argument: $request),*) -> stream $response))
-            ($($argument: $request),*) ($($argument: $request),*) [($($argument: $request),*)]
-            ($response) ($crate::ResponseStream<$response>) ($crate::Responses<$response>)
-        }] $($rest)* }
-    };
-    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
-        $method:ident ($($argument:ident : $request:ty),* $(,)?) -> $response:ty; $($rest:tt)*
-    ) => {
-        $crate::service! { @method $head [$($done)* {
-            register call $idempotent $doc $method (stringify!(($($argument: $request),*) -> $response))
-            ($($argument: $request),*) ($($argument: $request),*) [($($argument: $request),*)]
-            ($response) ($response) ($response)
-        }] $($rest)* }
-    };
-
-    (@method [$(#[$meta:meta])* $vis:vis mod $module:ident = $name:literal]
-        [$({
-            $register:ident $call:ident $idempotent:ident ($($doc:expr),*) $method:ident ($signature:expr)
-            // The arguments: as they are encoded, as the handler takes them, and as the client takes them unless they are a stream.
-            ($($argument:ident : $request:ty),*) ($($taken:ident : $taken_type:ty),*) [$(($($sent:ident : $sent_type:ty),*))?]
-            // The response: as it is encoded, as the handler returns it, and as the client returns it.
-            ($response:ty) ($served:ty) ($received:ty)
-        })*]
-    ) => {
-        $(#[$meta])*
-        $vis mod $module {
-            #[allow(unused_imports, reason = "the definition may name nothing from outside")]
-            use super::*;
-
-            /// Server side of this service. Its methods run like the handlers of a router.
-            pub trait Service: Send + Sync + 'static {
-                $($(#[doc = $doc])*
-                fn $method(&self, context: $crate::Context $(, $taken: $taken_type)*)
-                    -> impl ::std::future::Future<Output = Result<$served, $crate::Status>> + Send;)*
-            }
-
-            /// Registers an implementation of this service.
-            pub fn register<S: Service>(router: &mut $crate::Router, service: S) {
-                let service = ::std::sync::Arc::new(service);
-                $(
-                    let method = concat!($name, ".", stringify!($method));
-                    let shared = ::std::sync::Arc::clone(&service);
-                    router
-                        .$register(method, move |context: $crate::Context, ($($taken),*): ($($taken_type),*)| {
-                            let service = ::std::sync::Arc::clone(&shared);
-                            async move { service.$method(context $(, $taken)*).await }
-                        })
-                        .describe(method, $signature, concat!($($doc, "\n"),*), $idempotent)
-                        .describe_arguments(method, &[$(stringify!($argument)),*])
-                        .verify_requests::<($($request),*)>(method)
-                        .describe_response::<$response>(method);
-                )*
-            }
-
-            /// Client of this service at one peer.
-            #[derive(Debug, Clone)]
-            pub struct Client {
-                rpc: $crate::Client,
-                addr: $crate::Address,
-                options: $crate::CallOptions,
-            }
-
-            impl Client {
-                /// Creates a client for the service at `addr`. The options apply to each call. A `Duration`
-                /// sets the deadline.
-                pub fn new(
-                    rpc: &$crate::Client,
-                    addr: impl Into<$crate::Address>,
-                    options: impl Into<$crate::CallOptions>,
-                ) -> Self {
-                    Self { rpc: rpc.clone(), addr: addr.into(), options: options.into() }
-                }
-
-                /// Returns a client with other options.
-                #[must_use]
-                pub fn with_options(&self, options: impl Into<$crate::CallOptions>) -> Self {
-                    Self::new(&self.rpc, &self.addr, options)
-                }
-
-                $($(#[doc = $doc])*
-                pub async fn $method(&self $($(, $sent: $sent_type)*)?) -> Result<$received, $crate::Status> {
-                    let method = concat!($name, ".", stringify!($method));
-                    let rpc = self.rpc.verifying::<$response>();
-                    rpc.$call(&self.addr, method, $(&($($sent),*),)? self.options($idempotent)).await
-                })*
-
-                #[allow(dead_code, reason = "there may be no methods")]
-                fn options(&self, idempotent: bool) -> $crate::CallOptions {
-                    let mut options = self.options.clone();
-                    options.idempotent |= idempotent;
-                    options
-                }
-            }
-        }
+    ($($definition:tt)*) => {
+        $crate::internal::service! { $crate $($definition)* }
     };
 }

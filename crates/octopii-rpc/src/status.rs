@@ -3,8 +3,10 @@
 mod mark;
 
 use std::time::Duration;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
+use octopii_transport::{ConnectError, Endpoint};
 
 use crate::CodecError;
 
@@ -173,6 +175,7 @@ impl Status {
     /// removes it, but [`with_details`](Self::with_details) does not.
     #[must_use]
     pub fn nested(mut self) -> Self {
+        self = self.not_declined();
         if self.code.is_retryable() && !self.is_nested() {
             self.details = mark::marked(&self.details);
         }
@@ -189,8 +192,38 @@ impl Status {
         self
     }
 
-    fn is_nested(&self) -> bool {
+    pub(crate) fn is_nested(&self) -> bool {
         self.code.is_retryable() && mark::is_marked(&self.details)
+    }
+
+    /// Marks the failure of an attempt that has reached no handler, so that another server can get the call. The code alone
+    /// proves nothing, because a handler can return any. A status with details stays unmarked.
+    pub(crate) fn declined(mut self) -> Self {
+        if self.details.is_empty() {
+            self.details = mark::declined();
+        }
+        self
+    }
+
+    pub(crate) fn not_declined(mut self) -> Self {
+        if self.is_declined() {
+            self.details = Bytes::new();
+        }
+        self
+    }
+
+    pub(crate) fn is_declined(&self) -> bool {
+        mark::is_declined(&self.details)
+    }
+
+    /// Marks a status with the sentence of a released server that drains. A handler of 0.1.0 can have passed it on.
+    pub(crate) fn hearsay(self) -> Self {
+        if self.details.is_empty() { Self { details: mark::hearsay(), ..self } } else { self }
+    }
+
+    /// Takes [hearsay](Self::hearsay) as proof.
+    pub(crate) fn believed(self) -> Self {
+        if mark::is_hearsay(&self.details) { self.declined() } else { self }
     }
 
     /// Converts a failure after the start of a handler, so that it does not claim that nothing was executed.
@@ -260,4 +293,28 @@ pub fn caller_revoked(message: &str) -> Status {
 /// Returns whether `status` comes from [`caller_revoked`] in this process.
 pub fn is_caller_revoked(status: &Status) -> bool {
     mark::is_revoked(&status.details)
+}
+
+/// Returns the error of a request that has found no connection.
+pub fn dial_status(endpoint: &Endpoint, error: &ConnectError) -> Status {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let identity = endpoint.identity();
+    if identity.rights().expires().unwrap_or(*identity.validity().end()) < now {
+        return Status::new(
+            Code::PermissionDenied,
+            "the certificate of this node has expired: start again with a new one",
+        );
+    }
+    // Programs expect this code for every other dial, so the advice says that a retry is useless.
+    let status = Status::new(Code::Unavailable, error.to_string());
+    match error {
+        ConnectError::EndpointClosed => {
+            let message = format!("{error}, because its node or client was shut down or dropped");
+            Status { message, advice: Advice::Never, ..status }
+        }
+        ConnectError::NotTrusted { .. }
+        | ConnectError::WireVersion(_)
+        | ConnectError::InvalidAddress { .. } => status.with_advice(Advice::Never),
+        _ => status,
+    }
 }

@@ -32,3 +32,9 @@ const EXTRAS: u8 = 253;
 pub(crate) const REFUSED: u32 = 1;
 /// Maximum length of bodies that are copied behind their head. Longer ones are written without copying.
 pub(crate) const INLINE: usize = 4 << 10;
+
+/// Error code of a stream that its sender has dropped. A server does that to a caller that is gone, or does not read in time.
+pub(crate) const UNREAD: u32 = 0;
+
+/// A method that no router has. The refusal tells a caller that the server runs, and whether it drains.
+pub(crate) const PROBE: &str = "octopii.probe";

@@ -3,16 +3,22 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use octopii_transport::PeerRole;
 use octopii_transport::{PeerIdentity, Rights};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
+use tracing::{Instrument, Span};
 
+use super::extensions::Extensions;
+use super::span;
+use crate::status::{Code, Status};
 use crate::wire::body::ReaderId;
 use crate::wire::put_entry;
 use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
@@ -44,12 +50,54 @@ pub struct Context {
     pub trace: Option<TraceContext>,
     /// Signals the end of the call to work outside the future of the handler.
     pub cancellation: Cancellation,
+    /// Values from middleware. The middleware of nested calls sees them too.
+    pub extensions: Extensions,
+    pub(crate) span: Span,
     pub(crate) reader: Option<ReaderId>,
     /// Present if a local caller waits for the start of the handler.
     pub(crate) started: Option<Arc<Notify>>,
 }
 
 impl Context {
+    /// Returns the context of a unary call from member 1 with a minute left, for a unit test that calls a handler directly.
+    /// Set its fields as the test needs them.
+    pub fn for_test(method: &str) -> Self {
+        let cluster = "0".repeat(32).parse().expect("an id has 32 digits");
+        let peer = PeerIdentity { node_id: 1, cluster, role: PeerRole::Member };
+        Self::new(
+            peer,
+            ([127, 0, 0, 1], 0).into(),
+            method.to_owned(),
+            Instant::now() + Duration::from_secs(60),
+        )
+    }
+
+    /// Returns the context of a unary call with all rights, and without any extras.
+    pub(crate) fn new(
+        peer: PeerIdentity,
+        remote_addr: SocketAddr,
+        method: String,
+        deadline: Instant,
+    ) -> Self {
+        let span = span::of_server(&method, peer.node_id, None);
+        Self {
+            peer,
+            rights: Rights::default(),
+            remote_addr,
+            deadline,
+            method,
+            shape: Shape::Unary,
+            encoding: Encoding::Native,
+            metadata: Metadata::new(),
+            trace: None,
+            cancellation: Cancellation::default(),
+            extensions: Extensions::default(),
+            span,
+            reader: None,
+            started: None,
+        }
+    }
+
     /// Returns the time left until the deadline.
     pub fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
@@ -58,7 +106,7 @@ impl Context {
     /// Runs `future`. Calls made in it inherit the deadline and the trace of this call. For tasks that a
     /// handler spawns. As cancel-safe as `future`.
     pub async fn scope<F: Future>(&self, future: F) -> F::Output {
-        self.inherited().scope(future).await
+        self.inherited().scope(future).instrument(self.span.clone()).await
     }
 
     /// Sends a metadata entry back to the caller.
@@ -71,22 +119,28 @@ impl Context {
         self.cancellation.0.respond_with(name, value.into())
     }
 
-    pub(crate) fn announce_start(&self) {
+    /// Must precede the function of the application.
+    pub(crate) fn announce_start(&self) -> Result<(), Status> {
+        if !self.cancellation.decide_effect(true) {
+            return Err(Status::new(Code::Cancelled, "a layer has already refused this call"));
+        }
         if let Some(started) = &self.started {
             started.notify_one();
         }
+        Ok(())
     }
 
     pub(crate) fn inherited(&self) -> Inherited {
-        Inherited { deadline: self.deadline, trace: self.trace }
+        Inherited { deadline: self.deadline, trace: self.trace, extensions: self.extensions.clone() }
     }
 }
 
 /// Properties that a call inherits from the handler that makes it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Inherited {
     pub(crate) deadline: Instant,
     pub(crate) trace: Option<TraceContext>,
+    pub(crate) extensions: Extensions,
 }
 
 tokio::task_local! {
@@ -98,8 +152,12 @@ impl Inherited {
         CURRENT.scope(self, future)
     }
 
+    pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(self.clone(), work)
+    }
+
     pub(crate) fn current() -> Option<Self> {
-        CURRENT.try_with(|inherited| *inherited).ok()
+        CURRENT.try_with(Self::clone).ok()
     }
 }
 
@@ -120,6 +178,8 @@ struct CallState {
     metadata: Mutex<OutgoingMetadata>,
     /// Number of handlers that middleware has started for this call, without those that have refused it.
     runs: AtomicU32,
+    /// Whether the call can have had an effect. The first answer is final: a layer can refuse a call, and its task start it later.
+    may_have_effect: OnceLock<bool>,
 }
 
 /// Metadata for the caller, and the number of entries already sent.
@@ -156,6 +216,11 @@ impl Cancellation {
     /// Returns the number of handlers below middleware that may have executed the request.
     pub(crate) fn runs(&self) -> u32 {
         self.0.runs.load(Ordering::Relaxed)
+    }
+
+    /// Decides whether the call can have had an effect, unless that is decided. Returns the decision.
+    pub(crate) fn decide_effect(&self, may_have_effect: bool) -> bool {
+        *self.0.may_have_effect.get_or_init(|| may_have_effect)
     }
 
     /// Encodes the metadata entries that were not sent yet. Returns `None` if there are none.

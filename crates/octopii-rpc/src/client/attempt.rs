@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use octopii_transport::StreamKind;
 use octopii_transport::{Address, Connection};
 
 use super::Client;
 use super::lane::{Answer, Lane, LaneCall};
 use super::prepared::PreparedCall;
 use super::typed::{Agreement, Agreements, CallTypes};
+use crate::status::dial_status;
 use crate::wire::INLINE;
-use crate::{Advice, Code, Shape, Status};
+use crate::{Shape, Status};
 
 /// The inputs of an attempt. They are the same for all attempts of a call.
 #[derive(Clone, Copy)]
@@ -31,7 +34,7 @@ impl Attempt<'_> {
         if first && let Some(outcome) = self.at_once(addr, &mut waited).await {
             return outcome;
         }
-        let (connection, agreement, named) = self.connect(addr).await?;
+        let (connection, agreement, named) = self.connect(addr).await.map_err(Status::declined)?;
         let attempt = Attempt { request: named.as_ref().unwrap_or(self.request), ..*self };
         attempt
             .in_turn(&connection, waited)
@@ -44,8 +47,12 @@ impl Attempt<'_> {
         &self,
         addr: &Address,
     ) -> Result<(Connection, Option<Arc<Agreement>>, Option<Bytes>), Status> {
-        let connected = self.client.endpoint.connect(addr).await;
-        let connection = connected.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
+        let endpoint = &self.client.endpoint;
+        let connected = match endpoint.connect(addr).await {
+            Ok(doubted) if self.avoids(&doubted) => endpoint.resolve_doubt(&doubted, addr).boxed().await,
+            connected => connected,
+        };
+        let connection = connected.map_err(|error| dial_status(endpoint, &error))?;
         self.prepared.progress.connected();
         let Some(types) = self.types else { return Ok((connection, None, None)) };
         let agreement = self.client.agree(&connection, self.method, types.response, self.prepared).await?;
@@ -59,7 +66,10 @@ impl Attempt<'_> {
         let Self { client, method, prepared, types, .. } = *self;
         let progress = &prepared.progress;
         // A lane ends with its connection, so the connection needs no check.
-        let connection = client.endpoint.cached_connection(addr).filter(|open| self.may_share(open))?;
+        let connection = client
+            .endpoint
+            .cached_connection(addr)
+            .filter(|open| self.may_share(open) && !self.avoids(open))?;
         let lane = client.shared.lanes.in_use(&connection)?;
         let queue = connection.queue(client.kind);
         if !queue.is_empty() {
@@ -70,10 +80,14 @@ impl Attempt<'_> {
                 prepared.set_reader(agreement.reader);
                 types.needs_names(agreement).map(|needs_names| needs_names || agreement.is_doubtful())
             };
-            match connection.attached::<Agreements>()?.known(method, types.response, check)? {
+            match connection.attached::<Agreements>()?.known(
+                method,
+                client.versions(types.response),
+                check,
+            )? {
                 Ok(false) => {}
                 Ok(true) => return None,
-                Err(status) => return Some(Err(status)),
+                Err(status) => return Some(Err(status.declined())),
             }
         }
         let in_flight = queue.start();
@@ -90,7 +104,7 @@ impl Attempt<'_> {
                 None
             }
             answer => match answer.into_result() {
-                Err(status) if status.advice == Advice::WhenFree => {
+                Err(status) if self.prepared.waits_after(&status) => {
                     in_flight.refused();
                     progress.refused(status);
                     *waited = queue.wait(client.endpoint.executor()).await;
@@ -117,7 +131,7 @@ impl Attempt<'_> {
             progress.may_be_sent();
             let in_flight = queue.start();
             match self.exchange(connection).await {
-                Err(status) if status.advice == Advice::WhenFree => {
+                Err(status) if self.prepared.waits_after(&status) => {
                     in_flight.refused();
                     let status = progress.refused(status);
                     if !queue.wait(executor).await {
@@ -130,7 +144,7 @@ impl Attempt<'_> {
     }
 
     /// Sends the request once, on a lane if possible, and waits for the response.
-    async fn exchange(&self, connection: &Connection) -> Result<Bytes, Status> {
+    pub(super) async fn exchange(&self, connection: &Connection) -> Result<Bytes, Status> {
         let Self { client, method, request, prepared, .. } = *self;
         if self.may_share(connection) {
             let shared = &client.shared;
@@ -144,11 +158,16 @@ impl Attempt<'_> {
         let (mut send, mut recv) = client.open(connection, method, Shape::Unary, request, prepared).await?;
         // An error means that the peer has stopped reading. It may have answered before it read everything.
         let _ = send.finish();
-        client.read_response(&mut recv, received).await?.single()
+        client.read_response(connection, &mut recv, received).await?.single()
     }
 
     fn may_share(&self, connection: &Connection) -> bool {
         self.client.shared.options.lanes && self.request.len() <= INLINE && !connection.is_lossy()
+    }
+
+    /// Returns whether the peer has probably ended. A request would only get an unknown outcome.
+    fn avoids(&self, connection: &Connection) -> bool {
+        self.client.kind == StreamKind::Rpc && connection.is_in_doubt()
     }
 
     /// Starts the call on a lane. Returns `None` if the lane accepts no calls now.

@@ -15,9 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
+use super::own_stream::drained;
 use super::own_stream::{take_extras, unreadable};
 use crate::wire::{self, Head, LaneResponse, MAX_LANE_RESPONSE, OPEN_LANE, REFUSED, Response};
-use crate::{Advice, Code, Metadata, ResponseMetadata, Status};
+use crate::{Code, Metadata, ResponseMetadata, Status};
 
 /// Maximum number of request bytes that wait to be written. Beyond it, calls use streams of their own, where
 /// flow control makes them wait.
@@ -192,7 +193,8 @@ impl Lane {
                 status.code = Code::Unavailable;
             }
             // An error means that the caller has just given up.
-            let answer = if unwritten { Answer::Unsent(status) } else { Answer::Received(Err(status)) };
+            let answer =
+                if unwritten { Answer::Unsent(status.declined()) } else { Answer::Received(Err(status)) };
             let _ = waiting.answer.send(answer);
         }
         drop(state);
@@ -254,7 +256,7 @@ impl Lane {
 }
 
 async fn run(lane: Arc<Lane>, connection: Connection, kind: StreamKind) {
-    let (send, recv) = match connection.open_with(kind, OPEN_LANE, Bytes::new()).await {
+    let (send, mut recv) = match connection.open_with(kind, OPEN_LANE, Bytes::new()).await {
         Ok(streams) => streams,
         // Nothing was sent.
         Err(e) => return lane.close(&Status::new(Code::Unavailable, e.to_string())),
@@ -263,16 +265,14 @@ async fn run(lane: Arc<Lane>, connection: Connection, kind: StreamKind) {
     let end = tokio::select! {
         // Reading comes first, because it detects a lost connection before requests are written to it.
         biased;
-        end = read(&lane, recv) => end,
+        end = read(&lane, &mut recv) => end,
         end = write(&lane, send) => end,
     };
     let status = match end {
         // No caller waits any more.
         LaneEnd::Closed => Status::new(Code::Cancelled, "the client was dropped"),
-        LaneEnd::Drained => {
-            Status::new(Code::Unavailable, "the peer accepts no more calls: call another node")
-                .with_advice(Advice::Elsewhere)
-        }
+        LaneEnd::Drained => drained(),
+        LaneEnd::Lost(_) if kind == StreamKind::Rpc && connection.was_unserved(&recv) => drained(),
         // The peer has never answered on this lane, so it has not accepted any call.
         LaneEnd::Lost(StreamError::Reset(REFUSED)) if !lane.state.lock().answered => {
             unreadable(StreamError::Reset(REFUSED), kind)
@@ -293,7 +293,7 @@ enum LaneEnd {
 }
 
 /// Reads responses until the lane ends. Returns the reason.
-async fn read(lane: &Lane, mut recv: RecvStream) -> LaneEnd {
+async fn read(lane: &Lane, recv: &mut RecvStream) -> LaneEnd {
     loop {
         match recv.read_frame(MAX_LANE_RESPONSE).await {
             Ok(Some(frame)) => {
@@ -372,6 +372,7 @@ mod tests {
             shape: Shape::Unary,
             encoding: Encoding::Native,
             reader: None,
+            wants_confirmation: false,
             deadline: Duration::from_secs(1),
             trace: None,
             metadata: &metadata,

@@ -1,10 +1,12 @@
 //! Requests and responses on a stream that belongs to one call.
 
 use bytes::{BufMut, Bytes};
+use octopii_transport::StreamKind;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
 
 use super::Client;
 use super::prepared::PreparedCall;
+use crate::status::Advice;
 use crate::wire::{INLINE, REFUSED, RESPONSE_OVERHEAD, Response, read_response_extras};
 use crate::{Code, ResponseMetadata, Shape, Status};
 
@@ -31,8 +33,8 @@ impl Client {
             _ => connection.open_lasting(self.kind, &first).await,
         };
         let (mut send, recv) = opened.map_err(|e| match e {
-            StreamError::TooMany { .. } => Status::new(Code::ResourceExhausted, e.to_string()),
-            _ => Status::new(Code::Unavailable, e.to_string()),
+            StreamError::TooMany { .. } => Status::new(Code::ResourceExhausted, e.to_string()).declined(),
+            _ => Status::new(Code::Unavailable, e.to_string()).declined(),
         })?;
         if !rest.is_empty() {
             // The call can succeed even if this write fails: the peer may have answered before it read
@@ -45,23 +47,37 @@ impl Client {
         Ok((send, recv))
     }
 
-    /// Reads the next response. Adds the metadata before it to `received`.
+    /// Reads the response of a unary call. Adds the metadata before it to `received`.
     pub(super) async fn read_response(
         &self,
+        connection: &Connection,
         recv: &mut RecvStream,
         received: Option<&ResponseMetadata>,
     ) -> Result<Response, Status> {
         loop {
-            match recv.read_frame(self.shared.options.max_response.saturating_add(RESPONSE_OVERHEAD)).await {
-                Ok(Some(frame)) => match Response::decode(frame) {
-                    Response::Extras(extras) => take_extras(extras, received)?,
-                    response => return Ok(response),
-                },
-                Ok(None) => {
-                    return Err(Status::new(Code::Unknown, "the peer ended the call without a response"));
-                }
-                Err(e) => return Err(unreadable(e, self.kind)),
+            let frame = recv.read_frame(self.max_frame()).await;
+            match self.decode_frame(connection, recv, frame)? {
+                Response::Extras(extras) => take_extras(extras, received)?,
+                response => return Ok(response),
             }
+        }
+    }
+
+    pub(super) fn max_frame(&self) -> usize {
+        self.shared.options.max_response.saturating_add(RESPONSE_OVERHEAD)
+    }
+
+    pub(super) fn decode_frame(
+        &self,
+        connection: &Connection,
+        recv: &RecvStream,
+        frame: Result<Option<Bytes>, StreamError>,
+    ) -> Result<Response, Status> {
+        match frame {
+            Ok(Some(frame)) => Ok(Response::decode(frame)),
+            Ok(None) => Err(Status::new(Code::Unknown, "the peer ended the call without a response")),
+            Err(_) if self.kind == StreamKind::Rpc && connection.was_unserved(recv) => Err(drained()),
+            Err(e) => Err(unreadable(e, self.kind)),
         }
     }
 }
@@ -82,7 +98,9 @@ pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Stat
         StreamError::Reset(REFUSED) => Status::new(
             Code::Unavailable,
             format!("the peer accepts no {kind:?} calls now; it may be starting or stopping: try again"),
-        ),
+        )
+        .declined(),
+
         // Not `ResourceExhausted`, because that code permits a retry.
         StreamError::FrameTooLarge { len, limit } => Status::new(
             Code::Internal,
@@ -90,4 +108,11 @@ pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Stat
         ),
         e => Status::new(Code::Unknown, e.to_string()),
     }
+}
+
+/// Returns the status of a call that a server has left unstarted when it stopped.
+pub(super) fn drained() -> Status {
+    Status::new(Code::Unavailable, "the peer accepts no more calls: call another node")
+        .with_advice(Advice::Elsewhere)
+        .declined()
 }

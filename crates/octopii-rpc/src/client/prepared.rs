@@ -4,30 +4,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use octopii_transport::Executor;
+use octopii_transport::StreamKind;
+use tracing::Span;
 
 use super::{CallOptions, Client};
 use crate::call::context::Inherited;
+use crate::call::span;
+use crate::status::Advice;
 use crate::wire::Head;
 use crate::wire::body::ReaderId;
+use crate::wire::trace::TraceContext;
 use crate::{Code, Metadata, ResponseMetadata, Shape, Status};
 
 impl Client {
     /// Determines the end and the trace of a call.
-    pub(super) fn prepare(&self, options: CallOptions, progress: Progress) -> PreparedCall {
-        let now = self.endpoint.executor().now();
+    pub(super) fn prepare(&self, method: &str, options: CallOptions, progress: Progress) -> PreparedCall {
+        let executor = self.endpoint.executor();
+        let now = executor.now();
         let mut end = Executor::after(now, options.deadline);
-        let mut trace = options.trace;
+        let mut parent = None;
         if let Some(inherited) = Inherited::current() {
             end = end.min(inherited.deadline);
-            trace = trace.or_else(|| inherited.trace.map(|trace| trace.child()));
+            parent = inherited.trace;
         }
-        PreparedCall {
-            end,
-            limit: end.saturating_duration_since(now),
-            options: CallOptions { trace, ..options },
-            reader: 0.into(),
-            progress,
+        let mut trace = options.trace.or_else(|| parent.map(|parent| parent.child()));
+        let mut span = Span::none();
+        // A log must not change the random numbers of a simulation.
+        if span::is_enabled() && self.kind == StreamKind::Rpc && !executor.is_simulated() {
+            span = span::of_caller(method, *trace.get_or_insert_with(|| TraceContext::begin(true)), parent);
         }
+        PreparedCall { span, ..PreparedCall::new(now, end, CallOptions { trace, ..options }, progress) }
     }
 }
 
@@ -41,9 +47,47 @@ pub(super) struct PreparedCall {
     /// Id of the response type at the peer of the current attempt, or 0.
     reader: AtomicU64,
     pub(super) progress: Progress,
+    pub(super) span: Span,
+    /// Whether the current attempt asks the server to confirm a stream.
+    pub(super) wants_confirmation: AtomicBool,
+    /// Whether the current attempt ends at a full server, because another one can have room.
+    pub(super) leaves_full_server: AtomicBool,
 }
 
 impl PreparedCall {
+    pub(super) fn new(
+        now: tokio::time::Instant,
+        end: tokio::time::Instant,
+        options: CallOptions,
+        progress: Progress,
+    ) -> Self {
+        Self {
+            end,
+            limit: end.saturating_duration_since(now),
+            options,
+            reader: 0.into(),
+            progress,
+            span: Span::none(),
+            wants_confirmation: false.into(),
+            leaves_full_server: false.into(),
+        }
+    }
+
+    pub(super) fn start(&self) -> tokio::time::Instant {
+        self.end - self.limit
+    }
+
+    /// Converts the status of a failed attempt to that of the call.
+    pub(super) fn failed(&self, status: Status) -> Status {
+        // A server that names the type of its caller has at least 0.1.1, so it passes on no refusal of a nested call.
+        self.progress.failed(if self.reader().is_some() { status.believed() } else { status })
+    }
+
+    /// Returns whether `status` comes from a full server, and the call waits for room there.
+    pub(super) fn waits_after(&self, status: &Status) -> bool {
+        status.advice == Advice::WhenFree && !self.leaves_full_server.load(Ordering::Relaxed)
+    }
+
     pub(super) fn set_reader(&self, reader: Option<ReaderId>) {
         self.reader.store(reader.map_or(0, ReaderId::get), Ordering::Relaxed);
     }
@@ -70,6 +114,7 @@ impl PreparedCall {
             trace: self.options.trace,
             metadata: &self.options.metadata,
             reader: self.reader(),
+            wants_confirmation: self.wants_confirmation.load(Ordering::Relaxed),
         }
     }
 
@@ -77,7 +122,16 @@ impl PreparedCall {
     pub(super) fn preceding(&self) -> Self {
         // Middleware can require the metadata of the call.
         let options = CallOptions::new(self.limit).metadata(self.options.metadata.clone());
-        Self { options, reader: 0.into(), progress: Progress::on_connection(), ..*self }
+        let leaves_full_server = self.leaves_full_server.load(Ordering::Relaxed).into();
+        Self {
+            leaves_full_server,
+            ..Self::new(
+                self.start(),
+                self.end,
+                CallOptions { trace: self.options.trace, ..options },
+                Progress::on_connection(),
+            )
+        }
     }
 
     /// Returns the place for the metadata of the response, without the entries of earlier attempts.
@@ -94,12 +148,16 @@ impl PreparedCall {
     ) -> Result<T, Status> {
         let outcome = if self.limit.is_zero() { None } else { executor.timeout(self.limit, call).await };
         let late = || match self.late(method) {
-            late if executor.now() < self.end => {
-                Status::new(late.code, format!("the runtime has shut down during the call of {method:?}"))
-            }
+            late if executor.now() < self.end => Status::new(
+                late.code,
+                format!("the runtime has shut down during the call of {method:?}, or was dropped before it"),
+            ),
             late => late,
         };
-        outcome.unwrap_or_else(|| Err(late())).map_err(Status::nested)
+        outcome
+            .unwrap_or_else(|| Err(late()))
+            .map_err(Status::nested)
+            .inspect_err(|status| span::record_failure(&self.span, status))
     }
 
     /// Returns the status after the deadline. Its code states whether the peer can have executed the call.
@@ -150,7 +208,7 @@ impl Progress {
         self.sent.store(false, Ordering::Relaxed);
     }
 
-    fn is_surely_unsent(&self) -> bool {
+    pub(super) fn is_surely_unsent(&self) -> bool {
         !self.sent.load(Ordering::Relaxed)
     }
 
@@ -177,11 +235,11 @@ impl Progress {
     pub(super) fn failed(&self, mut status: Status) -> Status {
         if status.code.is_outcome_unknown() {
             self.unknown.store(true, Ordering::Relaxed);
-        } else if status.code.is_retryable() {
-            if self.unknown.load(Ordering::Relaxed) {
+        } else if status.code.is_retryable() || status.is_declined() {
+            if !self.unknown.load(Ordering::Relaxed) {
+                self.not_sent();
+            } else if status.code.is_retryable() {
                 status.code = Code::Unknown;
-            } else {
-                self.sent.store(false, Ordering::Relaxed);
             }
         }
         status

@@ -1,9 +1,11 @@
 //! Retries of idempotent calls.
 
-use std::pin::pin;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use octopii_transport::{Address, Backoff};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -11,6 +13,10 @@ use tokio::time::Instant;
 use super::RetryPolicy;
 use super::attempt::Attempt;
 use crate::{Advice, Code, Status};
+
+/// Longest search for another server of a host name, and the number of such searches for one call.
+const SEARCH: Duration = Duration::from_secs(1);
+const MAX_MOVES: usize = 8;
 
 /// Token bucket that all calls of a client share.
 #[derive(Debug)]
@@ -45,7 +51,7 @@ impl RetryBudget {
     }
 
     /// Takes a token for a retry. Returns `false` if there is none.
-    fn take(&self, now: Instant) -> bool {
+    pub(super) fn take(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         let since = now.saturating_duration_since(state.at).as_secs_f64();
         state.at = now;
@@ -59,30 +65,61 @@ impl RetryBudget {
 }
 
 impl Attempt<'_> {
-    /// Repeats the attempt until it succeeds, the deadline passes, or the retry policy ends the call.
-    pub(super) async fn with_retries(self, addr: Address) -> Result<Bytes, Status> {
+    /// Repeats the attempt until it succeeds, or the retry policy ends the call. Also returns the address that has answered.
+    pub(super) async fn with_retries(self, named: &Address) -> Result<(Bytes, Address), Status> {
         let Self { client, method, prepared, .. } = self;
-        let executor = client.endpoint.executor();
-        // Pinned here, because `timeout` takes the future by value and would copy it several times.
-        let calling = pin!(async {
-            let mut attempt = 0;
-            loop {
-                let status = match self.run(&addr, attempt == 0).await {
-                    Ok(response) => {
-                        if prepared.options.idempotent {
-                            client.shared.budget.deposit();
-                        }
-                        return Ok(response);
-                    }
-                    Err(status) => prepared.progress.failed(status),
-                };
-                attempt += 1;
-                let Some(wait) = self.wait_before_retry(&status, attempt) else { return Err(status) };
-                tracing::debug!(%addr, method, attempt, "call failed, next attempt in {wait:?}: {status}");
-                executor.sleep(wait).await;
+        let mut addr = named.clone();
+        let mut left_behind = Vec::new();
+        let mut attempt = 0;
+        loop {
+            let status = match self.run(&addr, attempt == 0).await {
+                Ok(response) => {
+                    self.record_success();
+                    return Ok((response, addr));
+                }
+                Err(status) => prepared.failed(status),
+            };
+            attempt += 1;
+            let may_move = status.advice == Advice::Elsewhere && status.is_declined();
+            if may_move && named.host().is_some() && left_behind.len() < MAX_MOVES {
+                left_behind.push(client.endpoint.cached_connection(&addr).map(|left| left.remote_addr()));
+                if let Some(other) = self.other_address(named, &left_behind).boxed().await {
+                    addr = other.into();
+                    continue;
+                }
             }
-        });
-        prepared.within(executor, method, calling).await
+            let Some(wait) = self.wait_before_retry(&status, attempt) else { return Err(status) };
+            tracing::debug!(%addr, method, attempt, "call failed, next attempt in {wait:?}: {status}");
+            client.endpoint.executor().sleep(wait).await;
+            addr = named.clone();
+        }
+    }
+
+    /// Returns another address of a host name that accepts a connection.
+    async fn other_address(&self, host: &Address, left_behind: &[Option<SocketAddr>]) -> Option<SocketAddr> {
+        let endpoint = &self.client.endpoint;
+        let searching = async {
+            let others = endpoint
+                .resolve(host)
+                .await
+                .ok()?
+                .into_iter()
+                .filter(|addr| !left_behind.contains(&Some(*addr)));
+            let mut dials =
+                FuturesUnordered::from_iter(others.map(|addr| endpoint.connect(addr).map_ok(move |_| addr)));
+            loop {
+                if let Ok(addr) = dials.next().await? {
+                    return Some(addr);
+                }
+            }
+        };
+        endpoint.executor().timeout(SEARCH, searching).await.flatten()
+    }
+
+    pub(super) fn record_success(&self) {
+        if self.prepared.options.idempotent {
+            self.client.shared.budget.deposit();
+        }
     }
 
     /// Returns the wait before the next attempt, or `None` if there must be no retry.
@@ -104,7 +141,7 @@ fn may_help(status: &Status) -> bool {
     code && !matches!(status.advice, Advice::Never | Advice::Elsewhere)
 }
 
-fn wait(policy: &RetryPolicy, status: &Status, attempts: u32) -> Duration {
+pub(super) fn wait(policy: &RetryPolicy, status: &Status, attempts: u32) -> Duration {
     let jittered = Backoff::new(policy.initial_backoff, policy.max_backoff).jittered(attempts);
     match status.advice {
         // Other callers may have received the same time, so the jitter applies here too.

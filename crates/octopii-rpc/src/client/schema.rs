@@ -11,7 +11,9 @@ use serde::de::DeserializeOwned;
 use super::Client;
 use super::attempt::Attempt;
 use super::prepared::PreparedCall;
+use super::typed::Versions;
 use super::typed::{Agreement, Agreements, only_bincode};
+use crate::evolution::MethodTypes;
 use crate::reflection::{Layout, ProbeFn, SCHEMA, TYPES};
 use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, Status};
@@ -21,6 +23,14 @@ impl Client {
     /// formats.
     pub(super) fn checks(&self, encoding: Encoding) -> bool {
         encoding == Encoding::Native && self.kind == StreamKind::Rpc
+    }
+
+    pub(super) fn versions(&self, response: ProbeFn) -> Versions {
+        Versions {
+            request: self.declared.map(|types| types.request.probe as usize),
+            response: response as usize,
+            is_extensible: self.declared.is_some_and(|types| types.is_extensible),
+        }
     }
 
     /// Returns the terms of a method on this connection, and prepares the call for them.
@@ -33,11 +43,11 @@ impl Client {
     ) -> Result<Arc<Agreement>, Status> {
         let uncached = Agreements::default();
         let agreements = connection.attached().unwrap_or(&uncached);
-        let agreement = match agreements.known(method, response, Arc::clone) {
+        let agreement = match agreements.known(method, self.versions(response), Arc::clone) {
             Some(agreement) => agreement,
             None => {
                 let exchange = Exchange { client: self, connection, method, prepared };
-                let cell = agreements.cell(method, response);
+                let cell = agreements.cell(method, self.versions(response));
                 Arc::clone(Box::pin(cell.get_or_try_init(|| exchange.agree(agreements, response))).await?)
             }
         };
@@ -63,7 +73,7 @@ impl Exchange<'_> {
             Some(types) => types,
             None => (self.ask(SCHEMA, &self.method, &agreements.lacks_schema).await?.flatten(), None),
         };
-        let mismatch = schema.as_ref().and_then(|schema| Some(layout.compare(schema).err()?.message(schema)));
+        let mismatch = schema.as_ref().and_then(|schema| self.mismatch(&layout, schema, reader.is_some()));
         let refusal = match mismatch {
             Some(message) => Some(Status::new(Code::InvalidArgument, message)),
             // An unknown method reports its own error.
@@ -78,7 +88,27 @@ impl Exchange<'_> {
             }
             None => None,
         };
-        Ok(Arc::new(Agreement { schema, reader, refusal }))
+        let older_request = schema.as_ref().and_then(|schema| self.older_request(schema));
+        Ok(Arc::new(Agreement { schema, reader, refusal, older_request }))
+    }
+
+    /// Returns why the `own` response type can read the method's neither from bincode nor with names.
+    fn mismatch(&self, own: &Layout, schema: &MethodInfo, has_names: bool) -> Option<String> {
+        let mut mismatch = own.compare(schema).err()?;
+        if has_names
+            && let Some(types) = self.client.declared
+            && let Some(written) = Layout::of_peer(schema, schema.response)
+        {
+            mismatch = own.reads(&written, types.is_extensible).err()?;
+        }
+        Some(mismatch.message(schema))
+    }
+
+    fn older_request(&self, schema: &MethodInfo) -> Option<(Layout, &'static MethodTypes)> {
+        let types = self.client.declared?;
+        let read = Layout::of_peer(schema, schema.request)?;
+        let is_older = read.reads(&Layout::of(types.request.probe), true) == Ok(true);
+        is_older.then_some((read, types))
     }
 
     /// Calls a method of reflection. Returns `None` if the peer does not offer it to this caller.

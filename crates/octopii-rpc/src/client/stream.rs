@@ -1,27 +1,30 @@
 //! Caller's side of calls with streams.
 
-use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
-use octopii_transport::{Address, Executor, RecvStream, SendStream, StreamError};
+use octopii_transport::{Executor, SendStream, StreamError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::attempt::Attempt;
-use super::prepared::Progress;
+use super::balance::Lease;
+use super::balance::Servers;
+use super::inquiry::Inquiry;
+use super::open::Opened;
 use super::typed::{Agreement, CallTypes, TypedRequest};
+use super::unary::Outbound;
 use super::{CallOptions, Client, malformed};
 use crate::reflection::explore;
-use crate::wire::body::{Format, named};
-use crate::wire::{INLINE, Response};
-use crate::{Code, Encoding, ResponseMetadata, Shape, Status};
+use crate::wire::INLINE;
+use crate::wire::body::Format;
+use crate::{Code, Encoding, Shape, Status};
 
 impl Client {
     /// Calls a method with a stream of responses. Returns after the request was sent. If the method does not
@@ -33,7 +36,7 @@ impl Client {
     /// By default, the limit is 1,040 such calls to one peer.
     pub async fn server_stream<Req, Resp>(
         &self,
-        addr: impl Into<Address>,
+        addr: impl Into<Servers>,
         method: &str,
         request: &Req,
         options: impl Into<CallOptions>,
@@ -56,7 +59,7 @@ impl Client {
     /// Calls a method with a stream of requests and one response. Dropping the future cancels the handler.
     pub async fn client_stream<Req, Resp>(
         &self,
-        addr: impl Into<Address>,
+        addr: impl Into<Servers>,
         method: &str,
         options: impl Into<CallOptions>,
     ) -> Result<Upload<Req, Resp>, Status>
@@ -76,7 +79,7 @@ impl Client {
     /// and neither reads. Dropping the future cancels the handler.
     pub async fn bidirectional<Req, Resp>(
         &self,
-        addr: impl Into<Address>,
+        addr: impl Into<Servers>,
         method: &str,
         options: impl Into<CallOptions>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status>
@@ -89,7 +92,7 @@ impl Client {
 
     async fn open_typed<Req, Resp: DeserializeOwned>(
         &self,
-        addr: Address,
+        servers: Servers,
         method: &str,
         shape: Shape,
         body: &Bytes,
@@ -97,122 +100,39 @@ impl Client {
         request: Option<TypedRequest<'_>>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status> {
         let encoding = options.encoding;
-        let reencode = self.reencode;
         let types = self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
-        let (sender, responses, agreement) = self.open_raw(addr, method, shape, body, options, types).await?;
+        let call = Outbound { servers: &servers, method, request: body, types };
+        let Opened { send, responses, end, lease, agreement, inquiry } =
+            self.open_raw(call, shape, options).await?;
+        let executor = self.endpoint.executor().clone();
+        let sender = RawSender { send, batch: BytesMut::new(), broken: false, executor, end, lease };
         let reader = agreement.as_ref().and_then(|agreement| agreement.reader);
         Ok((
             Sender { inner: sender, agreement, encoding, encoded: PhantomData },
             Responses {
                 inner: responses,
-                format: Format { encoding, reader, reencode },
+                format: self.response_format(encoding, reader),
+                inquiry,
+                reducing: None,
                 decoded: PhantomData,
             },
         ))
-    }
-
-    /// Starts a call of any shape with raw bytes. `first` is the single request, or empty if the requests are
-    /// a stream.
-    async fn open_raw(
-        &self,
-        addr: Address,
-        method: &str,
-        shape: Shape,
-        first: &Bytes,
-        options: CallOptions,
-        types: Option<CallTypes<'_>>,
-    ) -> Result<Opened, Status> {
-        let prepared = &self.prepare(options, Progress::default());
-        let received = prepared.fresh_metadata().cloned();
-        let opening = async {
-            let attempt = Attempt { client: self, method, request: first, prepared, types };
-            let (connection, agreement, named) = attempt.connect(&addr).await?;
-            let first = named.as_ref().unwrap_or(first);
-            prepared.progress.may_be_sent();
-            let (send, recv) = self.open(&connection, method, shape, first, prepared).await?;
-            Ok((send, recv, agreement))
-        };
-        let executor = self.endpoint.executor();
-        let (send, recv, agreement) = prepared.within(executor, method, opening).await?;
-        let sender = RawSender {
-            send,
-            batch: BytesMut::new(),
-            broken: false,
-            executor: executor.clone(),
-            end: prepared.end,
-        };
-        let limit = prepared.left(executor);
-        let sleeping = executor.clone();
-        let timer = async move {
-            // One timer for the whole stream. It runs on the endpoint's executor, because any runtime can
-            // poll the stream.
-            let _ = sleeping.run(async move { tokio::time::sleep(limit).await }).await;
-        };
-        let state = Reading {
-            client: self.clone(),
-            recv,
-            received,
-            timer: Box::pin(timer),
-            single: !shape.streams_responses(),
-            agreement: agreement.clone(),
-        };
-        let responses = futures_util::stream::unfold(Some(state), |state| async move {
-            let mut state = state?;
-            match state.next().await {
-                Ok(Some(body)) if state.single => Some((Ok(body), None)),
-                Ok(Some(body)) => Some((Ok(body), Some(state))),
-                Ok(None) => None,
-                Err(status) => Some((Err(status.nested()), None)),
-            }
-        });
-        Ok((sender, responses.boxed(), agreement))
-    }
-}
-
-/// Both sides of a call, and the terms of its method.
-type Opened = (RawSender, BoxStream<'static, Result<Bytes, Status>>, Option<Arc<Agreement>>);
-
-struct Reading {
-    client: Client,
-    recv: RecvStream,
-    received: Option<ResponseMetadata>,
-    timer: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Whether the call has a single response.
-    single: bool,
-    agreement: Option<Arc<Agreement>>,
-}
-
-impl Reading {
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let response = tokio::select! {
-            biased;
-            response = self.client.read_response(&mut self.recv, self.received.as_ref()) => response?,
-            () = &mut self.timer => {
-                return Err(Status::new(Code::DeadlineExceeded, "the call did not end before its deadline"));
-            }
-        };
-        match response {
-            Response::Item(body) if !self.single => Ok(Some(body)),
-            Response::Done(body) if self.single => Ok(Some(body)),
-            Response::Done(_) if !self.single => Ok(None),
-            Response::Failed(status) => Err(Agreement::explain(self.agreement.as_deref(), status)),
-            Response::Item(_) | Response::Done(_) | Response::Extras(_) => {
-                Err(Status::new(Code::Unknown, "the response has another shape than the call"))
-            }
-        }
     }
 }
 
 /// Responses of a call with a stream of responses. Dropping it cancels the handler.
 ///
 /// An error ends the stream and is the status of the call. After `None`, all responses have arrived and the
-/// handler has succeeded.
+/// handler has succeeded. Only after a response that `T` cannot decode, further ones can follow.
 ///
 /// Unread responses stay in the flow-control windows of the connection, so a slow reader slows the handler
 /// down.
 pub struct Responses<T> {
     inner: BoxStream<'static, Result<Bytes, Status>>,
     format: Format,
+    inquiry: Option<Box<Inquiry>>,
+    /// The inquiry about the next response.
+    reducing: Option<BoxFuture<'static, Result<Bytes, Status>>>,
     decoded: PhantomData<fn() -> T>,
 }
 
@@ -233,9 +153,18 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Result<T, Status>>> {
-        let item = ready!(self.inner.poll_next_unpin(cx));
-        let format = self.format;
-        Poll::Ready(item.map(|item| format.decode(&item?).map_err(|e| malformed(&e))))
+        loop {
+            if let Some(reducing) = &mut self.reducing {
+                let reduced = ready!(reducing.as_mut().poll(cx));
+                self.reducing = None;
+                return Poll::Ready(Some(self.format.decode(&reduced?).map_err(|error| malformed(&error))));
+            }
+            let Some(body) = ready!(self.inner.poll_next_unpin(cx)?) else { return Poll::Ready(None) };
+            match (self.format.decode(&body), &self.inquiry) {
+                (Err(error), Some(inquiry)) => self.reducing = Some(inquiry.clone().reduce(body, error)),
+                (decoded, _) => return Poll::Ready(Some(decoded.map_err(|error| malformed(&error)))),
+            }
+        }
     }
 }
 
@@ -275,7 +204,7 @@ impl<T: Serialize> Sender<T> {
     pub async fn feed(&mut self, request: &T) -> Result<(), Status> {
         let encoded = self.encoding.encode(request);
         let body = match &self.agreement {
-            Some(terms) if terms.needs_names(request, &encoded)? => named(request)?,
+            Some(terms) if terms.needs_names(request, &encoded)? => terms.named(request)?,
             _ => encoded?,
         };
         self.inner.feed(body).await
@@ -343,6 +272,7 @@ struct RawSender {
     broken: bool,
     executor: Executor,
     end: Instant,
+    lease: Option<Arc<Lease>>,
 }
 
 impl RawSender {
@@ -380,7 +310,12 @@ impl RawSender {
         let mut parts = [self.batch.split().freeze(), behind];
         let left = self.end.saturating_duration_since(self.executor.now());
         self.broken = true;
-        match self.executor.timeout(left, self.send.write_chunks(&mut parts)).await {
+        let written = tokio::select! {
+            biased;
+            written = self.executor.timeout(left, self.send.write_chunks(&mut parts)) => written,
+            status = Lease::lost(self.lease.as_deref()) => return Err(status),
+        };
+        match written {
             Some(Ok(())) => {
                 self.broken = false;
                 Ok(())

@@ -12,8 +12,11 @@ use parking_lot::RwLock;
 use tokio::sync::OnceCell;
 
 use crate::codec::Writable;
+use crate::evolution::MethodTypes;
+use crate::reflection::Layout;
 use crate::reflection::{Fit, ProbeFn, request_fits};
 use crate::wire::body::{ONLY_BINCODE, ReaderId, is_marked, named};
+use crate::wire::body::{marked, self_describing};
 use crate::{Code, CodecError, MethodInfo, Status, TypeInfo};
 
 /// Maximum number of methods cached per connection.
@@ -40,7 +43,7 @@ impl CallTypes<'_> {
     /// Returns the self-describing body of the request, if it needs one.
     pub(super) fn named(self, agreement: &Agreement) -> Result<Option<Bytes>, Status> {
         let needs_names = self.needs_names(agreement)?;
-        Ok(self.request.filter(|_| needs_names).map(|request| named(request.value)).transpose()?)
+        self.request.filter(|_| needs_names).map(|request| agreement.named(request.value)).transpose()
     }
 
     pub(super) fn needs_names(self, agreement: &Agreement) -> Result<bool, Status> {
@@ -60,9 +63,20 @@ pub(super) struct Agreement {
     pub(super) reader: Option<ReaderId>,
     /// The reason why the response type does not fit.
     pub(super) refusal: Option<Status>,
+    /// The request type of the peer, if it lacks fields of the own types beside it.
+    pub(super) older_request: Option<(Layout, &'static MethodTypes)>,
 }
 
 impl Agreement {
+    /// Returns the self-describing body of a request, with the fields that the peer knows.
+    pub(super) fn named(&self, value: &dyn Writable) -> Result<Bytes, Status> {
+        let whole = self_describing(value)?;
+        let Some((older, types)) = &self.older_request else { return Ok(marked(&whole)) };
+        let kept = older.narrow(&whole)?;
+        types.check_request(&whole, &kept)?;
+        Ok(marked(&kept))
+    }
+
     /// Returns whether a request must be self-describing. Fails if the method cannot receive it.
     ///
     /// No earlier request proves anything: the parts of a type can depend on its value.
@@ -114,13 +128,20 @@ pub(super) fn only_bincode(cause: &str) -> Status {
     Status::new(Code::InvalidArgument, format!("{cause}. {ONLY_BINCODE}"))
 }
 
+/// The versions of the types of a call, as the addresses of their probes. Names of types are not unique.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Versions {
+    pub(super) request: Option<usize>,
+    pub(super) response: usize,
+    pub(super) is_extensible: bool,
+}
+
 type Cell = Arc<OnceCell<Arc<Agreement>>>;
 
 /// Agreements with the peer of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Agreements {
-    /// By method, and by the address of the probe of the response type. Names of types are not unique.
-    methods: RwLock<BTreeMap<String, Vec<(usize, Cell)>>>,
+    methods: RwLock<BTreeMap<String, Vec<(Versions, Cell)>>>,
     /// Whether the peer does not implement `octopii.types`.
     pub(super) lacks_types: AtomicBool,
     /// Whether the peer does not implement `octopii.schema`.
@@ -132,29 +153,29 @@ impl Agreements {
     pub(super) fn known<T>(
         &self,
         method: &str,
-        response: ProbeFn,
+        versions: Versions,
         read: impl FnOnce(&Arc<Agreement>) -> T,
     ) -> Option<T> {
         let methods = self.methods.read();
-        let (_, cell) = methods.get(method)?.iter().find(|(known, _)| *known == response as usize)?;
+        let (_, cell) = methods.get(method)?.iter().find(|(known, _)| *known == versions)?;
         cell.get().map(read)
     }
 
     /// Returns the place of an agreement. Concurrent calls share it.
-    pub(super) fn cell(&self, method: &str, response: ProbeFn) -> Cell {
+    pub(super) fn cell(&self, method: &str, versions: Versions) -> Cell {
         let mut methods = self.methods.write();
         if methods.len() >= MAX_METHODS {
             methods.clear();
         }
         let cells = methods.entry(method.to_owned()).or_default();
-        if let Some((_, cell)) = cells.iter().find(|(known, _)| *known == response as usize) {
+        if let Some((_, cell)) = cells.iter().find(|(known, _)| *known == versions) {
             return Arc::clone(cell);
         }
         if cells.len() >= MAX_RESPONSES {
             cells.clear();
         }
         let cell = Cell::default();
-        cells.push((response as usize, Arc::clone(&cell)));
+        cells.push((versions, Arc::clone(&cell)));
         cell
     }
 }

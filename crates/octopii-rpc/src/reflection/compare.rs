@@ -11,7 +11,7 @@ use super::{MethodInfo, TypeInfo, VariantInfo};
 use crate::codec::position::{At, Kind, MAX_DEPTH, Parts, Types};
 
 /// Maximum number of type pairs compared per method.
-const MAX_PAIRS: usize = 1 << 14;
+pub(super) const MAX_PAIRS: usize = 1 << 14;
 /// Maximum length of a name in an error, in characters.
 const MAX_NAME: usize = 80;
 
@@ -37,6 +37,15 @@ impl TypeMismatch {
         Self { place: place.into(), given: given.into(), expected: expected.into(), names_help: false }
     }
 
+    pub(super) fn of_field(name: &str, place: &str, given: &str, expected: &str) -> Self {
+        Self::new(format!("the field {} of {place}", shown(name, MAX_NAME)), given, expected)
+    }
+
+    pub(super) fn of_rename(place: String, given: &str, expected: &str) -> Self {
+        let expected = format!("{} (a new name needs `#[serde(alias)]`)", shown(expected, MAX_NAME));
+        Self::new(place, shown(given, MAX_NAME), expected)
+    }
+
     /// Returns the error message for the caller.
     pub(crate) fn message(&self, method: &MethodInfo) -> String {
         let Self { place, given, expected, .. } = self;
@@ -54,6 +63,12 @@ impl Parts<'_> {
         let Self::Fields(fields) = self else { return None };
         let exact = fields.iter().position(|field| field.name == name);
         exact.or_else(|| fields.iter().position(|field| field.names().any(|known| same_name(known, name))))
+    }
+
+    /// Returns the name of the first field that `other` lacks.
+    fn first_missing_in(&self, other: Self) -> Option<&str> {
+        let Self::Fields(fields) = self else { return None };
+        fields.iter().map(|field| field.name.as_str()).find(|name| other.position(name).is_none())
     }
 
     /// Fails if the field at `part` has another name. The parts of a tuple accept every name.
@@ -201,6 +216,14 @@ impl<'a> Comparison<'a> {
         };
         if fits {
             return Ok(());
+        }
+        if let (Some(given), Some(expected)) = (self.given.fields(given), self.expected.fields(expected)) {
+            if let Some(name) = given.first_missing_in(expected) {
+                return Err(TypeMismatch::of_field(name, place, "present", "missing"));
+            }
+            if let Some(name) = expected.first_missing_in(given) {
+                return Err(TypeMismatch::of_field(name, place, "missing", "present"));
+            }
         }
         let given = self.given.name(given);
         let expected = self.expected.name(expected);

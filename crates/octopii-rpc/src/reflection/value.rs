@@ -32,6 +32,7 @@ pub(super) fn fit(
             container: None,
             outer: Vec::new(),
             fit: Fit::Exact,
+            has_other_fields: false,
         };
         let mut found = None;
         let mut next = |part: &Part| {
@@ -56,6 +57,8 @@ struct Check<'a> {
     container: Option<Container<'a>>,
     outer: Vec<Container<'a>>,
     fit: Fit,
+    /// Whether a struct had another number of fields than the peer's. One of the two then counts as a wrapper of the other.
+    has_other_fields: bool,
 }
 
 struct Container<'a> {
@@ -126,11 +129,7 @@ impl<'a> Check<'a> {
             Part::List => self.enter(|check| Ok(Inner::Each(check.element("a list", false)?)))?,
             Part::Map => self.enter(Self::entries)?,
             Part::Tuple(name, len) => self.enter(|check| check.parts(len, name, false))?,
-            Part::Struct(name, len) => self.enter(|check| match check.types.fields(check.at) {
-                Some(fields) if fields.len() == len => Ok(Inner::Parts(fields)),
-                Some(fields) if len == 1 => Ok(Inner::OnlyField(check.at, fields)),
-                _ => check.parts(len, name, true),
-            })?,
+            Part::Struct(name, len) => self.enter(|check| check.fields(len, name))?,
             Part::End => self.container = self.outer.pop(),
         }
         Ok(())
@@ -207,6 +206,16 @@ impl<'a> Check<'a> {
         }
     }
 
+    /// Returns the positions in a struct.
+    fn fields(&mut self, len: usize, name: Name) -> Checked<Inner<'a>> {
+        let Some(fields) = self.types.fields(self.at) else { return self.parts(len, name, true) };
+        if fields.len() == len {
+            return Ok(Inner::Parts(fields));
+        }
+        self.has_other_fields = true;
+        if len == 1 { Ok(Inner::OnlyField(self.at, fields)) } else { self.parts(len, name, true) }
+    }
+
     /// Returns the positions in a tuple. `is_struct` is true if its parts have names.
     fn parts(&mut self, len: usize, given: &str, is_struct: bool) -> Checked<Inner<'a>> {
         if len == 1 {
@@ -236,8 +245,8 @@ impl<'a> Check<'a> {
         } else if variant.is_none_or(|variant| variant.name != name) {
             match number_of(variants, name) {
                 Some(found) if found == number => {}
-                // A skipped variant raises the numbers after it, but only for `Serialize`.
-                found => return self.mismatch(&given(), found.is_some_and(|found| found < number)),
+                // A new or skipped variant changes the numbers after it.
+                found => return self.mismatch(&given(), found.is_some()),
             }
         }
         match variant {
@@ -254,7 +263,8 @@ impl<'a> Check<'a> {
 
     #[cold]
     fn refuse<T>(&self, mismatch: TypeMismatch, names_help: bool) -> Checked<T> {
-        // After an unproven part, the comparison can be at the wrong position.
-        Err(Box::new(TypeMismatch { names_help: names_help || self.fit == Fit::Unproven, ..mismatch }))
+        // After an unproven part or a supposed wrapper, the comparison can be at the wrong position.
+        let names_help = names_help || self.fit == Fit::Unproven || self.has_other_fields;
+        Err(Box::new(TypeMismatch { names_help, ..mismatch }))
     }
 }

@@ -3,12 +3,15 @@
 use std::sync::{Arc, OnceLock};
 
 use octopii_transport::Right;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::reencode;
+use super::raw_name;
+use crate::evolution::MethodTypes;
 use crate::reflection::{Budget, SCHEMA, TYPES, TypeProbes, explore};
+use crate::reflection::{KEEPS, ProbeFn};
+use crate::status::{Code, Status};
 use crate::wire::body::MethodBodies;
+use crate::wire::body::ReaderId;
 use crate::{Context, METHODS, MethodInfo, Router};
 
 impl Router {
@@ -36,9 +39,13 @@ impl Router {
     /// Sets the type that a registered method returns, so that its fields can be described. By default, only
     /// the name of the type is known. Does nothing if there is no such method.
     pub fn describe_response<Resp: DeserializeOwned>(&mut self, method: &str) -> &mut Self {
+        self.set_response(method, explore::<Resp>)
+    }
+
+    fn set_response(&mut self, method: &str, probe: ProbeFn) -> &mut Self {
         if let Some(method) = self.methods.get_mut(method) {
-            method.probes.set_response::<Resp>();
-            method.bodies.iter().for_each(|bodies| bodies.set_response(explore::<Resp>));
+            method.probes.response = Some(probe);
+            method.bodies.iter().for_each(|bodies| bodies.set_response(probe));
         }
         self
     }
@@ -52,13 +59,13 @@ impl Router {
         self
     }
 
-    /// For `service!`. Makes a method refuse requests with a field that `Req` drops from serde's buffer.
+    /// For `service!`. With types that it can both write and read, a method can tell whether another version loses a field.
     #[doc(hidden)]
-    pub fn verify_requests<Req: Serialize + DeserializeOwned>(&mut self, method: &str) -> &mut Self {
+    pub fn declare_types(&mut self, method: &str, types: &'static MethodTypes) -> &mut Self {
         if let Some(bodies) = self.methods.get(method).and_then(|method| method.bodies.as_ref()) {
-            bodies.reencode_request.get_or_init(|| reencode::<Req>);
+            bodies.declared.get_or_init(|| types);
         }
-        self
+        self.set_response(method, types.response.probe)
     }
 
     /// Returns the descriptions of all methods, sorted by name. Takes some microseconds for each part of
@@ -77,11 +84,11 @@ impl Router {
     /// the type of its receiver.
     ///
     /// - The check accepts other type names, `u16` to `u128` for each other, `i16` to `i128` for each other, and
-    ///   strings, bytes and lists of `u8` for each other. It also accepts a request without a field that has a
-    ///   default.
+    ///   strings, bytes and lists of `u8` for each other. It also accepts a missing field that has a
+    ///   default, and variants at other positions. With [`service!`](crate::service!), a field that the receiver lacks
+    ///   passes while it has its default.
     /// - The check refuses other types, a field with data or a variant that the receiver does not have, a new name
-    ///   without `#[serde(alias)]`, moved fields, variants at a later position in the receiver's enum, and an omitted
-    ///   field of a tuple.
+    ///   without `#[serde(alias)]`, moved fields of a request, and an omitted field of a tuple.
     /// - The check skips raw bytes, JSON, and peers without reflection.
     ///
     /// Without [`service!`](crate::service!) or [`describe_response`](Self::describe_response), a client does not
@@ -112,18 +119,29 @@ impl Router {
             schema: OnceLock::new(),
         });
         listed.get_or_init(|| Listed { methods: methods.collect(), infos: OnceLock::new() });
-        // Not in the list: only clients of this library call these two.
+        // Not in the list: only clients of this library call these.
         let of_one = Arc::clone(&listed);
         self.register(SCHEMA, move |_: Context, method: String| {
             let schema = of_one.get().and_then(|listed| listed.method(&method)).map(ListedMethod::schema);
             async move { Ok(schema) }
         });
+        let of_one = Arc::clone(&listed);
         self.register(TYPES, move |_: Context, (method, response): (String, Vec<u8>)| {
-            let method = listed.get().and_then(|listed| listed.method(&method));
-            let reader = method.and_then(|method| Some(method.bodies.as_ref()?.add_reader(&response)));
-            let schema = method.map(ListedMethod::schema);
-            async move { Ok((schema, reader)) }
-        })
+            let method = of_one.get().and_then(|listed| listed.method(&method));
+            let terms = method.map(|method| method.terms_for(&response)).unwrap_or_default();
+            async move { Ok(terms) }
+        });
+        self.require(KEEPS, Right::Connect).register(
+            KEEPS,
+            move |_: Context, (method, whole, kept): (String, Vec<u8>, Vec<u8>)| {
+                let types =
+                    listed.get().and_then(|listed| listed.method(&method)?.bodies.as_ref()?.declared.get());
+                std::future::ready(match types {
+                    Some(types) => types.check_response(&whole, &kept).map(|()| types.is_extensible),
+                    None => Err(Status::new(Code::Unimplemented, "the method belongs to no service")),
+                })
+            },
+        )
     }
 }
 
@@ -140,7 +158,8 @@ impl Listed {
     }
 
     fn method(&self, name: &str) -> Option<&ListedMethod> {
-        self.methods.iter().find(|method| method.info.name == name)
+        let find = |name: &str| self.methods.iter().find(|method| method.info.name == name);
+        find(name).or_else(|| find(&raw_name::add(name)?))
     }
 }
 
@@ -153,6 +172,18 @@ struct ListedMethod {
 }
 
 impl ListedMethod {
+    /// Returns the description for a caller with this response type, and the id of that type.
+    fn terms_for(&self, response: &[u8]) -> (Option<MethodInfo>, Option<ReaderId>) {
+        let mut schema = self.schema();
+        let Some(bodies) = &self.bodies else { return (Some(schema), None) };
+        let (reader, is_version) = bodies.add_reader(response);
+        if is_version {
+            // The caller need not compare the types again. Before 0.1.3, it would refuse any other number of fields.
+            schema.response = None;
+        }
+        (Some(schema), Some(reader))
+    }
+
     fn schema(&self) -> MethodInfo {
         let describe = || {
             let mut info = self.info.clone();
@@ -170,5 +201,12 @@ fn describe_methods(methods: impl Iterator<Item = (MethodInfo, TypeProbes)>) -> 
         probes.describe(&mut info, true, &mut left);
         info
     };
-    methods.map(describe_methods).collect()
+    let mut infos = Vec::from_iter(methods.map(describe_methods));
+    let plain = infos
+        .iter()
+        .filter_map(|info| Some(MethodInfo { name: raw_name::strip(&info.name)?, ..info.clone() }));
+    infos.extend(Vec::from_iter(plain));
+    infos.sort_by(|one, other| one.name.cmp(&other.name));
+    infos.dedup_by(|later, first| later.name == first.name);
+    infos
 }

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::released_text::DRAINING;
 use crate::{Advice, Code, ServerOptions, Status};
 
 /// Calls of a [`Server`](crate::Server) since its start.
@@ -175,8 +176,7 @@ impl Admission {
     fn admit(self: &Arc<Self>, peer: NodeId, has_stream: bool) -> Result<Permit, Status> {
         let mut state = self.state.lock();
         if state.draining {
-            return Err(Status::new(Code::Unavailable, "this node is shutting down: call another node")
-                .with_advice(Advice::Elsewhere));
+            return Err(draining());
         }
         let own = state.peers.get(&peer).copied().unwrap_or_default();
         let peers = state.active + usize::from(own.is_none());
@@ -333,6 +333,11 @@ impl Admission {
             self.freed.notify_waiters();
         }
     }
+}
+
+/// Returns the refusal of a server that has stopped new calls.
+pub(super) fn draining() -> Status {
+    Status::new(Code::Unavailable, DRAINING).with_advice(Advice::Elsewhere)
 }
 
 impl Usages {

@@ -1,16 +1,19 @@
 //! Calls on streams of their own.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::FutureExt;
 use futures_util::stream::{BoxStream, StreamExt};
+use octopii_transport::StreamKind;
 use octopii_transport::{Connection, Executor, Incoming, NodeId, RecvStream, SendStream, StreamError};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::EndOnDrop;
+use crate::call::late;
 use crate::server::admission::Memory;
-use crate::server::handler::{AdmittedCall, begin, catch_panic, context, handle, late};
+use crate::server::handler::{AdmittedCall, begin, catch_panic, context, handle};
 use crate::server::{ServerShared, lane};
 use crate::wire::{
     self, INLINE, REFUSED, REQUEST_OVERHEAD, failure_frame, put_response_extras, response_head,
@@ -23,6 +26,7 @@ enum Ending {
     NotBegun,
     /// The caller has given up, or its connection is lost.
     Gone,
+
     Failed(Status),
 }
 
@@ -37,18 +41,25 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
     let mut deadline = Instant::now();
     // A written response may not have arrived yet. A shutdown waits for it too.
     let flushing = shared.admission.flushing();
+    // After the stop, nothing on this stream is admitted.
+    let is_served = !shared.admission.is_stopped();
+    if is_served && shared.kind == StreamKind::Rpc {
+        connection.mark_served(&recv);
+    }
     let first = read_first(&shared, connection.peer().node_id, &mut recv).await;
     let outcome = match first {
         Ok((frame, memory)) if memory.is_none() && wire::opens_lane(&frame) => {
-            return lane::serve(shared, connection, send, recv, flushing).await;
+            return lane::serve(shared, connection, send, recv, flushing, is_served).await;
         }
         Ok((frame, _memory)) => run(&shared, &connection, &mut send, recv, frame, &mut deadline).await,
+        Err(Ending::Failed(status)) => Err(status.declined().into()),
         Err(ending) => Err(ending),
     };
     let last = deadline.max(Executor::after(Instant::now(), shared.options.request_timeout));
     match outcome {
         Ok(()) => {}
         Err(Ending::NotBegun) => return send.reset(REFUSED),
+
         // Dropping the stream resets it. If the caller still reads, it receives an unknown outcome.
         Err(Ending::Gone) => return,
         Err(Ending::Failed(status)) => {
@@ -73,7 +84,7 @@ async fn run(
     deadline: &mut Instant,
 ) -> Result<(), Ending> {
     let AdmittedCall { method, head, body, mut permit, deadline: granted } =
-        begin(shared, connection, frame, Instant::now())?;
+        begin(shared, connection, frame, Instant::now()).map_err(Status::declined)?;
     *deadline = granted;
     if head.shape != Shape::Unary {
         send.set_bulk();
@@ -92,11 +103,22 @@ async fn run(
         Body::Whole(body)
     };
     let ended = EndOnDrop(Cancellation::default());
-    let context = context(connection, connection.remote_addr(), head, granted, &ended);
+    let wants_confirmation = head.wants_confirmation;
+    let context = context(shared, connection, connection.remote_addr(), head, granted, &ended);
     let inherited = context.inherited();
     let cancellation = ended.0.clone();
     let answer = async {
-        match until(granted, send, handle(&method.handler, Request { context, body })).await?? {
+        let mut handling = pin!(handle(&method.handler, Request { context, body }));
+        // A check refuses at once. The confirmation waits no longer, because middleware may wait for the first request.
+        let early = if wants_confirmation { handling.as_mut().now_or_never().transpose()? } else { None };
+        if wants_confirmation {
+            confirm(send, granted).await?;
+        }
+        let reply = match early {
+            Some(reply) => reply,
+            None => until(granted, send, handling).await??,
+        };
+        match reply {
             Reply::Whole(body) => respond(shared, send, body, granted, &cancellation).await,
             Reply::Stream(stream) => {
                 let stream = stream
@@ -124,6 +146,16 @@ async fn run(
         let _ = timeout_at(last, send.write_chunk(frame.freeze())).await;
     }
     outcome
+}
+
+/// Tells the caller that this server has taken its call.
+async fn confirm(send: &mut SendStream, deadline: Instant) -> Result<(), Ending> {
+    let mut frame = BytesMut::new();
+    put_response_extras(&[], &mut frame);
+    match timeout_at(deadline, send.write_chunk(frame.freeze())).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(Ending::Gone),
+    }
 }
 
 /// Waits for the work of a handler, as long as the caller waits and the deadline has not passed.
@@ -186,6 +218,7 @@ fn requests(
             }
         }
     })
+    .fuse()
     .boxed()
 }
 

@@ -10,12 +10,17 @@ use std::panic::AssertUnwindSafe;
 use bytes::Bytes;
 use futures_util::future::FutureExt;
 use octopii_transport::Connection;
+use octopii_transport::StreamKind;
 use tokio::time::Instant;
+use tracing::{Instrument, Span};
 
 use crate::call::context::EndOnDrop;
+use crate::call::extensions::Extensions;
+use crate::call::span;
 use crate::router::{Handler, Method};
 use crate::server::ServerShared;
 use crate::server::admission::Permit;
+use crate::server::admission::draining;
 use crate::wire::{self, Head};
 use crate::{Code, Context, Metadata, Reply, Request, Shape, Status};
 
@@ -37,8 +42,11 @@ pub(super) fn begin<'a>(
     frame: Bytes,
     now: Instant,
 ) -> Result<AdmittedCall<'a>, Status> {
-    let wire::RequestFrame { head, body } = wire::RequestFrame::decode(frame)?;
-    let method = shared.router.method(&head.method, head.shape)?;
+    let wire::RequestFrame { mut head, body } = wire::RequestFrame::decode(frame)?;
+    if head.method == wire::PROBE && shared.admission.is_stopped() {
+        return Err(draining());
+    }
+    let method = shared.router.method(&mut head.method, head.shape)?;
     shared.router.check_rights(&head.method, connection.rights())?;
     let admission = &shared.admission;
     let peer = connection.peer().node_id;
@@ -51,12 +59,17 @@ pub(super) fn begin<'a>(
 }
 
 pub(super) fn context(
+    shared: &ServerShared,
     connection: &Connection,
     remote_addr: SocketAddr,
     head: Head<String, Metadata>,
     deadline: Instant,
     ended: &EndOnDrop,
 ) -> Context {
+    let span = match shared.kind {
+        StreamKind::Rpc => span::of_server(&head.method, connection.peer().node_id, head.trace),
+        _ => Span::none(),
+    };
     Context {
         peer: *connection.peer(),
         rights: connection.rights().clone(),
@@ -69,22 +82,32 @@ pub(super) fn context(
         trace: head.trace,
         reader: head.reader,
         started: None,
+        extensions: Extensions::default(),
+        span,
         cancellation: ended.0.clone(),
     }
 }
 
 /// Runs the handler of a call, and converts its failure to the status for the caller.
 pub(super) fn handle(handler: &Handler, request: Request) -> impl Future<Output = Result<Reply, Status>> {
+    let span = request.context.span.clone();
+    let call = request.context.cancellation.clone();
+    let judge = move |status: Status| {
+        let is_refusal = status.is_declined() || status.code.is_retryable();
+        if is_refusal && !call.decide_effect(false) { status.declined() } else { status.not_declined() }
+    };
     // The handler function can panic as well as its future.
-    catch_panic(async move { handler(request).await }).map(|reply| reply?.map_err(Status::of_handler))
+    let caught = catch_panic(async move { handler(request).await }).instrument(span.clone());
+    caught.map(move |reply| match reply.flatten().map_err(Status::of_handler).map_err(judge) {
+        Ok(Reply::Stream(responses)) if !span.is_none() => {
+            Ok(Reply::Stream(span::around_stream(span, responses)))
+        }
+        reply => reply.inspect_err(|status| span::record_failure(&span, status)),
+    })
 }
 
 /// Runs code of a handler. Its panic fails only this call.
 pub(super) fn catch_panic<F: Future>(work: F) -> impl Future<Output = Result<F::Output, Status>> {
     let caught = AssertUnwindSafe(work).catch_unwind();
     caught.map(|output| output.map_err(|_| Status::new(Code::Internal, "the handler panicked")))
-}
-
-pub(super) fn late() -> Status {
-    Status::new(Code::DeadlineExceeded, "the handler exceeded the deadline")
 }

@@ -14,9 +14,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::EndOnDrop;
+use crate::call::late;
 use crate::server::ServerShared;
 use crate::server::admission::{Flushing, Permit};
-use crate::server::handler::{AdmittedCall, begin, context, handle, late};
+use crate::server::handler::{AdmittedCall, begin, context, handle};
 use crate::wire::{
     INLINE, LaneRequest, MAX_LANE_PART, MAX_LANE_REQUEST, put_lane_extras, put_lane_failure,
     put_lane_response,
@@ -38,6 +39,7 @@ pub(super) async fn serve(
     mut send: SendStream,
     mut recv: RecvStream,
     flushing: Flushing,
+    is_served: bool,
 ) {
     let remote_addr = connection.remote_addr();
     let out = Arc::default();
@@ -45,7 +47,8 @@ pub(super) async fn serve(
     let mut lane = LaneServer { shared: &shared, connection, remote_addr, out, running };
     let mut stopping = std::pin::pin!(shared.admission.stopping());
     let mut stopped = false;
-    let mut written = None;
+    // The end of the connection vouches only for a lane that was never served. Any other needs its regular end.
+    let mut written = is_served.then(Instant::now);
     let mut held = Held::default();
     loop {
         while let Some(mut parts) = lane.out.take(&mut held) {
@@ -145,7 +148,7 @@ impl LaneServer<'_> {
                     return false;
                 }
                 if let Err(status) = self.call(id, frame) {
-                    self.out.respond(id, (Err(status), None), None, false);
+                    self.out.respond(id, (Err(status.declined()), None), None, false);
                 }
                 true
             }
@@ -169,7 +172,7 @@ impl LaneServer<'_> {
         }
         let ended = EndOnDrop(Cancellation::default());
         let request = Request {
-            context: context(&self.connection, self.remote_addr, head, deadline, &ended),
+            context: context(self.shared, &self.connection, self.remote_addr, head, deadline, &ended),
             body: Body::Whole(body),
         };
         let handler = Arc::clone(&method.handler);

@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use octopii_transport::{Executor, PeerIdentity, Rights};
+use octopii_transport::{Executor, PeerIdentity};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
 use crate::call::context::EndOnDrop;
-use crate::server::handler::{catch_panic, handle, late};
+use crate::call::late;
+use crate::server::handler::{catch_panic, handle};
 use crate::server::{Server, ServerShared};
-use crate::{
-    Body, Cancellation, Code, Context, Encoding, Metadata, MethodInfo, Reply, Request, ResponseStream, Shape,
-    Status,
-};
+use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, ResponseStream, Shape, Status};
 
 /// A call in JSON for [`Server::call_local`].
 #[derive(Debug, Clone)]
@@ -74,7 +72,7 @@ impl Server {
                 outcome = run(&shared, peer, addr, call, &responses) => outcome,
             };
             // An error means that the caller has given up.
-            let _ = responses.send(outcome.err().map(Err)).await;
+            let _ = responses.send(outcome.err().map(Status::not_declined).map(Err)).await;
         });
         let next = async |received: Option<mpsc::Receiver<Option<Result<Bytes, Status>>>>| {
             let mut received = received?;
@@ -83,7 +81,7 @@ impl Server {
             let rest = item.is_ok().then_some(received);
             Some((item, rest))
         };
-        stream::unfold(Some(received), next).boxed()
+        stream::unfold(Some(received), next).fuse().boxed()
     }
 }
 
@@ -91,10 +89,10 @@ async fn run(
     shared: &Arc<ServerShared>,
     peer: PeerIdentity,
     remote_addr: SocketAddr,
-    LocalCall { method: name, shape, mut requests, timeout, started }: LocalCall,
+    LocalCall { method: mut name, shape, mut requests, timeout, started }: LocalCall,
     responses: &Responses,
 ) -> Result<(), Status> {
-    let method = shared.router.method(&name, shape)?;
+    let method = shared.router.method(&mut name, shape)?;
     let options = &shared.options;
     if requests.iter().any(|request| request.len() > options.max_request) {
         let message = format!("a request has at most {} bytes: send less", options.max_request);
@@ -110,21 +108,13 @@ async fn run(
         _ => (shared.admission.begin_stream(peer.node_id)?, options.max_stream_deadline),
     };
     let deadline = Executor::after(Instant::now(), timeout.min(longest));
-    let ended = EndOnDrop(Cancellation::default());
     let context = Context {
-        peer,
-        rights: Rights::default(),
-        remote_addr,
-        deadline,
-        method: name,
         shape,
         encoding: Encoding::Json,
-        metadata: Metadata::default(),
-        trace: None,
-        reader: None,
         started,
-        cancellation: ended.0.clone(),
+        ..Context::new(peer, remote_addr, name, deadline)
     };
+    let _ended = EndOnDrop(context.cancellation.clone());
     let inherited = context.inherited();
     let answering = async {
         let mut replies = match handle(&method.handler, Request { context, body }).await? {

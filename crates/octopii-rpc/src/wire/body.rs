@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use crate::codec::{Limits, Reencode, Writable};
+use crate::evolution::MethodTypes;
 use crate::reflection::{Fit, Layout, ProbeFn};
 use crate::{Bincode, Code, Codec, CodecError, Encoding, SelfDescribing, Status};
 
@@ -26,7 +27,21 @@ pub(crate) type ReaderId = NonZeroU64;
 
 /// Encodes a self-describing body.
 pub(crate) fn named(value: &dyn Writable) -> Result<Bytes, CodecError> {
-    Ok([MARK, &SelfDescribing::encode_within(value, Limits::UNTRUSTED)?].concat().into())
+    Ok(marked(&self_describing(value)?))
+}
+
+pub(crate) fn self_describing(value: &dyn Writable) -> Result<Vec<u8>, CodecError> {
+    SelfDescribing::encode_within(value, Limits::UNTRUSTED)
+}
+
+/// Returns the body for a self-describing value.
+pub(crate) fn marked(value: &[u8]) -> Bytes {
+    [MARK, value].concat().into()
+}
+
+/// Returns the value in a self-describing body.
+pub(crate) fn unmarked(body: &[u8]) -> Option<&[u8]> {
+    body.strip_prefix(MARK)
 }
 
 /// Returns whether a receiver would take `body` for self-describing. bincode can begin with any bytes.
@@ -56,10 +71,20 @@ impl Format {
 #[derive(Debug, Default)]
 pub(crate) struct MethodBodies {
     /// Response types of callers.
-    readers: [OnceLock<Box<(ReaderId, Layout)>>; MAX_READERS],
+    readers: [OnceLock<Box<Reader>>; MAX_READERS],
     /// The method's own response type. It stands in for callers that have not described theirs.
     own: OnceLock<(ProbeFn, OnceLock<Layout>)>,
-    pub(crate) reencode_request: OnceLock<Reencode>,
+    /// Present for a method of `service!`.
+    pub(crate) declared: OnceLock<&'static MethodTypes>,
+}
+
+/// The response type of a caller.
+#[derive(Debug, Clone)]
+struct Reader {
+    id: ReaderId,
+    layout: Layout,
+    /// Whether it is a version of the method's own type that lacks fields.
+    is_older: bool,
 }
 
 impl MethodBodies {
@@ -69,52 +94,72 @@ impl MethodBodies {
 
     /// Stores the response type of a caller, and returns its id. If the type cannot be stored, the id refers to
     /// nothing, and the caller receives self-describing responses.
-    pub(crate) fn add_reader(&self, described: &[u8]) -> ReaderId {
+    ///
+    /// Also returns whether the type is a version of the method's own.
+    pub(crate) fn add_reader(&self, described: &[u8]) -> (ReaderId, bool) {
         const UNKNOWN: ReaderId = ReaderId::MIN;
         if described.len() > MAX_LAYOUT {
-            return UNKNOWN;
+            return (UNKNOWN, false);
         }
-        let Ok(layout) = Bincode::decode::<Layout>(described) else { return UNKNOWN };
+        let Ok(layout) = Bincode::decode::<Layout>(described) else { return (UNKNOWN, false) };
         // A hash instead of a position, so that another router cannot take the id for another type.
         let mut hasher = DefaultHasher::new();
         described.hash(&mut hasher);
         let id = ReaderId::MIN.saturating_add(hasher.finish().max(1));
-        let mut readers = self.readers.iter().map(|slot| slot.get_or_init(|| Box::new((id, layout.clone()))));
-        match readers.find(|reader| reader.0 == id) {
-            Some(reader) if reader.1 == layout => id,
-            _ => UNKNOWN,
-        }
+        let is_older =
+            self.declared.get().and_then(|types| layout.reads(self.own_layout()?, types.is_extensible).ok());
+        let new = Reader { id, layout, is_older: is_older == Some(true) };
+        let mut readers = self.readers.iter().map(|slot| slot.get_or_init(|| Box::new(new.clone())));
+        let is_stored =
+            readers.find(|reader| reader.id == id).is_some_and(|reader| reader.layout == new.layout);
+        (if is_stored { id } else { UNKNOWN }, is_older.is_some())
+    }
+
+    fn own_layout(&self) -> Option<&Layout> {
+        let (probe, layout) = self.own.get()?;
+        Some(layout.get_or_init(|| Layout::of(*probe)))
     }
 
     /// Encodes a response, so that the caller decodes the same value or none.
     pub(crate) fn encode(&self, format: Format, response: &dyn Writable) -> Result<Bytes, Status> {
-        let encoded = match (format.encoding, format.reader) {
-            (Encoding::Json, _) => Encoding::Json.encode(response),
-            (Encoding::Native, Some(id)) => self.exact(id, response).map_or_else(|| named(response), Ok),
-            (Encoding::Native, None) => return self.only_bincode(response),
-        };
-        encoded.map_err(|e| unsent(format_args!("{e}")))
+        match (format.encoding, format.reader) {
+            (Encoding::Json, _) => Encoding::Json.encode(response).map_err(unsent),
+            (Encoding::Native, Some(id)) => self.encode_for(id, response),
+            (Encoding::Native, None) => self.only_bincode(response),
+        }
     }
 
-    /// Returns the response in bincode, if that is exact for this reader.
-    fn exact(&self, id: ReaderId, response: &dyn Writable) -> Option<Bytes> {
-        let reader = self.readers.iter().map_while(OnceLock::get).find(|reader| reader.0 == id)?;
-        if reader.1.fit(response) != Ok(Fit::Exact) {
-            return None;
+    /// Encodes a response in bincode if that is exact for this reader, and otherwise with the names that the reader knows.
+    fn encode_for(&self, id: ReaderId, response: &dyn Writable) -> Result<Bytes, Status> {
+        let reader = self.readers.iter().map_while(OnceLock::get).find(|reader| reader.id == id);
+        if reader.is_some_and(|reader| reader.layout.fit(response) == Ok(Fit::Exact))
+            && let Ok(body) = Encoding::Native.encode(response)
+            && !is_marked(&body)
+        {
+            return Ok(body);
         }
-        Encoding::Native.encode(response).ok().filter(|body| !is_marked(body))
+        let whole = self_describing(response).map_err(unsent)?;
+        let (Some(older), Some(types)) = (reader.filter(|reader| reader.is_older), self.declared.get())
+        else {
+            return Ok(marked(&whole));
+        };
+        let kept = older.layout.narrow(&whole).map_err(unsent)?;
+        if !types.is_extensible {
+            types.check_response(&whole, &kept)?;
+        }
+        Ok(marked(&kept))
     }
 
     fn only_bincode(&self, response: &dyn Writable) -> Result<Bytes, Status> {
-        let cause = match (Encoding::Native.encode(response), self.own.get()) {
+        let cause = match (Encoding::Native.encode(response), self.own_layout()) {
             (Ok(body), None) => return Ok(body),
-            (Ok(body), Some((probe, own))) => match own.get_or_init(|| Layout::of(*probe)).fit(response) {
+            (Ok(body), Some(own)) => match own.fit(response) {
                 Ok(_) => return Ok(body),
                 Err(mismatch) => format!("bincode would change {}", mismatch.place),
             },
             (Err(e), _) => e.to_string(),
         };
-        named(response).map_err(|e| unsent(format_args!("{e}")))?;
+        named(response).map_err(unsent)?;
         Err(unsent(format_args!("{cause}. {ONLY_BINCODE}")))
     }
 }
@@ -123,6 +168,6 @@ impl MethodBodies {
 pub(crate) const ONLY_BINCODE: &str = "This call can use only bincode: use `Encoding::Json`, or a typed call of a \
     typed method with reflection, between nodes of Octopii 0.1.1 or later";
 
-fn unsent(cause: std::fmt::Arguments<'_>) -> Status {
+fn unsent(cause: impl std::fmt::Display) -> Status {
     Status::new(Code::Internal, format!("the handler has run, but its response was not sent: {cause}"))
 }

@@ -8,6 +8,7 @@ use crate::{Code, MetadataError, Status};
 pub(super) const TRACE: u8 = 1;
 pub(super) const METADATA: u8 = 2;
 pub(super) const READER: u8 = 3;
+pub(super) const CONFIRM: u8 = 4;
 /// Length of a metadata entry without its name and value: tag, length, and length of the name.
 pub(super) const ENTRY: usize = 1 + 2 + 1;
 
@@ -35,7 +36,7 @@ pub(super) fn read_entry(
     let name = usize::from(value.try_get_u8().map_err(malformed)?);
     let name = take(&mut value, name)?;
     let name = std::str::from_utf8(&name).map_err(malformed)?;
-    insert(name, value).map_err(|e| Status::new(Code::InvalidArgument, e.to_string()))
+    insert(name, value).map_err(Status::from)
 }
 
 /// Passes the metadata of a response to `insert`. Returns `false` if the metadata is malformed or exceeds the

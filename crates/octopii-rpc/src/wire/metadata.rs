@@ -5,6 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::status::{Code, Status};
+
 /// Maximum number of entries in the metadata of a request, or of all responses of a call.
 pub const MAX_METADATA_ENTRIES: usize = 64;
 /// Maximum length of all names and values in the metadata of a request, or of all responses of a call, in
@@ -41,6 +43,12 @@ pub enum MetadataError {
     TooMuch,
 }
 
+impl From<MetadataError> for Status {
+    fn from(error: MetadataError) -> Self {
+        Self::new(Code::InvalidArgument, error.to_string())
+    }
+}
+
 impl Metadata {
     /// Creates metadata without entries.
     pub const fn new() -> Self {
@@ -61,6 +69,19 @@ impl Metadata {
         self.bytes = bytes;
         self.entries.push((name.to_owned(), value));
         Ok(())
+    }
+
+    /// Replaces all values with this name. After an error, the name has no value.
+    pub fn set(&mut self, name: &str, value: impl Into<Bytes>) -> Result<(), MetadataError> {
+        self.remove(name);
+        self.insert(name, value)
+    }
+
+    /// Removes all values with this name.
+    pub fn remove(&mut self, name: &str) {
+        for (name, value) in self.entries.extract_if(.., |(other, _)| other == name) {
+            self.bytes -= name.len() + value.len();
+        }
     }
 
     /// Returns the first value with this name.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use super::extras::CONFIRM;
 use super::extras::{ENTRY, METADATA, READER, TRACE, malformed, put_entry, read_entry, take, take_extra};
 use super::{INLINE, VERSION};
 use crate::wire::body::ReaderId;
@@ -26,6 +27,8 @@ pub(crate) struct Head<S, M> {
     pub(crate) trace: Option<TraceContext>,
     pub(crate) metadata: M,
     pub(crate) reader: Option<ReaderId>,
+    /// Whether the caller of a stream waits for a first frame, to learn that the server has taken the call.
+    pub(crate) wants_confirmation: bool,
 }
 
 pub(crate) struct RequestFrame {
@@ -50,8 +53,10 @@ impl Head<&str, &Metadata> {
     pub(super) fn extras(&self) -> usize {
         let trace = if self.trace.is_some() { 3 + TraceContext::LEN } else { 0 };
         let reader = if self.reader.is_some() { 3 + size_of::<ReaderId>() } else { 0 };
+        let confirm = if self.wants_confirmation { 3 } else { 0 };
         trace
             + reader
+            + confirm
             + self.metadata.iter().map(|(name, value)| ENTRY + name.len() + value.len()).sum::<usize>()
     }
 
@@ -80,6 +85,9 @@ impl Head<&str, &Metadata> {
         if let Some(reader) = self.reader {
             out.put_slice(&[READER, 8, 0]);
             out.put_u64_le(reader.get());
+        }
+        if self.wants_confirmation {
+            out.put_slice(&[CONFIRM, 0, 0]);
         }
         for (name, value) in self.metadata.iter() {
             put_entry(name, value, out);
@@ -116,8 +124,16 @@ impl RequestFrame {
         let deadline = Duration::from_millis(frame.try_get_u32_le().map_err(malformed)?.into());
         let extras = usize::from(frame.try_get_u16_le().map_err(malformed)?);
         let mut extras = take(&mut frame, extras)?;
-        let mut head =
-            Head { method, shape, encoding, deadline, trace: None, metadata: Metadata::new(), reader: None };
+        let mut head = Head {
+            method,
+            shape,
+            encoding,
+            deadline,
+            trace: None,
+            metadata: Metadata::new(),
+            reader: None,
+            wants_confirmation: false,
+        };
         while !extras.is_empty() {
             head.decode_extra(&mut extras)?;
         }
@@ -137,6 +153,7 @@ impl Head<String, Metadata> {
                 let id = u64::from_le_bytes(value[..].try_into().map_err(malformed)?);
                 self.reader = Some(id.try_into().map_err(malformed)?);
             }
+            CONFIRM => self.wants_confirmation = true,
             METADATA => read_entry(value, |name, value| self.metadata.insert(name, value))?,
             // Ignores extras of later releases. Later releases may only add extras that are safe to ignore.
             _ => {}
@@ -160,6 +177,7 @@ mod tests {
             trace: None,
             metadata: NONE,
             reader: None,
+            wants_confirmation: false,
         }
     }
 

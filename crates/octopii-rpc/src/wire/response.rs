@@ -5,12 +5,19 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{EXTRAS, ITEM, OK};
+use crate::released_text::DRAINING;
 use crate::{Advice, Code, Status};
 
 const MAX_MESSAGE: usize = 4 << 10;
 const MAX_DETAILS: usize = 64 << 10;
 /// Maximum length of a response without its body. A failure is the longest one.
 pub(crate) const RESPONSE_OVERHEAD: usize = 1 + 1 + 4 + 2 + MAX_MESSAGE + MAX_DETAILS;
+
+/// In place of the time of `Advice::After`, a failure with other advice says whether it has reached a handler. Released
+/// servers send `UNSAID`, and released callers ignore the number.
+const UNSAID: u32 = 0;
+const DECLINED: u32 = 1;
+const HANDLED: u32 = 2;
 
 /// A frame of a response.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,19 +43,24 @@ pub(crate) fn response_head(last: bool, body: usize) -> Result<[u8; 5], Status> 
 pub(crate) fn failure_frame(status: &Status) -> Bytes {
     let message = &status.message.as_bytes()[..status.message.floor_char_boundary(MAX_MESSAGE)];
     let details = &status.details[..status.details.len().min(MAX_DETAILS)];
-    let (advice, after) = match status.advice {
-        Advice::Default => (0, Duration::ZERO),
-        Advice::Never => (1, Duration::ZERO),
-        Advice::After(time) => (2, time),
-        Advice::Elsewhere => (3, Duration::ZERO),
-        Advice::WhenFree => (4, Duration::ZERO),
+    let origin = match status.advice {
+        _ if status.is_declined() => DECLINED,
+        Advice::Elsewhere => HANDLED,
+        _ => UNSAID,
+    };
+    let (advice, number) = match status.advice {
+        Advice::Default => (0, origin),
+        Advice::Never => (1, origin),
+        Advice::After(time) => (2, u32::try_from(time.as_millis()).unwrap_or(u32::MAX)),
+        Advice::Elsewhere => (3, origin),
+        Advice::WhenFree => (4, origin),
     };
     let len = 8 + message.len() + details.len();
     let mut out = BytesMut::with_capacity(4 + len);
     out.put_u32_le(len as u32);
     out.put_u8(status.code as u8);
     out.put_u8(advice);
-    out.put_u32_le(u32::try_from(after.as_millis()).unwrap_or(u32::MAX));
+    out.put_u32_le(number);
     out.put_u16_le(message.len() as u16);
     out.put_slice(message);
     out.put_slice(details);
@@ -70,7 +82,7 @@ impl Response {
 
     fn decode_failure(code: u8, mut frame: Bytes) -> Option<Status> {
         let advice = frame.try_get_u8().ok()?;
-        let after = Duration::from_millis(frame.try_get_u32_le().ok()?.into());
+        let number = frame.try_get_u32_le().ok()?;
         let len = usize::from(frame.try_get_u16_le().ok()?);
         if frame.len() < len {
             return None;
@@ -78,13 +90,20 @@ impl Response {
         let message = String::from_utf8_lossy(&frame.split_to(len)).into_owned();
         let advice = match advice {
             1 => Advice::Never,
-            2 => Advice::After(after),
+            2 => Advice::After(Duration::from_millis(number.into())),
             3 => Advice::Elsewhere,
             4 => Advice::WhenFree,
             // Ignores advice of later releases. The code still applies.
             _ => Advice::Default,
         };
-        Some(Status { code: Code::from_byte(code), message, details: frame, advice })
+
+        let status = Status { code: Code::from_byte(code), message, details: frame, advice };
+        Some(match (advice, number) {
+            (Advice::After(_), _) => status,
+            (Advice::WhenFree, _) | (_, DECLINED) => status.declined(),
+            (Advice::Elsewhere, UNSAID) if status.message == DRAINING => status.hearsay(),
+            _ => status,
+        })
     }
 
     /// Returns the response of a call with a single response.

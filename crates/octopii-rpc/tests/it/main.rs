@@ -6,13 +6,16 @@
 )]
 
 mod bad_network;
+mod balance;
 mod calls;
 mod codecs;
+mod definitions;
 mod execution;
 mod hostile;
 mod inherited;
 mod lanes;
 mod messages;
+mod middleware;
 #[path = "../../../octopii/src/testing/ports.rs"]
 mod ports;
 mod reserves;

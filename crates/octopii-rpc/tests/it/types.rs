@@ -142,7 +142,7 @@ async fn fields_and_elements_of_a_request_are_checked() {
 
 /// A newer release of the peer has inserted a variant at the beginning of the enum.
 #[tokio::test]
-async fn a_variant_with_another_number_is_an_error() {
+async fn a_variant_with_another_number_travels_by_its_name() {
     mod older {
         #[derive(Debug, serde::Serialize, serde::Deserialize)]
         pub(super) enum Order {
@@ -153,9 +153,9 @@ async fn a_variant_with_another_number_is_an_error() {
     let (_server, _) = serve_bank(&b, true);
     let (client, to) = (Client::new(&a, StreamKind::Rpc), b.local_addr());
     let outcome = client.call::<_, Order>(to, "bank.order", &older::Order::Stop(1), SOON).await;
-    assert_refused(outcome, &["variant 0, Stop"]);
+    assert_eq!(outcome, Ok(Order::Stop(1)));
     let outcome = client.call::<_, older::Order>(to, "bank.order", &Order::Stop(1), SOON).await;
-    assert_refused(outcome, &["variant 0 of the response", "Stop", "Start"]);
+    assert!(matches!(outcome, Ok(older::Order::Stop(1))), "{outcome:?}");
     assert_eq!(
         client.call::<_, Order>(to, "bank.order", &Order::Stop(1), SOON).await.unwrap(),
         Order::Stop(1)

@@ -210,3 +210,77 @@ async fn a_call_fails_if_its_types_do_not_arrive() {
         assert_fails(client.call::<_, u64>(to, "same", &700, SOON).await, Code::InvalidArgument, "i32");
     }
 }
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Pence {
+    pence: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Dated {
+    cents: u32,
+    day: u32,
+}
+
+octopii_rpc::service! { extensible mod served = "till" { fn total() -> Cents; } }
+octopii_rpc::service! { extensible mod renamed = "till" { fn total() -> Pence; } }
+octopii_rpc::service! { extensible mod dated = "till" { fn total() -> Dated; } }
+
+impl served::Service for Bank {
+    async fn total(&self, _: Context) -> Result<Cents, Status> {
+        Ok(Cents { cents: 7 })
+    }
+}
+
+#[tokio::test]
+async fn an_extensible_service_refuses_a_renamed_field_and_a_missing_one_before_its_handler() {
+    let Link { client, to, .. } = &Link::new(|router| {
+        served::register(router, Bank);
+        router.with_reflection();
+    });
+    assert_fails(
+        renamed::Client::new(client, to, SOON).total().await,
+        Code::InvalidArgument,
+        "pence here and cents",
+    );
+    assert_fails(dated::Client::new(client, to, SOON).total().await, Code::InvalidArgument, "the field day");
+}
+
+/// A server before 0.1.3 sends every field.
+#[tokio::test]
+async fn an_extensible_caller_skips_a_field_by_itself() {
+    let Link { client, to, .. } = &Link::new(|router| {
+        router.register("till.total", |_: Context, (): ()| async { Ok(Dated { cents: 7, day: 1 }) });
+        router.describe_response::<Dated>("till.total").with_reflection();
+    });
+    assert_eq!(served::Client::new(client, to, SOON).total().await, Ok(Cents { cents: 7 }));
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Remarked {
+    cents: u32,
+    remark: Option<String>,
+}
+
+octopii_rpc::service! { extensible mod careless = "bank" { fn book(payment: Tagged<Cents>) -> Tagged<Cents>; } }
+octopii_rpc::service! { extensible mod remarked = "bank" { fn book() -> Tagged<Remarked>; } }
+
+#[tokio::test]
+async fn an_extensible_caller_skips_neither_a_protected_field_nor_a_renamed_one() {
+    let Link { client, to, .. } = &Link::new(|router| {
+        newer::register(router, Bank);
+        router.with_reflection();
+    });
+    let booked = careless::Client::new(client, to, SOON).book(Tagged::Payment(Cents { cents: 7 })).await;
+    assert_fails(booked, Code::DataLoss, "`note`");
+
+    let Link { client, to, .. } = &Link::new(|router| {
+        router
+            .register("bank.book", |_: Context, (): ()| async {
+                Ok(Tagged::Payment(Noted { cents: 7, note: Some("rent".into()) }))
+            })
+            .with_reflection();
+    });
+    assert_fails(remarked::Client::new(client, to, SOON).book().await, Code::DataLoss, "`note`");
+}

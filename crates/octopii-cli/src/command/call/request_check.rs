@@ -54,7 +54,9 @@ fn order_arguments(method: &MethodInfo, typed: Value) -> Result<Value, String> {
     let missing = |name: &String| format!("the argument {} is missing", quoted_name(name));
     match typed {
         Value::Object(mut given) => {
-            let placed = names.iter().map(|name| given.remove(name).ok_or_else(|| missing(name)));
+            // Before 0.1.3, an argument that is called like a keyword was listed with its `r#`.
+            let mut take = |name: &String| given.remove(name).or_else(|| given.remove(&format!("r#{name}")));
+            let placed = names.iter().map(|name| take(name).ok_or_else(|| missing(name)));
             let placed = placed.collect::<Result<_, _>>()?;
             match given.keys().next() {
                 Some(other) => Err(format!("there is no argument {}", quoted_name(other))),

@@ -11,14 +11,21 @@ use super::token::{self, Error, Reader, Token};
 use crate::codec::limits::Level;
 
 /// Returns the path of the first part of `before` that `after` lacks or has changed.
-pub(crate) fn find_loss(before: &[u8], after: &[u8], level: Level<'_>) -> Result<Option<String>, Error> {
+/// With `needs_empty_fields`, a field counts even if it is `None`.
+pub(crate) fn find_loss(
+    before: &[u8],
+    after: &[u8],
+    needs_empty_fields: bool,
+    level: Level<'_>,
+) -> Result<Option<String>, Error> {
     let mut places = HashSet::new();
     let mut record = |place| {
         places.insert(place);
         true
     };
-    let (before, root) = Document::read(before, &mut record, level)?;
-    let (after, other) = Document::read(after, &mut |place| places.contains(&place), level)?;
+    let (before, root) = Document::read(before, needs_empty_fields, &mut record, level)?;
+    let (after, other) =
+        Document::read(after, needs_empty_fields, &mut |place| places.contains(&place), level)?;
     let Some(steps) = Comparison { before, after }.loss(root, other, level)? else { return Ok(None) };
     let steps: Vec<_> = steps.into_iter().rev().collect();
     Ok(Some(if steps.is_empty() { "the value".to_owned() } else { steps.join(".") }))
@@ -96,11 +103,17 @@ struct Document<'a> {
     reader: Reader<'a>,
     /// Sorted by offset.
     containers: Vec<Container>,
+    needs_empty_fields: bool,
 }
 
 impl<'a> Document<'a> {
-    fn read(bytes: &'a [u8], counts: &mut Counts<'_>, level: Level<'_>) -> Result<(Self, Value<'a>), Error> {
-        let mut document = Self { reader: Reader::new(bytes), containers: Vec::new() };
+    fn read(
+        bytes: &'a [u8],
+        needs_empty_fields: bool,
+        counts: &mut Counts<'_>,
+        level: Level<'_>,
+    ) -> Result<(Self, Value<'a>), Error> {
+        let mut document = Self { reader: Reader::new(bytes), containers: Vec::new(), needs_empty_fields };
         let root = document.index(0, counts, level)?;
         match document.reader.left() {
             0 => Ok((document, root)),
@@ -163,7 +176,7 @@ impl<'a> Document<'a> {
             }
             let place = hash((place, first.hash));
             let part = self.index(place, counts, level)?;
-            if counts(place) && !value.may_omit(part) {
+            if counts(place) && (self.needs_empty_fields || !value.may_omit(part)) {
                 sum = sum.wrapping_add(hash((first.hash, part.hash)));
             }
         }
@@ -225,7 +238,7 @@ impl<'a> Comparison<'a> {
         for (index, (key, part)) in self.before.parts(before)?.into_iter().enumerate() {
             let loss = match others.get_mut(&key.map(|key| key.hash)).and_then(Vec::pop) {
                 Some(other) => self.loss(part, other, level)?,
-                None => (!before.may_omit(part)).then(Vec::new),
+                None => (self.before.needs_empty_fields || !before.may_omit(part)).then(Vec::new),
             };
             if let Some(mut steps) = loss {
                 steps.extend(key.map(|key| key.step(index)));

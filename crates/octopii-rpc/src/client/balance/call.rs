@@ -1,0 +1,225 @@
+//! One call at several servers: which failures let it move on, and when it gives up.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use super::member::Demand;
+use super::member::{Health, Lease, Member};
+use super::monitor;
+use super::pool::Pool;
+use super::servers::ServerSet;
+use crate::client::attempt::Attempt;
+use crate::client::retry;
+use crate::status::{Advice, Code, Status};
+
+/// The server for one attempt.
+pub(in crate::client) struct Choice {
+    pub(in crate::client) addr: SocketAddr,
+    /// Whether the call has just begun.
+    pub(in crate::client) is_first: bool,
+    pub(in crate::client) confirms_streams: bool,
+}
+
+impl ServerSet {
+    /// Runs `send` for one server after the other, within the deadline of the call.
+    pub(in crate::client) async fn call<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        attempt: Attempt<'_>,
+        is_stream: bool,
+        send: impl Fn(Choice) -> F,
+    ) -> Result<(T, Lease), Status> {
+        let Attempt { client, method, prepared, .. } = attempt;
+        let pool = &self.pool(client)?;
+        let demand = if is_stream { Demand::Stream } else { Demand::of_call(method) };
+        let mut call = BalancedCall {
+            attempt,
+            pool,
+            demand,
+            transient: None,
+            is_waiting: false,
+            tried: Vec::new(),
+            runs: 0,
+            rounds: 0,
+        };
+        let outcome = prepared.within(client.endpoint.executor(), method, pin!(call.run(send))).await;
+        outcome.map_err(|status| match call.is_waiting {
+            true => Status {
+                message: format!("{} ({})", status.message, pool.describe_outage(&self.origin)),
+                ..status
+            },
+            false => status,
+        })
+    }
+}
+
+struct BalancedCall<'a> {
+    attempt: Attempt<'a>,
+    pool: &'a Arc<Pool>,
+    demand: Demand,
+    /// A failure of this round that can pass. It outweighs the lasting one of another server, such as an unknown method.
+    transient: Option<Status>,
+    /// Whether the call waits for any server to come up.
+    is_waiting: bool,
+    /// The servers that have failed in this round.
+    tried: Vec<SocketAddr>,
+    /// Number of attempts that may have reached a handler.
+    runs: u32,
+    /// Number of rounds in which all servers have failed.
+    rounds: u32,
+}
+
+impl BalancedCall<'_> {
+    async fn run<T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        send: impl Fn(Choice) -> F,
+    ) -> Result<(T, Lease), Status> {
+        let prepared = self.attempt.prepared;
+        prepared.leaves_full_server.store(true, Ordering::Relaxed);
+        let first = self.pool.pick(prepared.start(), self.demand, &[]);
+        let mut is_first = first.is_some();
+        let mut lease = match first {
+            Some(lease) => lease,
+            None => self.wait_for_server().await?,
+        };
+        loop {
+            let sending =
+                pin!(send(Choice { addr: lease.addr(), is_first, confirms_streams: lease.confirms_streams }));
+            let outcome = self.unless_down(&lease.member, sending).await;
+            lease.answer(outcome.as_ref().err());
+            let status = match outcome {
+                Ok(response) => {
+                    self.attempt.record_success();
+                    return Ok((response, lease));
+                }
+                Err(status) => prepared.failed(status),
+            };
+            if !self.may_repeat(&lease.member, &status) {
+                return Err(status);
+            }
+            tracing::debug!(server = %lease.addr(), method = self.attempt.method, "the call moves on: {status}");
+            if status.is_declined() && status.advice == Advice::Elsewhere {
+                // A layer can say the same about a single call, so only a probe shows whether the server drains.
+                lease.member.suspected.notify_one();
+            }
+            if is_transient(&status) {
+                self.transient = Some(status.clone());
+            }
+            self.tried.push(lease.addr());
+            drop(lease);
+            lease = match self.pick() {
+                Some(lease) => lease,
+                None => Box::pin(self.next_round(status)).await?,
+            };
+            is_first = false;
+        }
+    }
+
+    fn pick(&self) -> Option<Lease> {
+        self.pool.pick(self.attempt.client.endpoint.executor().now(), self.demand, &self.tried)
+    }
+
+    async fn wait_for_server(&mut self) -> Result<Lease, Status> {
+        loop {
+            let changed = self.pool.changed.notified();
+            if let Some(lease) = self.pick() {
+                return Ok(lease);
+            }
+            if let Some(status) = self.pool.lasting_error() {
+                return Err(self.attempt.prepared.failed(status));
+            }
+            monitor::wake(self.pool, self.attempt.client);
+            self.is_waiting = true;
+            changed.await;
+            self.is_waiting = false;
+        }
+    }
+
+    /// Waits for an attempt, but not for a server that cannot answer it.
+    async fn unless_down<T>(
+        &self,
+        member: &Member,
+        mut sending: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
+        loop {
+            let mut changed = pin!(member.changed.notified());
+            let step = poll_fn(|cx| {
+                if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
+                    return Poll::Ready(Some(outcome));
+                }
+                match self.reason_to_leave(member) {
+                    Some(status) => Poll::Ready(Some(Err(status))),
+                    None => changed.as_mut().poll(cx).map(|()| None),
+                }
+            });
+            if let Some(outcome) = step.await {
+                return outcome;
+            }
+        }
+    }
+
+    fn reason_to_leave(&self, member: &Member) -> Option<Status> {
+        let prepared = self.attempt.prepared;
+        match member.health() {
+            Health::Up => None,
+            _ if prepared.progress.is_surely_unsent() => Some(
+                Status::new(Code::Unavailable, format!("the server at {} takes no calls", member.addr))
+                    .declined(),
+            ),
+            Health::Dead => Some(member.lost_call()),
+            Health::Silent if self.has_run_left() && self.pool.has(Health::Up) => Some(member.lost_call()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the call may run again, after the current attempt has perhaps run.
+    fn has_run_left(&self) -> bool {
+        self.attempt.prepared.options.idempotent
+            && self.runs + 1 < self.attempt.client.shared.options.retry.max_attempts
+    }
+
+    fn may_repeat(&mut self, member: &Member, status: &Status) -> bool {
+        if status.is_declined() {
+            return true;
+        }
+        if !self.has_run_left() || !is_transient(status) {
+            return false;
+        }
+        self.runs += 1;
+        // The budget protects servers from an overload. The calls of a lost server only move their load.
+        let client = self.attempt.client;
+        let connection = client.endpoint.cached_connection(&member.addr.into());
+        let is_lost =
+            member.health() != Health::Up || connection.is_none_or(|connection| connection.is_closed());
+        is_lost || client.shared.budget.take(client.endpoint.executor().now())
+    }
+
+    /// Begins again after every server that is up has failed, the last one with `status`.
+    async fn next_round(&mut self, status: Status) -> Result<Lease, Status> {
+        let Attempt { client, prepared, .. } = self.attempt;
+        let executor = client.endpoint.executor();
+        let policy = &client.shared.options.retry;
+        self.tried.clear();
+        let status = self.transient.take().unwrap_or(status);
+        let may_queue = status.advice == Advice::WhenFree && self.demand != Demand::Stream;
+        if may_queue && prepared.leaves_full_server.swap(false, Ordering::Relaxed) {
+            return self.wait_for_server().await;
+        }
+        self.rounds += 1;
+        let pause = retry::wait(policy, &status, self.rounds);
+        let is_overload = status.code == Code::ResourceExhausted && !prepared.options.idempotent;
+        let has_round_left = self.rounds < policy.max_attempts || !self.pool.has(Health::Up);
+        if !is_transient(&status) || is_overload || !has_round_left || pause >= prepared.left(executor) {
+            return Err(status);
+        }
+        executor.sleep(pause).await;
+        self.wait_for_server().await
+    }
+}
+
+fn is_transient(status: &Status) -> bool {
+    (status.code.is_retryable() || status.code == Code::Unknown) && status.advice != Advice::Never
+}

@@ -1,0 +1,107 @@
+//! The cost of one more call at a server.
+//!
+//! The number of calls in flight alone gives one call in twenty to a server that is ten times as slow as two others, and so
+//! leaves the 99th percentile as it was. Latency alone sends a single caller to one server for ever. So latency counts only
+//! if it is clearly worse than the best, and then squared.
+
+/// Differences of latency below this are noise, in seconds.
+const NOISE: f32 = 0.000_2;
+/// The first calls of a connection also exchange types, so they prove nothing.
+const WARM_UP: u8 = 4;
+const MAX_LATENCY: f32 = 3600.0;
+
+/// The latency of one method at one server, in seconds.
+///
+/// A server counts as slow if even its shortest calls take longer than the usual ones of another server. Jobs of very different
+/// lengths therefore make no server look slow, and one good trial lets a server return.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Latency {
+    /// Falls at once, and rises slowly.
+    shortest: f32,
+    mean: f32,
+    samples: u8,
+}
+
+impl Latency {
+    pub(super) fn is_known(&self) -> bool {
+        self.samples >= WARM_UP
+    }
+
+    pub(super) fn record(&mut self, seconds: f32) {
+        let sample = seconds + NOISE;
+        self.shortest = if self.samples == 0 { sample } else { sample.min(1.1 * self.shortest) };
+        self.samples = self.samples.saturating_add(1);
+        self.mean += (sample - self.mean) / f32::from(self.samples.min(16));
+    }
+
+    /// Records a call that has ended without an answer, which would have taken longer.
+    pub(super) fn record_at_least(&mut self, seconds: f32) {
+        if seconds > self.mean {
+            self.record(seconds);
+        }
+    }
+
+    /// A server that fails at once has no calls in flight, so it would attract all of them.
+    pub(super) fn record_failure(&mut self) {
+        if self.samples == 0 {
+            self.record(0.0);
+        }
+        self.samples = self.samples.saturating_add(1);
+        self.shortest = (2.0 * self.shortest).min(MAX_LATENCY);
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Load {
+    pub(super) in_flight: u32,
+    /// `None` if it is unknown or outdated, so that the server gets a trial.
+    pub(super) latency: Option<Latency>,
+}
+
+/// Returns the position of the first of the cheapest loads.
+pub(super) fn cheapest(loads: &[Load]) -> Option<usize> {
+    let usual = |latency: Latency| latency.mean.max(latency.shortest);
+    let best = loads.iter().filter_map(|load| load.latency).map(usual).fold(MAX_LATENCY, f32::min);
+    let cost = |load: &Load| {
+        let slowness = load.latency.map(|latency| latency.shortest / best).filter(|slowness| *slowness > 2.0);
+        (load.in_flight + 1) as f32 * slowness.unwrap_or(1.0).powi(2)
+    };
+    loads
+        .iter()
+        .map(cost)
+        .enumerate()
+        .min_by(|one, other| one.1.total_cmp(&other.1))
+        .map(|(position, _)| position)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(in_flight: u32, samples: &[f32]) -> Load {
+        let mut latency = Latency::default();
+        samples.iter().for_each(|seconds| latency.record(*seconds));
+        Load { in_flight, latency: Some(latency) }
+    }
+
+    #[test]
+    fn latency_counts_only_if_it_is_clearly_worse() {
+        assert_eq!(cheapest(&[load(2, &[1.0]), load(1, &[1.9])]), Some(1));
+        assert_eq!(cheapest(&[load(0, &[10.0]), load(64, &[1.0])]), Some(1));
+        assert_eq!(cheapest(&[load(0, &[10.0]), load(200, &[1.0])]), Some(0));
+    }
+
+    #[test]
+    fn single_calls_neither_attract_nor_repel() {
+        assert_eq!(cheapest(&[load(2, &[1.0, 1.0, 1.0, 0.001]), load(1, &[1.0, 1.0, 1.0, 500.0])]), Some(1));
+    }
+
+    #[test]
+    fn a_failing_server_is_avoided_until_a_trial_succeeds() {
+        let mut failing = Latency::default();
+        (0..30).for_each(|_| failing.record_failure());
+        assert_eq!(cheapest(&[Load { in_flight: 0, latency: Some(failing) }, load(9, &[1.0])]), Some(1));
+        failing.record(1.0);
+        assert_eq!(cheapest(&[Load { in_flight: 0, latency: Some(failing) }, load(9, &[1.0])]), Some(0));
+    }
+}

@@ -1,0 +1,229 @@
+//! What a client knows about one of its servers.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::load::{Latency, Load};
+use crate::status::{Code, Status};
+
+/// A slow server gets a trial after this time without a call, or after this number of calls to the others.
+const TRIAL_TIME: Duration = Duration::from_secs(1);
+const TRIAL_CALLS: u64 = 512;
+/// Number of methods beyond which their latencies are forgotten.
+const MAX_METHODS: usize = 1024;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Health {
+    /// The first probe has not ended.
+    #[default]
+    Unknown,
+    Up,
+    /// The server takes no new calls. Those in flight end by themselves.
+    Refusing,
+    /// A probe has had no answer. The server may only be paused.
+    Silent,
+    /// The port is closed, and nothing has arrived since. Calls in flight would wait in vain.
+    Dead,
+}
+
+pub(super) struct Member {
+    pub(super) addr: SocketAddr,
+    pub(super) record: Mutex<Record>,
+    /// Wakes the calls in flight when the health has changed.
+    pub(super) changed: Notify,
+    /// Wakes the prober when an idle server gets a call.
+    pub(super) called: Notify,
+    /// Asks for a probe.
+    pub(super) suspected: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct Record {
+    pub(super) health: Health,
+    /// Why the server is not up.
+    pub(super) cause: Option<Status>,
+    pub(super) confirms_streams: bool,
+    /// Unary calls in flight, and streams that are not open yet.
+    pub(super) calls: u32,
+    /// Streams count apart, because an idle subscription is no load for other calls.
+    pub(super) streams: u32,
+    pub(super) answers: u64,
+    /// By the hash of a method.
+    methods: BTreeMap<u64, History>,
+}
+
+struct History {
+    latest: Turn,
+    latency: Latency,
+}
+
+/// What a call needs from a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Demand {
+    /// A unary call, with the hash of its method.
+    Call(u64),
+    Stream,
+}
+
+impl Demand {
+    pub(super) fn of_call(method: &str) -> Self {
+        // FNV-1a. A collision only mixes two latencies.
+        Self::Call(
+            method.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+                (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+            }),
+        )
+    }
+}
+
+impl Record {
+    fn latency(&mut self, demand: Demand) -> Option<&mut Latency> {
+        let Demand::Call(method) = demand else { return None };
+        Some(&mut self.methods.get_mut(&method)?.latency)
+    }
+}
+
+/// The moment at which a pool picks a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Turn {
+    pub(super) number: u64,
+    pub(super) at: Instant,
+}
+
+impl Member {
+    pub(super) fn new(addr: SocketAddr) -> Self {
+        Self {
+            addr,
+            record: Mutex::default(),
+            changed: Notify::new(),
+            called: Notify::new(),
+            suspected: Notify::new(),
+        }
+    }
+
+    pub(super) fn health(&self) -> Health {
+        self.record.lock().health
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        let record = self.record.lock();
+        record.calls == 0 && record.streams == 0
+    }
+
+    /// Returns `None` unless the server is up.
+    pub(super) fn load(&self, turn: Turn, demand: Demand) -> Option<Load> {
+        let record = self.record.lock();
+        if record.health != Health::Up {
+            return None;
+        }
+        let Demand::Call(method) = demand else {
+            return Some(Load { in_flight: record.streams, latency: None });
+        };
+        let is_recent =
+            |latest: Turn| turn.number - latest.number < TRIAL_CALLS && turn.at - latest.at < TRIAL_TIME;
+        let history = record.methods.get(&method).filter(|history| is_recent(history.latest));
+        Some(Load {
+            in_flight: record.calls,
+            latency: history.map(|history| history.latency).filter(Latency::is_known),
+        })
+    }
+
+    pub(super) fn lease(self: &Arc<Self>, turn: Turn, demand: Demand) -> Lease {
+        let mut record = self.record.lock();
+        record.calls += 1;
+        if record.methods.len() > MAX_METHODS {
+            record.methods.clear();
+        }
+        match demand {
+            Demand::Stream => record.streams += 1,
+            Demand::Call(method) => {
+                record
+                    .methods
+                    .entry(method)
+                    .or_insert(History { latest: turn, latency: Latency::default() })
+                    .latest = turn;
+            }
+        }
+        if record.calls == 1 {
+            self.called.notify_one();
+        }
+        Lease {
+            member: Arc::clone(self),
+            confirms_streams: record.confirms_streams,
+            since: Some(turn.at),
+            demand,
+        }
+    }
+
+    pub(super) fn lost_call(&self) -> Status {
+        Status::new(
+            Code::Unknown,
+            format!("the server at {} has stopped answering during the call", self.addr),
+        )
+    }
+}
+
+/// The place of a call in the load of its server.
+pub(in crate::client) struct Lease {
+    pub(super) member: Arc<Member>,
+    pub(super) confirms_streams: bool,
+    /// `None` after the answer.
+    since: Option<Instant>,
+    demand: Demand,
+}
+
+impl Lease {
+    pub(in crate::client) fn addr(&self) -> SocketAddr {
+        self.member.addr
+    }
+
+    /// Records the answer to a unary call, or to the start of a stream.
+    pub(super) fn answer(&mut self, failure: Option<&Status>) {
+        let Some(elapsed) = self.since.take().map(|since| since.elapsed()) else { return };
+        let mut record = self.member.record.lock();
+        record.calls -= 1;
+        record.answers += 1;
+        let Some(latency) = record.latency(self.demand) else { return };
+        match failure {
+            None => latency.record(elapsed.as_secs_f32()),
+            // Another server gets the call, so nobody has suffered.
+            Some(status) if status.is_declined() => {}
+            // An ordinary answer, but its time is not that of the work.
+            Some(status)
+                if matches!(status.code, Code::NotFound | Code::AlreadyExists | Code::InvalidArgument) => {}
+            Some(_) => latency.record_failure(),
+        }
+    }
+
+    /// Waits until the server of a call is dead. A call to a single address has no lease, and waits for ever.
+    pub(in crate::client) async fn lost(lease: Option<&Self>) -> Status {
+        let Some(Self { member, .. }) = lease else { return std::future::pending().await };
+        while let changed = member.changed.notified()
+            && member.health() != Health::Dead
+        {
+            changed.await;
+        }
+        member.lost_call()
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Some(since) = self.since {
+            let mut record = self.member.record.lock();
+            record.calls -= 1;
+            if let Some(latency) = record.latency(self.demand) {
+                latency.record_at_least(since.elapsed().as_secs_f32());
+            }
+        }
+        if self.demand == Demand::Stream {
+            self.member.record.lock().streams -= 1;
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The task that keeps the members of a pool in step with its list, for as long as the pool gets calls.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use octopii_transport::Address;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::member::{Health, Member};
+use super::pool::Pool;
+use super::prober::Prober;
+use crate::client::Client;
+use crate::status::dial_status;
+
+/// The endpoint dials no more addresses at once.
+const MAX_SERVERS: usize = 1024;
+const LOOK_UP_INTERVAL: Duration = Duration::from_secs(2);
+/// Time without calls after which the task ends.
+const REST_AFTER: Duration = Duration::from_secs(10);
+/// Longest wait of the first calls for the other servers, once one is up.
+const STRAGGLERS: Duration = Duration::from_millis(50);
+
+/// Starts the task, unless it runs.
+pub(super) fn wake(pool: &Arc<Pool>, client: &Client) {
+    let mut state = pool.state.lock();
+    if state.monitor.is_none() {
+        let monitor = Monitor {
+            client: client.clone(),
+            pool: Arc::clone(pool),
+            found: BTreeMap::new(),
+            members: BTreeMap::new(),
+            probers: JoinSet::new(),
+        };
+        state.monitor = Some(client.endpoint.executor().spawn(monitor.run()).abort_handle());
+    }
+}
+
+struct Monitor {
+    client: Client,
+    pool: Arc<Pool>,
+    /// The addresses of each name. They stay while its look-up fails.
+    found: BTreeMap<Address, Vec<SocketAddr>>,
+    /// The listed servers, and former ones that still have calls.
+    members: BTreeMap<SocketAddr, (Arc<Member>, AbortHandle)>,
+    probers: JoinSet<()>,
+}
+
+impl Monitor {
+    async fn run(mut self) {
+        let pool = Arc::clone(&self.pool);
+        self.probers.spawn_on(get_ready(Arc::clone(&pool)), self.client.endpoint.executor().handle());
+        let mut list = pool.list.clone();
+        let mut turns = 0;
+        let mut used_at = Instant::now();
+        loop {
+            let addresses = list.borrow_and_update().clone();
+            let changed = async {
+                if list.changed().await.is_err() {
+                    // The list stays as it is.
+                    pending::<()>().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = self.follow(&addresses) => {}
+                () = changed => {}
+            }
+            let mut state = pool.state.lock();
+            if state.turns != turns || self.members.values().any(|(member, _)| !member.is_unused()) {
+                turns = state.turns;
+                used_at = Instant::now();
+            } else if used_at.elapsed() >= REST_AFTER {
+                state.members.clear();
+                state.unresolved = None;
+                state.is_ready = false;
+                state.monitor = None;
+                // A call that still waits starts the next task.
+                return pool.changed.notify_waiters();
+            }
+        }
+    }
+
+    /// Updates the members, and waits until the next look-up is due. A slow name does not delay the others.
+    async fn follow(&mut self, addresses: &[Address]) {
+        self.found.retain(|name, _| addresses.contains(name));
+        self.update_members(addresses);
+        let endpoint = &self.client.endpoint.clone();
+        let names = addresses.iter().filter(|address| address.host().is_some()).take(MAX_SERVERS);
+        let mut look_ups = FuturesUnordered::new();
+        for name in names {
+            look_ups.push(async move { (name, endpoint.resolve_up_to(MAX_SERVERS, name).await) });
+        }
+        let mut unresolved = None;
+        while let Some((name, found)) = look_ups.next().await {
+            match found {
+                Ok(found) if self.found.get(name) == Some(&found) => {}
+                Ok(found) => {
+                    self.found.insert(name.clone(), found);
+                    self.update_members(addresses);
+                }
+                Err(error) => unresolved = Some(dial_status(endpoint, &error)),
+            }
+        }
+        self.pool.state.lock().unresolved = unresolved;
+        self.pool.changed.notify_waiters();
+        sleep(LOOK_UP_INTERVAL).await;
+    }
+
+    fn update_members(&mut self, addresses: &[Address]) {
+        let named = self.found.values().flatten().copied();
+        let listed =
+            BTreeSet::from_iter(addresses.iter().filter_map(Address::ip).chain(named).take(MAX_SERVERS));
+        let members = listed.iter().map(|addr| self.member(*addr)).collect();
+        self.pool.state.lock().members = members;
+        self.pool.changed.notify_waiters();
+        // A killed server leaves the list at once, and its calls still need the verdict of its prober.
+        for (_, (_, prober)) in
+            self.members.extract_if(.., |addr, (member, _)| !listed.contains(addr) && member.is_unused())
+        {
+            prober.abort();
+        }
+        while self.probers.try_join_next().is_some() {}
+    }
+
+    fn member(&mut self, addr: SocketAddr) -> Arc<Member> {
+        let (member, _) = self.members.entry(addr).or_insert_with(|| {
+            let member = Arc::new(Member::new(addr));
+            let prober = Prober {
+                client: self.client.clone(),
+                pool: Arc::clone(&self.pool),
+                member: Arc::clone(&member),
+            };
+            (member, self.probers.spawn_on(Box::pin(prober.run()), self.client.endpoint.executor().handle()))
+        });
+        Arc::clone(member)
+    }
+}
+
+/// Lets the first calls begin.
+async fn get_ready(pool: Arc<Pool>) {
+    while let changed = pool.changed.notified()
+        && !pool.has(Health::Up)
+    {
+        changed.await;
+    }
+    let probing = async {
+        while let changed = pool.changed.notified()
+            && pool.has(Health::Unknown)
+        {
+            changed.await;
+        }
+    };
+    // A later server joins when it answers.
+    let _ = timeout(STRAGGLERS, probing).await;
+    pool.state.lock().is_ready = true;
+    pool.changed.notify_waiters();
+}

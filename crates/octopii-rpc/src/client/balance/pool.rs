@@ -1,0 +1,126 @@
+//! The servers of one client, and the choice among them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use octopii_transport::Address;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::load::{Load, cheapest};
+use super::member::Demand;
+use super::member::{Health, Lease, Member, Turn};
+use crate::status::{Advice, Status};
+
+/// Number of servers that one choice compares, and that an error names.
+const COMPARED: usize = 8;
+
+pub(super) struct Pool {
+    pub(super) list: watch::Receiver<Vec<Address>>,
+    pub(super) state: Mutex<State>,
+    /// Wakes the calls that wait for a server.
+    pub(super) changed: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) members: Vec<Arc<Member>>,
+    /// `None` while the pool rests.
+    pub(super) monitor: Option<AbortHandle>,
+    /// Whether the first probes have ended. Before that, a burst of calls would all go to the first server that answers.
+    pub(super) is_ready: bool,
+    /// The error of the latest look-up of a name.
+    pub(super) unresolved: Option<Status>,
+    /// Number of attempts to pick a server.
+    pub(super) turns: u64,
+    /// Position at which the next comparison begins, so that equal servers take turns.
+    next: usize,
+}
+
+impl Pool {
+    pub(super) fn new(list: watch::Receiver<Vec<Address>>) -> Self {
+        // Clients that make a single call must not all choose the same server.
+        let state = State { next: rand::random::<u16>().into(), ..State::default() };
+        Self { list, state: Mutex::new(state), changed: Notify::new() }
+    }
+
+    pub(super) fn pick(&self, now: Instant, demand: Demand, tried: &[SocketAddr]) -> Option<Lease> {
+        let mut state = self.state.lock();
+        state.turns += 1;
+        if !state.is_ready {
+            return None;
+        }
+        let turn = Turn { number: state.turns, at: now };
+        let mut positions = [0; COMPARED];
+        let mut loads = [Load::default(); COMPARED];
+        let mut count = 0;
+        let first = state.next.checked_rem(state.members.len())?;
+        for position in (first..state.members.len()).chain(0..first) {
+            let member = &state.members[position];
+            if !tried.contains(&member.addr)
+                && let Some(load) = member.load(turn, demand)
+            {
+                positions[count] = position;
+                loads[count] = load;
+                count += 1;
+            }
+            if count == COMPARED {
+                break;
+            }
+        }
+        let chosen = positions[cheapest(&loads[..count])?];
+        state.next = chosen + 1;
+        Some(state.members[chosen].lease(turn, demand))
+    }
+
+    pub(super) fn has(&self, health: Health) -> bool {
+        self.state.lock().members.iter().any(|member| member.health() == health)
+    }
+
+    pub(super) fn set_health(&self, member: &Member, health: Health, cause: Option<Status>) {
+        let mut record = member.record.lock();
+        if record.health == health && record.cause == cause {
+            return;
+        }
+        tracing::debug!(server = %member.addr, ?health, cause = cause.as_ref().map(Status::to_string));
+        record.health = health;
+        record.cause = cause;
+        drop(record);
+        member.changed.notify_waiters();
+        self.changed.notify_waiters();
+    }
+
+    /// Returns an error if every server has one that no retry can cure.
+    pub(super) fn lasting_error(&self) -> Option<Status> {
+        let is_lasting = |cause: &Status| !cause.code.is_retryable() || cause.advice == Advice::Never;
+        let state = self.state.lock();
+        if state.members.is_empty() {
+            return state.unresolved.clone().filter(is_lasting);
+        }
+        let causes = state.members.iter().map(|member| member.record.lock().cause.clone().filter(is_lasting));
+        causes.reduce(Option::and)?
+    }
+
+    /// Says why no server of the list with the name `origin` is up.
+    pub(super) fn describe_outage(&self, origin: &str) -> String {
+        let state = self.state.lock();
+        let describe = |member: &Arc<Member>| {
+            let record = member.record.lock();
+            format!(
+                "{}: {}",
+                member.addr,
+                record.cause.as_ref().map_or("no answer yet", |cause| &cause.message)
+            )
+        };
+        let unresolved = state.unresolved.iter().map(|cause| cause.message.clone());
+        let causes = Vec::from_iter(state.members.iter().take(COMPARED).map(describe).chain(unresolved));
+        if causes.is_empty() { format!("{origin} has no address of a server") } else { causes.join("; ") }
+    }
+
+    pub(super) fn stop_monitor(&self) {
+        let monitor = self.state.lock().monitor.take();
+        monitor.iter().for_each(AbortHandle::abort);
+    }
+}

@@ -1,0 +1,139 @@
+//! The addresses that a call can go to.
+
+use std::fmt::{self, Display};
+use std::sync::{Arc, Weak};
+
+use futures_util::future::BoxFuture;
+use octopii_transport::Address;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::pool::Pool;
+use crate::client::{Client, ClientShared};
+use crate::status::{Code, Status};
+
+/// Servers of one service, of which each call takes the best. Typed clients and calls accept it in place of an address.
+///
+/// Create it once. Its clones share what the calls have learned about the servers.
+///
+/// - **The choice.** A call goes to the server with the fewest calls of this client. A server that takes more than twice as long
+///   as another one gets far fewer, and so does one whose handlers keep failing.
+/// - **Outages.** Calls avoid a server that drains, has a closed port, or has not answered for half a second. It gets calls again
+///   when it answers a probe. While no server is available, a call waits, and fails with [`Code::Unavailable`] at its deadline.
+/// - **Repetitions.** Any call moves to another server if it was not sent, or was refused before its handler. A layer keeps a
+///   call from moving with a code that is not retryable, with details, or with [`Advice::After`](crate::Advice::After). An
+///   [idempotent](crate::CallOptions::idempotent) call also moves after an unknown outcome, and after a retryable error of a
+///   handler, as far as the [`RetryPolicy`](crate::RetryPolicy) allows. Other calls at a server that dies fail with [`Code::Unknown`].
+/// - **Streams** open when a server has taken them, and then stay there. A server before 0.1.3 does not confirm that, so its
+///   refusal is the first response. So is that of a layer that waits before it refuses.
+///
+/// A client connects to at most 1,024 of the servers. It stops probing them when it has made no call for 10 s.
+///
+/// An address converts into a `Servers` without any of this: the calls to a host name keep to one of its servers, until that drains.
+#[derive(Debug, Clone)]
+pub struct Servers(pub(in crate::client) Target);
+
+#[derive(Debug, Clone)]
+pub(in crate::client) enum Target {
+    One(Address),
+    Several(Arc<ServerSet>),
+}
+
+/// A store in which servers register themselves. `Kv` of the crate `octopii` is the only one.
+pub trait Registry {
+    /// Returns the servers whose addresses are the values under `prefix`.
+    fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>>;
+}
+
+impl<R: Registry> Registry for &R {
+    fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>> {
+        R::servers(self, prefix)
+    }
+}
+
+impl Servers {
+    /// Takes a fixed list of addresses, such as `["a:4700", "b:4700"]`. Each address of a host name is a server, up to 64. Names
+    /// are looked up again every 2 s.
+    ///
+    /// If the list is empty or has a text that is no address, each call fails with [`Code::InvalidArgument`].
+    pub fn new(addresses: impl IntoIterator<Item = impl TryInto<Address, Error: Display>>) -> Self {
+        let parsed: Result<Vec<_>, _> = addresses.into_iter().map(TryInto::try_into).collect();
+        let list = match parsed {
+            Ok(list) if list.is_empty() => Err("the list of servers is empty: name at least one".to_owned()),
+            Ok(list) => Ok(watch::channel(list).1),
+            Err(error) => Err(error.to_string()),
+        };
+        ServerSet::servers(list, "the list".to_owned())
+    }
+
+    /// Follows the keys with a prefix in the store, which is `node.kv()` or `client.kv()`. Each value is the address of a server,
+    /// as `octopii kv hold` writes it. Other values are logged and skipped.
+    ///
+    /// Fails if the first list cannot be read. While the store is down later, the last list stays. Like a watch, the result keeps
+    /// its node or client running. Cancel-safe.
+    pub fn from_prefix<R: Registry, P: AsRef<[u8]>>(
+        store: R,
+        prefix: P,
+    ) -> impl Future<Output = Result<Self, Status>> + Send + use<R, P> {
+        store.servers(prefix.as_ref())
+    }
+}
+
+/// Returns the servers of a list that can change. Errors call the list `origin`.
+pub fn changing_servers(list: watch::Receiver<Vec<Address>>, origin: String) -> Servers {
+    ServerSet::servers(Ok(list), origin)
+}
+
+impl<A: Into<Address>> From<A> for Servers {
+    fn from(addr: A) -> Self {
+        Self(Target::One(addr.into()))
+    }
+}
+
+impl From<&Self> for Servers {
+    fn from(servers: &Self) -> Self {
+        servers.clone()
+    }
+}
+
+pub(in crate::client) struct ServerSet {
+    /// The addresses, or the mistake in them.
+    list: Result<watch::Receiver<Vec<Address>>, String>,
+    pub(super) origin: String,
+    /// A pool for each client, because clients differ in their connections and rights.
+    pools: Mutex<Vec<(Weak<ClientShared>, Arc<Pool>)>>,
+}
+
+impl ServerSet {
+    fn servers(list: Result<watch::Receiver<Vec<Address>>, String>, origin: String) -> Servers {
+        Servers(Target::Several(Arc::new(Self { list, origin, pools: Mutex::default() })))
+    }
+
+    pub(super) fn pool(&self, client: &Client) -> Result<Arc<Pool>, Status> {
+        let mut pools = self.pools.lock();
+        if let Some((_, pool)) = pools.iter().find(|(owner, _)| owner.as_ptr() == Arc::as_ptr(&client.shared))
+        {
+            return Ok(Arc::clone(pool));
+        }
+        let list = self.list.clone().map_err(|mistake| Status::new(Code::InvalidArgument, mistake))?;
+        let pool = Arc::new(Pool::new(list));
+        pools.retain(|(owner, _)| owner.strong_count() > 0);
+        pools.push((Arc::downgrade(&client.shared), Arc::clone(&pool)));
+        Ok(pool)
+    }
+}
+
+impl Drop for ServerSet {
+    fn drop(&mut self) {
+        self.pools.get_mut().iter().for_each(|(_, pool)| pool.stop_monitor());
+    }
+}
+
+impl fmt::Debug for ServerSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.list {
+            Ok(list) => f.debug_list().entries(list.borrow().iter().map(Address::to_string)).finish(),
+            Err(mistake) => f.write_str(mistake),
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The rule for a field that only one side of a service knows.
+//!
+//! Only the side with the newer type knows the default of its field. So that side decides: it reads the value back without the field,
+//! as if the older side had returned it. If the result is the same value, nothing is lost.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::codec::{CodecError, Reencode, SelfDescribing, reencode};
+use crate::reflection::{ProbeFn, explore};
+use crate::status::{Code, Status};
+
+/// The types of a method of `service!`. Both sides can write and read them.
+#[derive(Debug)]
+pub struct MethodTypes {
+    pub(crate) request: DeclaredType,
+    pub(crate) response: DeclaredType,
+    /// Whether a caller skips the fields of a response that it does not know.
+    pub(crate) is_extensible: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct DeclaredType {
+    pub(crate) probe: ProbeFn,
+    pub(crate) reencode: Reencode,
+}
+
+impl MethodTypes {
+    /// Describes a method.
+    pub const fn of<Req, Resp>(is_extensible: bool) -> Self
+    where
+        Req: Serialize + DeserializeOwned,
+        Resp: Serialize + DeserializeOwned,
+    {
+        Self {
+            request: DeclaredType { probe: explore::<Req>, reencode: reencode::<Req> },
+            response: DeclaredType { probe: explore::<Resp>, reencode: reencode::<Resp> },
+            is_extensible,
+        }
+    }
+
+    /// Fails unless a server may get `kept` in place of the `whole` request. Both are self-describing.
+    pub(crate) fn check_request(&self, whole: &[u8], kept: &[u8]) -> Result<(), Status> {
+        let Some(field) = find_lost_field(whole, kept, self.request.reencode)? else { return Ok(()) };
+        let message = format!(
+            "the request was not sent, because the server would lose `{field}`: upgrade the server first"
+        );
+        Err(Status::new(Code::InvalidArgument, message))
+    }
+
+    /// Fails unless a caller may get `kept` in place of the `whole` response.
+    pub(crate) fn check_response(&self, whole: &[u8], kept: &[u8]) -> Result<(), Status> {
+        if self.may_skip(whole, kept) {
+            return Ok(());
+        }
+        let cause = match find_lost_field(whole, kept, self.response.reencode) {
+            Ok(None) => return Ok(()),
+            Ok(Some(field)) if self.is_extensible => {
+                format!("the caller would misread `{field}` of the response: upgrade the caller")
+            }
+            Ok(Some(field)) => format!(
+                "the caller would lose `{field}` of the response: upgrade the caller, or make the service `extensible`"
+            ),
+            Err(error) => format!("its response is malformed: {error}"),
+        };
+        Err(Status::new(Code::DataLoss, format!("the handler has run, but {cause}")))
+    }
+
+    /// Returns whether the service is extensible, and `kept` has only left parts out.
+    pub(crate) fn may_skip(&self, whole: &[u8], kept: &[u8]) -> bool {
+        self.is_extensible && SelfDescribing::contains(whole, kept)
+    }
+}
+
+/// Returns the path of a part that differs if the type of `whole` reads `kept`.
+pub fn find_lost_field(whole: &[u8], kept: &[u8], reencode: Reencode) -> Result<Option<String>, CodecError> {
+    let Ok(restored) = reencode(kept) else {
+        // A missing field has no default.
+        return SelfDescribing::find_loss(whole, kept);
+    };
+    match SelfDescribing::find_loss(whole, &restored)? {
+        None => SelfDescribing::find_loss(&restored, whole),
+        lost => Ok(lost),
+    }
+}

@@ -1,0 +1,205 @@
+//! Calls to several servers.
+
+use std::collections::BTreeSet;
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt};
+use octopii_rpc::{
+    Advice, CallOptions, Client, Code, Context, Requests, Router, Server, ServerOptions, Servers, Status,
+    StreamKind,
+};
+use octopii_transport::{Endpoint, Limits};
+use tokio::time::timeout;
+
+use crate::{SOON, endpoints, serve, until};
+
+struct Fleet {
+    client: Client,
+    servers: Servers,
+    running: Vec<Server>,
+    caller: Endpoint,
+    endpoints: [Endpoint; 3],
+}
+
+impl Fleet {
+    /// Starts three servers with the method `who`, and waits until each has answered.
+    async fn start(build: impl Fn(usize, &mut Router)) -> Self {
+        let [caller, endpoints @ ..] = endpoints([(); 4].map(|()| Limits::default()));
+        let start = |(at, endpoint)| {
+            serve(endpoint, ServerOptions::default(), |router| {
+                build(at, router);
+                router.register("who", move |_: Context, (): ()| ready(Ok(at))).with_reflection();
+            })
+        };
+        let running = endpoints.iter().enumerate().map(start).collect();
+        let servers = Servers::new(endpoints.iter().map(Endpoint::local_addr));
+        let fleet =
+            Self { client: Client::new(&caller, StreamKind::Rpc), servers, running, caller, endpoints };
+        fleet.reach_all().await;
+        fleet
+    }
+
+    async fn call(&self, method: &str, options: impl Into<CallOptions>) -> Result<usize, Status> {
+        self.client.call(&self.servers, method, &(), options).await
+    }
+
+    async fn reach_all(&self) {
+        let mut seen = BTreeSet::new();
+        let reaching = async {
+            while seen.len() < 3 {
+                seen.insert(self.call("who", SOON).await.unwrap());
+            }
+        };
+        timeout(SOON, reaching).await.unwrap();
+    }
+
+    /// Drops everything that a server sends.
+    fn mute(&self, at: usize) {
+        self.endpoints[at].block(self.caller.local_addr());
+    }
+}
+
+#[tokio::test]
+async fn only_an_idempotent_call_moves_after_its_handler() {
+    let runs = Arc::new(AtomicUsize::new(0));
+    let fleet = Fleet::start(|_, router| {
+        let runs = Arc::clone(&runs);
+        router.register("book", move |_: Context, (): ()| {
+            let draining = Status::new(Code::Unavailable, "this node is shutting down: call another node")
+                .with_advice(Advice::Elsewhere);
+            ready(Some(runs.fetch_add(1, SeqCst)).filter(|earlier| *earlier >= 2).ok_or(draining))
+        });
+        router.intercept(|_| Ok(()));
+    })
+    .await;
+    assert_eq!(fleet.call("book", SOON).await.unwrap_err().code, Code::Unavailable);
+    assert_eq!(runs.load(SeqCst), 1);
+    assert_eq!(fleet.call("book", CallOptions::new(SOON).idempotent()).await, Ok(2));
+}
+
+#[tokio::test]
+async fn any_call_moves_after_a_refusal_before_its_handler() {
+    let fleet = Fleet::start(|at, router| {
+        if at > 0 {
+            router.register("new", move |_: Context, (): ()| ready(Ok(at)));
+            router.register_client_stream("count", |_: Context, items: Requests<u8>| items.count().map(Ok));
+        }
+        if at == 1 {
+            router.intercept(|_| Err(Status::new(Code::ResourceExhausted, "over the quota")));
+        }
+    })
+    .await;
+    for _ in 0..6 {
+        assert_eq!(fleet.call("new", SOON).await, Ok(2));
+        let mut upload = fleet.client.client_stream(&fleet.servers, "count", SOON).await.unwrap();
+        upload.send(&7u8).await.unwrap();
+        assert_eq!(upload.finish().await, Ok(1usize));
+    }
+    assert_eq!(fleet.call("missing", SOON).await.unwrap_err().code, Code::Unimplemented);
+}
+
+#[tokio::test]
+async fn servers_that_stop_in_order_fail_no_call() {
+    let fleet = Fleet::start(|_, _| ()).await;
+    let calling = join_all((0..16).map(async |_| {
+        loop {
+            fleet.call("who", SOON).await.unwrap();
+        }
+    }));
+    let stopping = async {
+        for at in 0..2 {
+            fleet.running[at].drain(SOON).await;
+            fleet.endpoints[at].close(SOON).await;
+        }
+        assert_eq!(fleet.call("who", SOON).await, Ok(2));
+    };
+    tokio::select! { biased; _ = calling => {}, () = stopping => {} }
+    fleet.running[2].drain(SOON).await;
+    let status = fleet.call("who", Duration::from_secs(2)).await.unwrap_err();
+    assert!(
+        status.code == Code::Unavailable
+            && status.message.contains(&fleet.endpoints[2].local_addr().to_string()),
+        "{status}"
+    );
+}
+
+#[tokio::test]
+async fn a_silent_server_is_left_and_later_used_again() {
+    let fleet = Fleet::start(|_, _| ()).await;
+    fleet.mute(0);
+    // The deadline ends before the connection does.
+    let options = CallOptions::new(Duration::from_secs(9)).idempotent();
+    for answer in join_all((0..100).map(|_| fleet.call("who", options.clone()))).await {
+        assert_ne!(answer.unwrap(), 0);
+    }
+    fleet.endpoints[0].unblock_all();
+    fleet.reach_all().await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_call_at_a_killed_server_ends_and_is_not_repeated() {
+    let fleet = Fleet::start(|_, router| {
+        _ = router.register("hang", |_: Context, (): ()| pending::<Result<usize, _>>());
+    })
+    .await;
+    let killing = async {
+        let busy = || fleet.running.iter().position(|server| server.active_calls() > 0);
+        until(|| busy().is_some()).await;
+        let at = busy().unwrap();
+        fleet.mute(at);
+        fleet.endpoints[at].close_now();
+    };
+    let calling = fleet.client.call_raw(&fleet.servers, "hang", Bytes::new(), Duration::from_secs(9));
+    let (outcome, ()) = tokio::join!(calling, killing);
+    assert_eq!(outcome.unwrap_err().code, Code::Unknown);
+    assert!(join_all((0..9).map(|_| fleet.call("who", SOON))).await.iter().all(Result::is_ok));
+}
+
+/// The requests are lost on their way, so only the end of the connection can say that they have not run.
+#[tokio::test]
+async fn the_end_of_a_connection_tells_which_calls_have_started() {
+    let [caller, endpoint] = endpoints([(); 2].map(|()| Limits::default()));
+    let server = serve(&endpoint, ServerOptions::default(), |router| {
+        _ = router.register_raw("hang", |_, _| pending());
+    });
+    let client = Client::new(&caller, StreamKind::Rpc);
+    let call = |len| {
+        client
+            .call_raw(endpoint.local_addr(), "hang", vec![0; len].into(), SOON)
+            .map(|outcome| outcome.unwrap_err().code)
+    };
+    let later = async {
+        until(|| server.active_calls() == 1).await;
+        caller.block(endpoint.local_addr());
+        let stopping = async {
+            server.drain(Duration::from_millis(50)).await;
+            endpoint.close_now();
+        };
+        tokio::join!(call(1), call(5000), stopping)
+    };
+    assert_eq!(tokio::join!(call(5000), later), (Code::Unknown, (Code::Unavailable, Code::Unavailable, ())));
+}
+
+#[tokio::test]
+async fn a_list_that_can_never_work_fails_at_once() {
+    let [caller] = endpoints([Limits::default()]);
+    let [stranger] = endpoints([Limits::default()]);
+    let client = Client::new(&caller, StreamKind::Rpc);
+    for (list, cause) in [
+        (vec![], "empty"),
+        (vec!["worker".to_owned()], "not an address"),
+        (vec![stranger.local_addr().to_string()], "not a member"),
+    ] {
+        let status = timeout(SOON, client.call_raw(Servers::new(list), "any", Bytes::new(), 2 * SOON))
+            .await
+            .unwrap()
+            .unwrap_err();
+        assert!(status.message.contains(cause) && !status.is_retryable_here(), "{status}");
+    }
+}
