@@ -250,8 +250,8 @@ impl SendSession {
     /// Connects, and offers the chunk until the receiver is not busy. If other chunks already wait for this
     /// receiver, waits first. Returns `None` if the receiver has other content.
     ///
-    /// Returns the refusal if no transfer to this receiver was active for the idle timeout. Active transfers
-    /// have idle timeouts of their own, so this always ends.
+    /// Returns the refusal if no transfer to this receiver was active for the idle timeout, or for most of a longer time
+    /// limit. Active transfers have idle timeouts of their own, so this always ends.
     async fn attempt(
         &self,
         content: &mut dyn Content,
@@ -266,6 +266,8 @@ impl SendSession {
             // If the queue is full, the receiver decides.
             let _ = queue.wait(executor).await;
         }
+        // A little less than the time limit, because the refusal says more than a timeout.
+        let patience = self.plan.idle_timeout.max(self.plan.timeout.unwrap_or_default() / 10 * 9);
         let mut served = Instant::now();
         loop {
             let (send, recv) = connection.open(StreamKind::Transfer).await?;
@@ -300,17 +302,21 @@ impl SendSession {
                 Err(TransferError::Refused { peer, refusal }) if refusal.code == FailureCode::BadName => {
                     return Err(TransferError::Refused { peer, refusal: self.explain_bad_name(refusal) });
                 }
-                Err(error) if !content.is_relayed() && is_busy(&error) => error,
+                Err(error) if is_busy(&error) => error,
                 outcome => {
                     let open = |(ack, send)| (ack, OpenStream { _connection: connection.clone(), send });
                     return outcome.map(|acknowledged| acknowledged.map(open));
                 }
             };
+            // The other receivers of a chain must not wait for this one.
+            if content.is_relayed() {
+                content.interrupted();
+            }
             if queue.in_flight() > 0 {
                 served = Instant::now();
             }
             self.report(Phase::Queued);
-            if served.elapsed() >= self.plan.idle_timeout || !queue.wait(executor).await {
+            if served.elapsed() >= patience || !queue.wait(executor).await {
                 return Err(refused);
             }
         }
