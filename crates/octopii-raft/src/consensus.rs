@@ -2,6 +2,7 @@
 
 pub(crate) mod background;
 pub(crate) mod formation;
+mod leadership;
 mod position;
 pub(crate) mod request;
 pub(crate) mod service;
@@ -345,12 +346,6 @@ impl Consensus {
         self.inner.node_id
     }
 
-    /// Returns whether this node is the leader, according to its own state. The other members may have
-    /// elected another leader in the meantime.
-    pub fn is_leader(&self) -> bool {
-        self.inner.raft.is_leader()
-    }
-
     /// Returns the id and address of the current leader, or `None` if this node has found none.
     pub fn leader(&self) -> Option<(NodeId, Address)> {
         let status = self.status();
@@ -398,7 +393,7 @@ impl Consensus {
         let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
         Troubles {
             silent: background::events::silent_members(&leader.operations.local, config),
-            refusal: leader.network.admit(0).err().filter(|_| self.is_leader()),
+            refusal: leader.network.admit(0).err().filter(|_| self.inner.raft.is_leader()),
             short: rooms.filter(|(_, room)| *room < SHORT).collect(),
         }
     }

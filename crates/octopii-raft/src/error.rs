@@ -226,7 +226,12 @@ impl From<ConsensusError> for Status {
             ConsensusError::TooLarge { .. } => {
                 return Self::new(Code::InvalidArgument, e.to_string()).with_details(Self::TOO_LARGE.into());
             }
-            ConsensusError::NoLeader { .. } | ConsensusError::Removed { .. } => Code::Unavailable,
+            ConsensusError::Removed { .. } => {
+                return Self::new(Code::Unavailable, e.to_string())
+                    .with_advice(octopii_rpc::Advice::Elsewhere)
+                    .nested();
+            }
+            ConsensusError::NoLeader { .. } => Code::Unavailable,
             ConsensusError::NoQuorum { .. } => Code::DeadlineExceeded,
             _ => Code::Unknown,
         };

@@ -62,6 +62,8 @@ pub(crate) const STORE_SPACE: &str = "store_space";
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) leader_changes: AtomicU64,
+    /// The latest term with a leader, and the time at which this node has learned of it.
+    pub(crate) elected: Mutex<Option<(u64, Instant)>>,
     pub(crate) proposals: Requests,
     pub(crate) queries: Requests,
 }

@@ -1,7 +1,7 @@
 //! Client of a cluster. It is not a member and stores nothing.
 
 mod belonging;
-mod commands;
+pub(crate) mod commands;
 pub(crate) mod failover;
 mod feed;
 
@@ -127,6 +127,8 @@ pub struct Client {
     pub(crate) transfers: Arc<OnceLock<Transfers>>,
     /// Time for which a node holds back its answer on purpose. The next node is asked that much later.
     pub(crate) hold: Duration,
+    /// Whether a node uses this client to ask itself.
+    pub(crate) is_own_node: bool,
     /// `None` in the simulator. Dropped last, because the other fields use it.
     _runtime: Option<OctopiiRuntime>,
 }
@@ -158,7 +160,9 @@ impl Client {
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
         settings.endpoint.select_paths(&endpoint);
-        Ok(Self { _runtime: Some(runtime.clone()), ..Self::on_endpoint(endpoint, nodes, timeout, settings) })
+        let client = Self::on_endpoint(endpoint, nodes, timeout, settings);
+        client.rpc.keep_alive(runtime.clone());
+        Ok(Self { _runtime: Some(runtime.clone()), ..client })
     }
 
     /// Creates a client on an endpoint of the simulator.
@@ -188,6 +192,7 @@ impl Client {
             feed: Arc::new(Feed::new(settings.watches.buffer)),
             transfers: Arc::default(),
             hold: Duration::ZERO,
+            is_own_node: false,
             _runtime: None,
         }
     }
@@ -366,7 +371,7 @@ impl Client {
         self.rpc.call(node, ROTATE, &issuer, end.saturating_duration_since(self.executor().now())).await
     }
 
-    /// Returns the RPC client, for the application's own methods.
+    /// Returns the RPC client, for the application's own methods. Its clones keep working after this client is dropped.
     pub fn rpc(&self) -> &RpcClient {
         &self.rpc
     }

@@ -21,6 +21,7 @@ mod lease;
 mod list;
 mod lock;
 mod lock_queue;
+mod servers;
 mod transaction;
 mod watch;
 

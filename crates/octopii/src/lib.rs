@@ -165,6 +165,8 @@ pub mod rpc {
         NotATraceparent, Reply, Request, Shape,
     };
 
+    pub use octopii_rpc::{Extensions, Servers, middleware};
+
     pub use crate::service::ECHO;
 }
 
@@ -178,6 +180,7 @@ pub mod raft {
     };
 
     pub use crate::cluster::backup::{Backup, Recovery, RestoreError, restore, restored_http_tokens};
+    pub use crate::cluster::leader::LeaderChanges;
     pub use crate::replicated::{Migration, Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
 

@@ -23,3 +23,6 @@ struct Embed;
 
 #[doc = include_str!("../../../docs/guides/outbox.md")]
 struct Outbox;
+
+#[doc = include_str!("../../../docs/guides/middleware.md")]
+struct Middleware;

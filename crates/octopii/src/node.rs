@@ -257,7 +257,8 @@ impl OctopiiNode {
         self.consensus()?.upgrade().await
     }
 
-    /// Returns whether this node is the leader, according to its own state.
+    /// Returns whether this node is the leader. A leader says no once no majority has answered it for five election timeouts, or 2 s if
+    /// that is longer. Another node can lead before that, so work that must never overlap needs a command or a lock.
     pub fn is_leader(&self) -> bool {
         self.parts.consensus.as_ref().is_some_and(Consensus::is_leader)
     }

@@ -3,6 +3,7 @@
 //! The types of a `Replicated` are part of the cluster version. An upgraded member writes only the parts that the
 //! cluster has agreed on. All members migrate their state at one position of the log.
 
+mod client;
 mod definition;
 mod encoding;
 mod machine;
@@ -13,6 +14,7 @@ mod state;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_raft::internal::TypedMachine;
@@ -31,6 +33,16 @@ use crate::{NodeBuilder, OctopiiNode, OctopiiRuntime, StartError};
 pub struct Replica<T> {
     node: OctopiiNode,
     shared: Arc<Shared<T>>,
+    seen: Seen,
+}
+
+/// The number of changes that [`Replica::changed`] has reported to one handle.
+struct Seen(AtomicU64);
+
+impl Clone for Seen {
+    fn clone(&self) -> Self {
+        Self(self.0.load(Ordering::Relaxed).into())
+    }
 }
 
 struct Shared<T> {
@@ -84,6 +96,22 @@ impl<T: Replicated> Replica<T> {
         // Without the lock, a command would copy the whole state.
         let newest = state.newest();
         Ok(read(&newest))
+    }
+
+    /// Waits until this node applies a command or a snapshot. Returns at once if that has happened since the last call on this
+    /// handle, so a loop of [`read`](Self::read) and `changed` misses nothing. Give each consumer a clone of its own.
+    ///
+    /// Every command counts, also one that leaves the state as it was. Fails when the node stops or is removed. Cancel-safe.
+    pub async fn changed(&self) -> Result<(), ConsensusError> {
+        let consensus = self.node.consensus()?;
+        let seen = self.seen.0.load(Ordering::Relaxed);
+        let mut changes = self.shared.machine.changes.subscribe();
+        tokio::select! {
+                    biased;
+                    error = consensus.ended() => return Err(error),
+                    Ok(count) = changes.wait_for(|count| *count > seen) => self.seen.0.fetch_max(*count, Ordering::Relaxed),
+        };
+        Ok(())
     }
 
     async fn propose_for(&self, agreed: &Agreed, whole: &[u8]) -> Result<T::Reply, ConsensusError> {
@@ -189,7 +217,9 @@ impl<T: Replicated> ReplicaBuilder<T> {
         let machine = Arc::new(machine);
         let builder = self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
         let shared = Arc::new(Shared { machine, has_asked: AtomicBool::new(false) });
-        Ok(Replica { node: builder.start(runtime).await?, shared })
+        let node = builder.start(runtime).await?;
+        let seen = Seen(AtomicU64::new(*shared.machine.changes.borrow()));
+        Ok(Replica { node, shared, seen })
     }
 }
 

@@ -10,13 +10,15 @@ pub(crate) mod streams;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use octopii_raft::internal::watch::Publisher;
 use octopii_raft::internal::{Formation, StoreCaller};
 use octopii_raft::{Consensus, ConsensusError, Role};
+use octopii_rpc::Advice;
+use octopii_rpc::internal::dial_status;
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status};
 use octopii_transport::internal::claims_revocation;
 use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole, Right};
@@ -303,14 +305,9 @@ pub(crate) async fn connect_to_member(
 ) -> Result<Connection, DialError> {
     let addr = addr.into();
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
-    let connection = endpoint.connect(&addr).await.map_err(|e| {
-        // No later attempt can succeed, so watches and waiters must end.
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        if endpoint.identity().rights().expires().is_some_and(|end| end < now) {
-            let message = "the certificate of this node has expired: start again with a new one";
-            return Status::new(Code::PermissionDenied, message).nested().into();
-        }
-        DialError { status: unavailable(e.to_string()), claims_revocation: claims_revocation(&e) }
+    let connection = endpoint.connect(&addr).await.map_err(|error| {
+        let status = dial_status(endpoint, &error).nested();
+        DialError { claims_revocation: status.code == Code::Unavailable && claims_revocation(&error), status }
     })?;
     let peer = connection.peer();
     if peer.role != PeerRole::Member {
@@ -398,14 +395,14 @@ pub(crate) fn explain(consensus: &Consensus, mut error: Status) -> Status {
 }
 
 /// Converts the error of a change, for a handler that does nothing else. Clients ask the next node after
-/// `Unavailable`, so the code must reach them.
+/// `Unavailable`, so the code must reach them. The advice would be false for their other nodes.
 pub(crate) fn change_status(e: ConsensusError) -> Status {
-    Status::from(e).into_own()
+    Status::from(e).into_own().with_advice(Advice::Default)
 }
 
 /// Converts the error of a read, for a handler that does nothing else.
 pub(crate) fn query_status(e: ConsensusError) -> Status {
-    nested_query_status(e).into_own()
+    nested_query_status(e).into_own().with_advice(Advice::Default)
 }
 
 /// Converts the error of a read, for the application. A read changes nothing, so another attempt is always safe.
@@ -414,5 +411,11 @@ pub(crate) fn nested_query_status(e: ConsensusError) -> Status {
         ConsensusError::Rejected(_) => Code::FailedPrecondition,
         _ => Code::Unavailable,
     };
-    Status::new(code, e.to_string().trim_end_matches("; a change may still take effect").to_owned()).nested()
+    let advice = match e {
+        ConsensusError::Stopped(_) | ConsensusError::Removed { .. } => Advice::Elsewhere,
+        _ => Advice::Default,
+    };
+    Status::new(code, e.to_string().trim_end_matches("; a change may still take effect"))
+        .with_advice(advice)
+        .nested()
 }

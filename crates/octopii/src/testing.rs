@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
+use crate::replicated::Replica;
 use crate::{Address, Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, StartError};
 
 /// Configurations for the members of a new cluster on loopback, with free ports, temporary data directories
@@ -120,6 +121,19 @@ pub fn partition<'a>(
 /// Removes the cuts of [`partition`] from these nodes. Name the nodes of both groups.
 pub fn heal<'a>(nodes: impl IntoIterator<Item = &'a OctopiiNode>) {
     nodes.into_iter().for_each(|node| node.parts.endpoint.unblock_all());
+}
+
+/// Like [`partition`], for nodes with a replicated type.
+pub fn partition_replicas<'a, T: 'a>(
+    first: impl IntoIterator<Item = &'a Replica<T>>,
+    second: impl IntoIterator<Item = &'a Replica<T>>,
+) {
+    partition(first.into_iter().map(Deref::deref), second.into_iter().map(Deref::deref));
+}
+
+/// Like [`heal`], for nodes with a replicated type.
+pub fn heal_replicas<'a, T: 'a>(nodes: impl IntoIterator<Item = &'a Replica<T>>) {
+    heal(nodes.into_iter().map(Deref::deref));
 }
 
 /// Time limit for the election of a leader. It is sufficient on a busy machine.

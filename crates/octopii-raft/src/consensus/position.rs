@@ -48,9 +48,46 @@ impl Consensus {
         seen: u64,
         numbered: Bytes,
     ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
-        let mut command = Command::decode(numbered).map_err(Rejected::new)?;
+        self.submit_after(Some(seen), Command::decode(numbered).map_err(Rejected::new)?).await
+    }
+
+    /// Like [`propose_after`](Self::propose_after), for the typed command of a client.
+    #[doc(hidden)]
+    pub async fn propose_typed_after(
+        &self,
+        seen: Option<u64>,
+        numbered: Bytes,
+    ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
+        let other = || Rejected::new("this cluster replicates no `Replicated` type: use `kv()` or `propose`");
+        let typed = self.inner.machine.typed.as_ref().ok_or_else(other)?;
+        let command = Command::decode(numbered).map_err(Rejected::new)?;
+        let mut admitted = typed.admit(&command.payload);
+        if admitted.is_err() {
+            // The cluster may be new, or its last member may just have got the newer types.
+            match self.upgrade().await {
+                Ok(()) | Err(ConsensusError::Refused(_) | ConsensusError::Unreadable(_)) => {
+                    admitted = typed.admit(&command.payload);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let payload = admitted.map_err(Rejected::new)?;
+        self.submit_after(seen, Command { payload, is_typed: true, ..command }).await
+    }
+
+    /// Returns the types that the members have agreed on. Empty without an agreement.
+    #[doc(hidden)]
+    pub fn agreed_types(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.inner.machine.version().types)
+    }
+
+    async fn submit_after(
+        &self,
+        seen: Option<u64>,
+        mut command: Command,
+    ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
         self.check(&command, false)?;
-        command.id.seen = Some(seen).filter(|_| self.inner.machine.version().number >= version::FOURTH);
+        command.id.seen = seen.filter(|_| self.inner.machine.version().number >= version::FOURTH);
         match self.submit_unchecked(command, false).await {
             Err(ConsensusError::Rejected(rejected)) => Ok(Err(rejected)),
             answer => answer.map(Ok),

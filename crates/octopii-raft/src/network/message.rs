@@ -305,6 +305,8 @@ pub(crate) enum Proposed {
 
 /// Maximum size of a response with several outcomes, in bytes.
 const MAX_OUTCOME_BYTES: usize = 4 << 20;
+/// The longest reply that fits into a response of 16 MiB, behind two kinds and its length.
+const MAX_REPLY_BYTES: usize = (16 << 20) - 6;
 
 impl Proposed {
     /// Encodes the kind in one byte. The reason follows, or kind, length and content of each outcome.
@@ -315,7 +317,12 @@ impl Proposed {
             Self::Failed(reason) => return [&[2], reason.as_bytes()].concat().into(),
         };
         let mut out = vec![0];
-        for (kind, content) in outcomes.iter().map(Outcome::parts) {
+        for outcome in outcomes {
+            let (kind, content) = match outcome {
+                // The proposer would refuse the response, and ask again until its deadline.
+                Outcome::Reply(reply) if reply.len() > MAX_REPLY_BYTES => Outcome::AlreadyApplied.parts(),
+                outcome => outcome.parts(),
+            };
             if out.len() > 1 && out.len() + content.len() > MAX_OUTCOME_BYTES {
                 break;
             }

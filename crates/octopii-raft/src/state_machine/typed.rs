@@ -32,6 +32,11 @@ pub trait TypedMachine: Send + Sync {
     /// Returns a command as the log stores it for the agreed `types`. Fails if it does not fit them.
     fn prepare(&self, types: &[u8], command: &Bytes, is_typed: bool) -> Result<Bytes, String>;
 
+    /// Converts the typed command of a client, whose types can be newer, to the agreed types. Fails if a part would be lost.
+    fn admit(&self, _command: &[u8]) -> Result<Bytes, String> {
+        Err("this state machine takes no typed commands of clients".to_owned())
+    }
+
     /// Checks that this program reads a command without loss.
     fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String>;
 

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::Client;
 use super::failover::RetryRule;
 use crate::service::commands::{APPLIED, POSITION, PROPOSE_AFTER, REJECTED};
+use crate::service::commands::{NO_POSITION, PROPOSE_TYPED};
 use crate::service::{PROPOSE, PROPOSE_NUMBERED};
 
 /// Longest wait of a command for those that began before an abandoned one. Their callers may have stopped polling them.
@@ -28,24 +29,46 @@ pub(super) struct Position {
     expires: Instant,
 }
 
+/// What the bytes of a command are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommandKind {
+    Bytes,
+    /// A command of a `Replicated` type, with the names of its parts.
+    Typed,
+}
+
 impl Client {
-    pub(crate) async fn propose_until(&self, end: Instant, command: Bytes) -> Result<Bytes, Status> {
+    pub(crate) fn propose_until(
+        &self,
+        end: Instant,
+        command: Bytes,
+    ) -> impl Future<Output = Result<Bytes, Status>> {
+        self.propose_as(CommandKind::Bytes, end, command)
+    }
+
+    pub(crate) async fn propose_as(
+        &self,
+        kind: CommandKind,
+        end: Instant,
+        command: Bytes,
+    ) -> Result<Bytes, Status> {
         let seen = self.position(end).await?;
         self.proposer.wait_for_turn(self.executor(), (self.timeout / 2).min(TURN_PATIENCE)).await;
         let mut proposal = self.proposer.open();
         proposal.set_awaited(true);
         let numbered = proposal.numbered(command.clone());
-        let mut answer = self.send_numbered(end, seen, numbered.clone()).await;
+        let mut answer = self.send_numbered(kind, end, seen, numbered.clone()).await;
         let is_outdated = |status: &Status| matches!(status.code, Code::Aborted | Code::Unimplemented);
         if seen.is_some() && answer.as_ref().is_err_and(is_outdated) {
             // No node has proposed the command, so it may name a later position.
             *self.position.lock() = None;
             answer =
-                Box::pin(async { self.send_numbered(end, self.position(end).await?, numbered).await }).await;
+                Box::pin(async { self.send_numbered(kind, end, self.position(end).await?, numbered).await })
+                    .await;
         }
         let answer = match answer {
             // A node of an earlier release lacks this method, so it has not proposed the command.
-            Err(status) if status.code == Code::Unimplemented => {
+            Err(status) if status.code == Code::Unimplemented && kind == CommandKind::Bytes => {
                 self.ask(PROPOSE, command, RetryRule::OnlyIfNotExecuted).await
             }
             Err(status) if status.code == Code::Aborted => {
@@ -63,12 +86,22 @@ impl Client {
         answer
     }
 
-    async fn send_numbered(&self, end: Instant, seen: Option<u64>, numbered: Bytes) -> Result<Bytes, Status> {
-        let Some(seen) = seen else {
-            return self.ask_until(end, PROPOSE_NUMBERED, numbered, RetryRule::Numbered).await;
+    async fn send_numbered(
+        &self,
+        kind: CommandKind,
+        end: Instant,
+        seen: Option<u64>,
+        numbered: Bytes,
+    ) -> Result<Bytes, Status> {
+        let (method, seen) = match (kind, seen) {
+            (CommandKind::Typed, seen) => (PROPOSE_TYPED, seen.unwrap_or(NO_POSITION)),
+            (CommandKind::Bytes, Some(seen)) => (PROPOSE_AFTER, seen),
+            (CommandKind::Bytes, None) => {
+                return self.ask_until(end, PROPOSE_NUMBERED, numbered, RetryRule::Numbered).await;
+            }
         };
         let request = [&seen.to_le_bytes()[..], &numbered].concat().into();
-        let response = self.ask_until(end, PROPOSE_AFTER, request, RetryRule::Numbered).await?;
+        let response = self.ask_until(end, method, request, RetryRule::Numbered).await?;
         match response.split_last() {
             Some((&APPLIED, rest)) if rest.len() >= 8 => {
                 let (reply, mut position) = rest.split_at(rest.len() - 8);

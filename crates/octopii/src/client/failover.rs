@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
+use octopii_rpc::Advice;
 use octopii_rpc::internal::{caller_revoked, is_caller_revoked};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, ConnectError, Connection};
@@ -17,6 +18,7 @@ use super::{Client, no_answer};
 use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
 use crate::service::DialError;
+use crate::service::commands::{AGREED_TYPES, PROPOSE_TYPED};
 use crate::service::{ECHO, QUORUM};
 
 /// Condition for sending a request to the next node when a node has not answered.
@@ -76,6 +78,7 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let mut connections = MemberConnections::new(self, end);
         connections.is_for_issuer = ADMINISTRATION.contains(&method) || method == REVOKE;
+        let is_for_some_nodes = connections.is_for_issuer || [PROPOSE_TYPED, AGREED_TYPES].contains(&method);
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
         let mut current: Option<Connection> = None;
@@ -97,7 +100,7 @@ impl Client {
                     };
                     match rule {
                         _ if status.code == Code::Unavailable => last = Some(status),
-                        _ if status.code == Code::Unimplemented && connections.is_for_issuer => outdated = Some(status),
+                        _ if status.code == Code::Unimplemented && is_for_some_nodes => outdated = Some(status),
                         RetryRule::ReadOnly if status.code.is_outcome_unknown() => {
                             let is_late = status.code == Code::DeadlineExceeded;
                             let cause = if is_late { ": the node is busy, or the cluster has no quorum" } else { "" };
@@ -204,6 +207,8 @@ pub(crate) struct MemberConnections<'a> {
     is_for_issuer: bool,
     /// Error of a node that the client could not reach.
     failed: Option<Status>,
+    /// Number of nodes that no later dial can reach either.
+    hopeless: usize,
     /// The nodes that belong to another cluster, with their errors.
     foreign: Vec<(Address, Status)>,
     /// The nodes that call this client revoked.
@@ -228,6 +233,7 @@ impl<'a> MemberConnections<'a> {
             end,
             is_for_issuer: false,
             failed: None,
+            hopeless: 0,
             foreign: Vec::new(),
             revoking: Vec::new(),
         }
@@ -238,10 +244,13 @@ impl<'a> MemberConnections<'a> {
         let no_node = || Status::new(Code::InvalidArgument, "the client has no node addresses");
         // Any peer can claim that, so a stray one must not end the watches during an outage.
         if self.revoking.last().is_some_and(|last| self.is_majority(self.revoking.len(), last)) {
-            return caller_revoked(REVOKED);
+            return caller_revoked(REVOKED).with_advice(Advice::Never);
         }
         let foreign = self.foreign.len();
-        let Some((last, status)) = self.foreign.pop() else { return self.failed.unwrap_or_else(no_node) };
+        let Some((last, status)) = self.foreign.pop() else {
+            let advice = if self.hopeless < self.nodes.len() { Advice::Default } else { Advice::Never };
+            return self.failed.map_or_else(no_node, |failed| failed.with_advice(advice));
+        };
         // A minority can have lost its data while the others are down. Watches and holders must survive that.
         match self.is_majority(foreign, &last) {
             true => status,
@@ -303,6 +312,7 @@ impl<'a> MemberConnections<'a> {
                     self.dial();
                 }
                 Some((node, Err(DialError { status, claims_revocation }))) => {
+                    self.hopeless += usize::from(status.advice == Advice::Never);
                     if claims_revocation {
                         self.revoking.push(node.clone());
                     }

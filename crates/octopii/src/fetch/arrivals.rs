@@ -15,17 +15,20 @@ use octopii_transfer::{
     TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
 };
 use octopii_transport::{NodeId, PeerIdentity, Rights};
+use octopii_vfs::OpenMode;
 use octopii_vfs::{FileKind, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::message::PURPOSE;
 use super::sharing::shares::Opened;
+use super::turns::Turns;
 
 /// Requested transfers of a node, by their ids.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrivals {
     expected: Arc<Mutex<BTreeMap<TransferId, Arc<Expected>>>>,
+    pub(super) turns: Arc<Turns>,
     vfs: Arc<dyn Vfs>,
 }
 
@@ -131,7 +134,7 @@ impl Drop for Expectation {
 impl Arrivals {
     /// Installs the policies for requested transfers.
     pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
-        let arrivals = Self { expected: Arc::default(), vfs: Arc::clone(vfs) };
+        let arrivals = Self { expected: Arc::default(), turns: Arc::default(), vfs: Arc::clone(vfs) };
         transfer.receive(PURPOSE, arrivals.clone());
         transfer.receive_trees(PURPOSE, arrivals.clone());
         arrivals
@@ -155,6 +158,28 @@ impl Arrivals {
         let expected = Arc::new(Expected { from, to, plan, history, digest, state, is_corrected });
         self.expected.lock().insert(id, Arc::clone(&expected));
         Expectation { id, expected, arrivals: self.clone() }
+    }
+
+    /// Returns the directory and the name that a file would get. Blocks.
+    pub(super) fn place(&self, to: &Target, plan: &TransferPlan) -> (PathBuf, OsString) {
+        to.split(plan, |path| self.is_directory(path))
+    }
+
+    /// Returns the size of a file if it has this digest, and is durable. After any error, a transfer decides. Blocks.
+    pub(super) fn holds(
+        &self,
+        path: &Path,
+        digest: Digest,
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> Option<u64> {
+        let vfs = &self.vfs;
+        let path = Path::new(".").join(path);
+        vfs.metadata(&path).ok().filter(|found| found.kind == FileKind::File)?;
+        let (size, _) =
+            Opened::File(path.clone()).hash(vfs, is_wanted).ok()?.filter(|(_, found)| *found == digest)?;
+        vfs.open(&path, OpenMode::Read).and_then(|file| file.sync_all()).ok()?;
+        vfs.sync_dir(path.parent()?).ok()?;
+        Some(size)
     }
 
     fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Arc<Expected>> {

@@ -36,7 +36,7 @@ pub struct Fetch {
 pub struct Fetched {
     /// Path of the file or directory. It has a number if the name existed. Empty for a writer.
     pub path: PathBuf,
-    /// Address of the peer that has sent the content, or its last part.
+    /// Address of the peer that has sent the content, or its last part. That of this node, if it had the digest already.
     pub peer: SocketAddr,
     /// SHA-256 of the file, computed by this node. For a directory, the SHA-256 of its manifest.
     pub digest: Digest,

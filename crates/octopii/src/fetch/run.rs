@@ -1,6 +1,7 @@
 //! Execution of a fetch: its peers, retries and calls.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +15,10 @@ use serde::de::DeserializeOwned;
 use super::arrivals::{ArrivalState, Arrived, History};
 use super::error::FetchError;
 use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
+use super::peers::Peers;
 use super::pull::{PULL, PullEvent, PullRequest, Selected, Summary};
 use super::request::{Fetch, Fetched};
+use super::turns::Claim;
 
 /// Maximum duration of one call: the latest deadline that a call can have, 49 days.
 pub(super) const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
@@ -57,24 +60,68 @@ impl Fetch {
 
     pub(super) async fn run(&self) -> Result<Fetched, FetchError> {
         self.check()?;
-        let Some(limit) = self.plan.timeout() else { return self.ask_all().await };
-        self.executor().timeout(limit, self.ask_all()).await.unwrap_or(Err(FetchError::Timeout(limit)))
+        let Some(limit) = self.plan.timeout() else { return self.in_turn().await };
+        self.executor().timeout(limit, self.in_turn()).await.unwrap_or(Err(FetchError::Timeout(limit)))
     }
 
     pub(super) fn executor(&self) -> &Executor {
         self.node.endpoint.executor()
     }
 
-    /// Asks the peers in order, until one of them has sent the content.
+    /// Waits for earlier fetches to the same destination, which can make a transfer needless.
+    async fn in_turn(&self) -> Result<Fetched, FetchError> {
+        if self.to.pipe.is_some() || self.plan.dry_run() {
+            return self.ask_all().await;
+        }
+        let arrivals = self.node.arrivals.clone();
+        let to = self.to.clone();
+        let plan = self.plan.clone();
+        let (dir, name) = self.executor().blocking(move || arrivals.place(&to, &plan)).await;
+        let path = dir.join(name);
+        let destination = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
+        let _turn = self.node.arrivals.turns.take(Claim::Destination(destination)).await;
+
+        // With these options, a peer would also correct the metadata of an equal file.
+        if self.plan.archive() || self.plan.existing() == Existing::Replace {
+            return match self.ask_all().await {
+                Err(error) if !error.is_local() => self.find_here(path).await.ok_or(error),
+                outcome => outcome,
+            };
+        }
+        match self.find_here(path).await {
+            Some(fetched) => Ok(fetched),
+            None => self.ask_all().await,
+        }
+    }
+
+    /// Returns the file at `path` if it has the requested digest.
+    async fn find_here(&self, path: PathBuf) -> Option<Fetched> {
+        let Requested::Digest(digest) = self.content else { return None };
+        let digest = Digest(digest);
+        let started = self.executor().now();
+        let arrivals = self.node.arrivals.clone();
+        let waiting = Arc::new(());
+        let waiter = Arc::downgrade(&waiting);
+        let hashing = move || Some((arrivals.holds(&path, digest, &|| waiter.strong_count() > 0)?, path));
+        let (bytes, path) = self.executor().blocking(hashing).await?;
+        let peer = self.node.endpoint.local_addr();
+        Some(Fetched { path, peer, digest, bytes, resumed: bytes, duration: started.elapsed(), tree: None })
+    }
+
+    /// Asks one peer after the other, until one of them has sent the content.
     async fn ask_all(&self) -> Result<Fetched, FetchError> {
+        if let [only] = &self.peers[..] {
+            return self.ask(&only.clone()?).await;
+        }
+        let mut peers = Peers::new(&self.node, &self.peers);
         let mut errors = Vec::new();
-        for peer in &self.peers {
-            let (name, outcome) = match peer {
-                Ok(address) => (address.to_string(), self.ask(address).await),
-                Err(error) => ("invalid address".to_owned(), Err(error.clone().into())),
+        while let Some((name, reached)) = peers.next().await {
+            let outcome = match reached {
+                Ok(address) => self.ask(address).await,
+                Err(error) => Err(error.into()),
             };
             match outcome {
-                Err(error) if self.peers.len() > 1 && !error.is_local() => {
+                Err(error) if !error.is_local() => {
                     tracing::info!(peer = %name, "another peer is asked: {error}");
                     errors.push((name, error));
                 }
@@ -118,6 +165,11 @@ impl Fetch {
         };
         let expectation = self.node.arrivals.expect(node_id, &self.to, &self.plan, history, digest);
         let mut request = PullRequest::new(expectation.id, self.content.clone(), &self.plan);
+        let resuming = self.node.arrivals.turns.try_take(match &self.content {
+            Requested::Path(path) => Claim::Shared(node_id, path.into()),
+            Requested::Digest(digest) => Claim::Digest(*digest),
+        });
+        request.options.no_resume |= resuming.is_none();
         let ended = self.call(peer, request.clone(), reports).await;
         if let Some((bytes, digest)) = reports.would_send.filter(|_| self.plan.dry_run()) {
             let comparing = executor.blocking(move || (expectation.compare(bytes, digest), expectation));
@@ -180,6 +232,8 @@ impl Fetch {
         let events = rpc.server_stream(peer, PULL, &request, LONGEST).await;
         let ended = match self.read(peer, events, |event| event, reports).await {
             Err(status) if status.code == Code::Unimplemented => {
+                // Only the options of the caller count.
+                request.options.no_resume = !self.plan.resume();
                 if let Some(option) = request.options.first_set() {
                     return Err(FetchError::unsupported(peer, option));
                 }

@@ -229,12 +229,13 @@ impl Kv {
     fn lease_lost(&self) -> Status {
         // A runtime that has ended cancels a new task at once.
         let has_ended = self.executor().run(std::future::pending::<()>()).now_or_never().is_some();
-        unavailable(match has_ended || self.is_closed() {
-            true => "the node has stopped or the client was closed during the wait for the lock",
-            false => {
-                "the lease has ended during the wait for the lock: check the cluster, or raise the time to live"
-            }
-        })
+        if has_ended || self.is_closed() {
+            return unavailable("the node has stopped or the client was closed during the wait for the lock")
+                .with_advice(octopii_rpc::Advice::Never);
+        }
+        unavailable(
+            "the lease has ended during the wait for the lock: check the cluster, or raise the time to live",
+        )
     }
 }
 

@@ -70,7 +70,8 @@ impl Releases {
     /// [hook](Follow::exec). While it cannot reach the cluster, it keeps its version. It keeps the last three current versions,
     /// and every one for ten minutes.
     ///
-    /// The future ends only with an error that needs an operator, such as a missing right. It can be dropped at any time.
+    /// The future ends only with an error that needs an operator, such as a missing right, or when its node stops or is
+    /// removed. It can be dropped at any time.
     pub fn follow(&self, name: impl Into<String>, dir: impl Into<PathBuf>) -> Follow {
         let check = hook(|_| ready(Ok(())));
         let exec = hook(|_| ready(Ok(())));
@@ -114,6 +115,22 @@ impl Follow {
         F: Future<Output = Result<(), String>> + Send + 'static,
     {
         Self { exec: hook(exec), ..self }
+    }
+
+    /// Like [`check`](Self::check), for an async closure that uses its variables. Each run gets a clone of them.
+    pub fn check_with<F>(self, check: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        self.check(move |installed| check.clone()(installed))
+    }
+
+    /// Like [`exec`](Self::exec), for an async closure that uses its variables. Each run gets a clone of them.
+    pub fn exec_with<F>(self, exec: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(), String>> + Send + 'static,
+    {
+        self.exec(move |installed| exec.clone()(installed))
     }
 
     /// Sets the name of this follower in the status of the release. Default: its directory.
@@ -198,7 +215,7 @@ impl Follow {
             ended = Box::pin(run.run()) => ended,
             error = Box::pin(watching) => Err(error),
             error = Box::pin(reporting), if !self.runs_once => Err(error),
-            () = client.closed() => Err(Status::new(Code::Unavailable, "the client is closed").nested()),
+            error = self.releases.ended() => Err(error),
         }
     }
 

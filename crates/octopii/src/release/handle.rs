@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_raft::internal::releases::{Change, Record, Report, check_name};
+use octopii_rpc::Advice;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{TransferOptions, TreeProgress};
 use octopii_transport::NodeId;
@@ -50,7 +51,7 @@ pub struct Releases {
     pub(super) transfers: Transfers,
     pub(super) on_progress: Option<OnProgress>,
     /// Keeps the node running.
-    _node: Option<OctopiiNode>,
+    node: Option<OctopiiNode>,
 }
 
 /// What to do with a version.
@@ -80,9 +81,10 @@ impl OctopiiNode {
         }
         // The node is its own client, so both have one way to move a version.
         let timeout = parts.config.raft.request_timeout.saturating_mul(2);
-        let client =
+        let mut client =
             Client::on_endpoint(parts.endpoint.clone(), vec![own.into()], timeout, &Settings::default());
-        Releases { client, transfers: parts.transfers.clone(), on_progress: None, _node: Some(self.clone()) }
+        client.is_own_node = true;
+        Releases { client, transfers: parts.transfers.clone(), on_progress: None, node: Some(self.clone()) }
     }
 }
 
@@ -99,7 +101,7 @@ impl Client {
             client: self.clone(),
             transfers: self.transfers(vfs, options),
             on_progress: None,
-            _node: None,
+            node: None,
         }
     }
 }
@@ -203,8 +205,25 @@ impl Releases {
                 }
                 Err(_) => {}
             }
-            executor.sleep(POLL).await;
+            if let Some(error) = executor.timeout(POLL, self.ended()).await {
+                return Err(error);
+            }
         }
+    }
+
+    /// Waits until no request of this handle can succeed any more, and returns the reason.
+    pub(super) async fn ended(&self) -> Status {
+        let Some(node) = &self.node else {
+            self.client.closed().await;
+            return Status::new(Code::Unavailable, "the client is closed")
+                .with_advice(Advice::Never)
+                .nested();
+        };
+        let cause = match node.consensus() {
+            Ok(consensus) => consensus.ended().await,
+            Err(error) => error,
+        };
+        Status::new(Code::FailedPrecondition, cause.to_string())
     }
 
     /// Returns the record, which has no versions if it is missing, and the rest of the view.

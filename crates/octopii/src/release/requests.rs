@@ -50,7 +50,8 @@ impl Client {
         let mut patient = self.clone();
         patient.hold = hold;
         let body = patient.ask_until(end, READ, Bincode::encode(read)?.into(), RetryRule::ReadOnly).await;
-        Bincode::decode(&body.map_err(explain)?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        Bincode::decode(&body.map_err(|status| self.explain(status))?)
+            .map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
     /// Returns the revision of the change.
@@ -58,7 +59,7 @@ impl Client {
         // A late copy of any other change is rejected, or is harmless.
         let is_final = matches!(change, Change::Begin { .. } | Change::Remove(_) | Change::Pin);
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
-        self.ask_typed(CHANGE, &(name, change), rule).await.map_err(explain)
+        self.ask_typed(CHANGE, &(name, change), rule).await.map_err(|status| self.explain(status))
     }
 
     /// Runs `attempt` with one member after the other, as long as it fails with an error that `is_local` to a member. The
@@ -117,7 +118,9 @@ impl Client {
         member: SocketAddr,
         work: (&str, u64, Work),
     ) -> Result<Option<Call>, Status> {
-        Call::open(self.executor(), &self.rpc, member, WORK, &work).await.map_err(explain)
+        Call::open(self.executor(), &self.rpc, member, WORK, &work)
+            .await
+            .map_err(|status| self.explain(status))
     }
 
     /// Makes sure that a repository has a version, verified and durable. Returns whether that has needed a transfer.
@@ -217,13 +220,18 @@ impl Client {
         let members = nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
         members.map(|member| member.addr.clone()).filter(|addr| !self.nodes.contains(addr)).collect()
     }
-}
 
-fn explain(status: Status) -> Status {
-    match status.code {
-        Code::Unimplemented => {
-            Status::new(status.code, "releases need a cluster with 0.1.2 on every member: upgrade them")
-        }
-        _ => status,
+    /// Names the cause if a node lacks the methods of releases.
+    fn explain(&self, status: Status) -> Status {
+        let cause = match status.code {
+            Code::Unimplemented if self.is_own_node => {
+                "this node was configured without consensus, so it is no member: use `Client::releases`"
+            }
+            Code::Unimplemented => {
+                "releases need a cluster with 0.1.2 on every member: upgrade them, or check that this node is a member"
+            }
+            _ => return status,
+        };
+        Status::new(status.code, cause)
     }
 }

@@ -9,6 +9,7 @@ use octopii_raft::{Rejected, SnapshotSource, StateMachine};
 use octopii_rpc::SelfDescribing;
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::definition::Replicated;
 use super::schema::{self, Schema};
@@ -26,6 +27,8 @@ pub(super) struct Machine<T> {
     pub(super) state: RwLock<Box<dyn State<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
     agreed: Mutex<Arc<Agreed>>,
+    /// Number of changes of the state.
+    pub(super) changes: watch::Sender<u64>,
     pub(super) rejects_undecodable: bool,
 }
 
@@ -52,14 +55,14 @@ impl Agreed {
 }
 
 /// A typed command: the version of its type (4 bytes), whether its reply is typed (1), and its value.
-struct Envelope<'a> {
-    version: u32,
-    has_typed_reply: bool,
-    value: &'a [u8],
+pub(super) struct Envelope<'a> {
+    pub(super) version: u32,
+    pub(super) has_typed_reply: bool,
+    pub(super) value: &'a [u8],
 }
 
 impl<'a> Envelope<'a> {
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         [&self.version.to_le_bytes()[..], &[self.has_typed_reply.into()], self.value].concat().into()
     }
 
@@ -89,6 +92,7 @@ impl<T: Replicated> Machine<T> {
             state: RwLock::new(versions[0].share()),
             initial: Mutex::new(versions.iter().map(|version| version.share()).collect()),
             agreed: Mutex::default(),
+            changes: watch::Sender::new(0),
             rejects_undecodable: false,
             versions,
         }
@@ -127,8 +131,11 @@ impl<T: Replicated> Machine<T> {
         Ok(Arc::new(Agreed { types: types.to_vec(), at, older, takes_bincode }))
     }
 
+    /// Takes the state for a change. The consumers that this wakes wait for the lock, and so see the change.
     fn write(&self) -> RwLockWriteGuard<'_, Box<dyn State<T>>> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        self.changes.send_modify(|changes| *changes += 1);
+        state
     }
 
     fn agree(&self, agreed: Arc<Agreed>) {
@@ -188,10 +195,23 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             Envelope::decode(command)?.check_version(codec.schema())?;
             return self.check(command, true).map(|()| command.clone());
         } else if !agreed.takes_bincode {
-            return Err("the replicated type has changed, so bincode is ambiguous: propose with `Replica::propose`, for example in \
-                        a method that clients call".to_owned());
+            return Err("the replicated type has changed, so bincode is ambiguous: propose with `Replica::propose` or `Client::propose_command`".to_owned());
         }
         Ok(self.wrap(&agreed, &codec.convert(command, agreed.form())?, false))
+    }
+
+    fn admit(&self, command: &[u8]) -> Result<Bytes, String> {
+        let agreed = self.agreed();
+        if !agreed.is_typed() {
+            return Err(
+                "the members have not agreed on their types: `upgrade()` on a member names the obstacle"
+                    .to_owned(),
+            );
+        }
+        let envelope = Envelope::decode(command)?;
+        let codec = self.codec(&agreed);
+        envelope.check_version(codec.schema())?;
+        Ok(self.wrap(&agreed, &codec.admit(envelope.value, agreed.form())?, true))
     }
 
     fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String> {
@@ -220,7 +240,9 @@ impl<T: Replicated> TypedMachine for Machine<T> {
 
     fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String> {
         let next = self.resolve(types)?;
-        let mut state = self.write();
+        // New types are no news for a consumer of an untouched state.
+        let mut state =
+            if is_blank { self.state.write().unwrap_or_else(PoisonError::into_inner) } else { self.write() };
         let before = self.agreed();
         // Each member has filled its new fields since its own upgrade, so they differ.
         if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
@@ -307,7 +329,12 @@ impl<T: Replicated> StateMachine for Adapter<T> {
     }
 
     /// A replica uses the query only to wait for the state, and then reads the state directly.
-    fn query(&self, _query: &[u8]) -> Result<Bytes, Rejected> {
+    fn query(&self, query: &[u8]) -> Result<Bytes, Rejected> {
+        if !query.is_empty() {
+            return Err(Rejected::new(
+                "a `Replicated` type has no queries: use `Replica::read`, for example in a method that clients call",
+            ));
+        }
         Ok(self.show.map(|show| show(&self.machine.write().newest())).unwrap_or_default().into())
     }
 

@@ -24,6 +24,15 @@ pub(super) enum Form<'a> {
 const VALUE: u8 = 0;
 const NO_VALUE: u8 = 1;
 
+/// Returns the encoded value in a typed reply.
+pub(super) fn typed_reply(reply: &[u8]) -> Result<&[u8], String> {
+    match reply.split_first() {
+        Some((&VALUE, value)) => Ok(value),
+        Some((_, reason)) => Err(String::from_utf8_lossy(reason).into_owned()),
+        None => Err("it is empty".to_owned()),
+    }
+}
+
 /// A state of one version, in a program with the newest version `T`. Methods without a use for the state are the codec
 /// of that version.
 pub(super) trait State<T>: Send + Sync {
@@ -46,6 +55,9 @@ pub(super) trait State<T>: Send + Sync {
 
     /// Converts a command of this version from bincode.
     fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String>;
+
+    /// Converts a self-describing command of this version, which can have newer parts.
+    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String>;
 
     /// Encodes a command of the newest version for this one.
     fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String>
@@ -171,6 +183,15 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         Self::encode_own_command(&self.decode_command(command, false)?, form)
     }
 
+    fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String> {
+        let misfit = |reason: String| {
+            format!("the command does not fit the type of the cluster ({reason}): upgrade every member first")
+        };
+        // Unlike stored bytes, those of a client need the limits of depth and memory.
+        SelfDescribing::decode::<S::Command>(command).map_err(|error| misfit(error.to_string()))?;
+        Self::encode_own_command(&decode(command, true).map_err(misfit)?, form)
+    }
+
     fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
         let command = self.version.commands.and_then(|(to_older, _)| to_older(command));
         let command =
@@ -179,10 +200,9 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
     }
 
     fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, String> {
-        let reply = match reply.split_first().filter(|_| is_typed) {
-            Some((&VALUE, value)) => decode(value, self.version.has_hidden_replies)?,
-            Some((_, reason)) => return Err(String::from_utf8_lossy(reason).into_owned()),
-            None => Bincode::decode(reply).map_err(|e| e.to_string())?,
+        let reply = match is_typed {
+            true => decode(typed_reply(reply)?, self.version.has_hidden_replies)?,
+            false => Bincode::decode(reply).map_err(|e| e.to_string())?,
         };
         self.version
             .commands

@@ -110,8 +110,9 @@ impl OctopiiNode {
 
     /// Fetches the file with this SHA-256 from the first peer that shares it. Accepts no other content.
     ///
-    /// Asks the peers in order. If one fails or sends other content, the next one continues the partial file.
-    /// In a directory, the file is called like its digest.
+    /// Asks the peers in order, and passes over those that do not answer within half a second. If one fails or sends other content,
+    /// the next one continues the partial file. In a directory, the file is called like its digest. If the destination has this
+    /// content already, the fetch needs no peer.
     pub fn fetch_digest<P>(
         &self,
         digest: Digest,

@@ -41,6 +41,7 @@ mod replicated_values;
 mod reserves;
 mod rotation;
 mod second_fixture;
+mod services;
 mod settings;
 mod shared_connection;
 mod shared_log;

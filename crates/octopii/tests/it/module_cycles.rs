@@ -81,7 +81,7 @@ fn resolve<'a>(path: &str, uses: &BTreeMap<&'a str, Vec<String>>) -> &'a str {
     }
     let (module, imports) = uses.get_key_value(module).unwrap();
     let is_item = |import: &&String| {
-        import.rsplit_once('/').is_some_and(|(from, name)| name == item && from != *module)
+        import.rsplit_once('/').is_some_and(|(from, name)| name == item && from != *module && *import != path)
     };
     imports.iter().find(is_item).map_or(*module, |import| resolve(import, uses))
 }

@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::{FutureExt, StreamExt, stream};
+use octopii::rpc::Servers;
 use octopii::rpc::{Context, ECHO, Requests, Router};
 use octopii::testing::{self, Configs};
+use octopii::transfer::Digest;
 use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime, RuntimeOptions, Settings};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -252,12 +254,42 @@ impl World {
             21 => drop(timeout(LIMIT * 2, node.releases().put("site", self.path("shared/small"))).await),
             22 => drop(timeout(LIMIT, node.releases().follow("site", self.path(&name))).await),
             23 => drop(timeout(LIMIT, node.releases().get("site", None, self.path(&name))).await),
+            24 => drop(
+                node.rpc()
+                    .intercept(|_| Ok(()))
+                    .call::<_, usize>(Servers::new(all), "sleep", &100u64, LIMIT)
+                    .await,
+            ),
+            25 => {
+                if let Ok(items) =
+                    node.rpc().server_stream::<_, u64>(Servers::new(all), "count", &(), LIMIT).await
+                {
+                    items.count().await;
+                }
+            }
+            26 => {
+                drop(kv.put(format!("servers/{to}"), addr.to_string()).await);
+                if let Ok(servers) = Servers::from_prefix(&kv, "servers/").await {
+                    drop(node.rpc().call::<_, ()>(servers, ECHO, &(), LIMIT).await);
+                }
+            }
+            27 => drop(timeout(LIMIT, node.leader_changes().count()).await),
+            28 => drop(
+                node.fetch_digest(
+                    Digest::of(&[7; 100]),
+                    all,
+                    self.path(&format!("cache{}/", node.node_id())),
+                )
+                .timeout(LIMIT)
+                .await,
+            ),
+            29 => drop(timeout(LIMIT, node.releases().wait("site", 1, LIMIT)).await),
             OPERATIONS.. => unreachable!(),
         }
     }
 }
 
-const OPERATIONS: u32 = 24;
+const OPERATIONS: u32 = 30;
 
 /// Polls `future` at most `polls` times, and drops it.
 async fn drop_after(mut polls: usize, mut future: LocalBoxFuture<'_, ()>) {

@@ -72,6 +72,19 @@ pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConf
         && silence(&metrics, removal).is_some_and(|silence| silence < patience(config))
 }
 
+/// Returns the leader, unless this node has had no sign of a quorum for too long.
+pub(crate) fn living_leader(local: &LocalNode, removal: &Removal, network: &Network) -> Option<NodeId> {
+    let metrics = local.raft.metrics().borrow_watched().clone();
+    // The votes are the first sign of a quorum.
+    let elected = network.counters.elected.lock().filter(|(term, _)| *term == metrics.current_term);
+    let since_election =
+        metrics.state.is_leader().then(|| elected.map_or(Duration::ZERO, |(_, at)| at.elapsed()));
+    let is_recent = silence(&metrics, removal)
+        .or(since_election)
+        .is_some_and(|silence| silence < patience(&network.config));
+    metrics.current_leader.filter(|_| is_recent && metrics.running_state.is_ok())
+}
+
 /// Returns the members that have not answered this leader recently.
 pub(crate) fn silent_members(local: &LocalNode, config: &RaftConfig) -> BTreeSet<NodeId> {
     let answers = local.raft.data_metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
@@ -128,6 +141,7 @@ impl Observer<'_> {
             // A majority has just voted.
             self.last_contact = self.leader_since;
             self.lagging.clear();
+            *self.network.counters.elected.lock() = Some((term, self.leader_since));
             self.network.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
             self.record(EventKind::Elected, format!("node {id} is the leader in term {term}"));
         }

@@ -1,0 +1,50 @@
+//! The changes of the leader, for the application.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use octopii_raft::Consensus;
+use octopii_transport::NodeId;
+
+use crate::node::OctopiiNode;
+
+impl OctopiiNode {
+    /// Returns the id of the current leader, and then that of each new one, within a heartbeat. `None` means that this node has not heard from
+    /// a leader, or as the leader from a majority, for the time of [`is_leader`](Self::is_leader). A slow reader gets only the latest state.
+    ///
+    /// When the node stops or is removed, the stream reports `None` and ends. It keeps the node running.
+    pub fn leader_changes(&self) -> LeaderChanges {
+        let changes =
+            self.consensus().map_or_else(|_| stream::iter([None]).boxed(), Consensus::leader_changes);
+        LeaderChanges { changes, _node: self.clone() }
+    }
+}
+
+/// Stream of [`OctopiiNode::leader_changes`].
+pub struct LeaderChanges {
+    changes: BoxStream<'static, Option<NodeId>>,
+    _node: OctopiiNode,
+}
+
+impl LeaderChanges {
+    /// Waits for the next change. Cancel-safe.
+    pub async fn next(&mut self) -> Option<Option<NodeId>> {
+        self.changes.next().await
+    }
+}
+
+impl Stream for LeaderChanges {
+    type Item = Option<NodeId>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.changes.poll_next_unpin(cx)
+    }
+}
+
+impl fmt::Debug for LeaderChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LeaderChanges")
+    }
+}

@@ -1,0 +1,57 @@
+//! The order in which a fetch asks several peers: as given, until one does not answer. From then on, as they answer.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt, select_all};
+use octopii_transport::{Address, ConnectError};
+
+use super::caller::Caller;
+
+/// Time for the next peer to answer, before the others are dialled too.
+const HEAD_START: Duration = Duration::from_millis(500);
+const MAX_DIALS: usize = 64;
+const ECHO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The name of a peer, and its address if it can be reached.
+type Reached<'a> = (String, Result<&'a Address, ConnectError>);
+
+pub(super) struct Peers<'a> {
+    node: &'a Caller,
+    waiting: VecDeque<BoxFuture<'a, Reached<'a>>>,
+    is_patient: bool,
+}
+
+impl<'a> Peers<'a> {
+    pub(super) fn new(node: &'a Caller, peers: &'a [Result<Address, ConnectError>]) -> Self {
+        Self { node, waiting: peers.iter().map(|peer| reach(node, peer).boxed()).collect(), is_patient: true }
+    }
+
+    pub(super) async fn next(&mut self) -> Option<Reached<'a>> {
+        let first = self.waiting.front_mut()?;
+        if self.is_patient
+            && let Some(reached) = self.node.endpoint.executor().timeout(HEAD_START, first).await
+        {
+            self.waiting.pop_front();
+            return Some(reached);
+        }
+        self.is_patient = false;
+        let (reached, position, _) = select_all(self.waiting.iter_mut().take(MAX_DIALS)).await;
+        self.waiting.remove(position);
+        Some(reached)
+    }
+}
+
+async fn reach<'a>(node: &Caller, peer: &'a Result<Address, ConnectError>) -> Reached<'a> {
+    let address = match peer {
+        Ok(address) => address,
+        Err(error) => return ("invalid address".to_owned(), Err(error.clone())),
+    };
+    let connected = node.endpoint.connect(address).await;
+    if let Ok(connection) = &connected {
+        // A connection outlives a killed peer. Only the time counts here: the fetch itself reports what is wrong.
+        let _ = node.rpc.call_on(connection, crate::service::ECHO, Bytes::new(), ECHO_TIMEOUT).await;
+    }
+    (address.to_string(), connected.map(|_| address))
+}

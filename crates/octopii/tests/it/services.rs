@@ -1,0 +1,157 @@
+//! What a program meets when it runs services on several nodes.
+
+mod endings;
+mod fetches;
+mod growth;
+mod replicas;
+mod servers;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use octopii::identity::{ClusterAuthority, PeerRole, Rights};
+use octopii::rpc::{CallOptions, Context, Requests, Router};
+use octopii::testing::{self, Configs};
+use octopii::transfer::Digest;
+use octopii::{
+    Address, Bytes, ChunkSource, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replica,
+    Replicated, Status,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::{SOON, soon, until};
+
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// A node of the test's authority that takes no part in consensus.
+fn alone(config: &Config) -> Config {
+    Config { consensus: false, members: BTreeMap::new(), ..config.clone() }
+}
+
+async fn serve(config: &Config, router: Router, runtime: &OctopiiRuntime) -> OctopiiNode {
+    OctopiiNode::builder(alone(config)).router(router).start(runtime).await.unwrap()
+}
+
+/// Returns a caller, a server, and their directories.
+async fn pair(router: Router) -> (OctopiiNode, OctopiiNode, Configs) {
+    let runtime = OctopiiRuntime::new(2);
+    let configs = testing::configs(2);
+    (serve(&configs[0], Router::new(), &runtime).await, serve(&configs[1], router, &runtime).await, configs)
+}
+
+fn authority(config: &Config) -> ClusterAuthority {
+    let IdentitySource::LocalAuthority(dir) = &config.identity else { panic!("not a test configuration") };
+    octopii::identity::local_authority(&octopii::vfs::RealVfs, dir).unwrap()
+}
+
+fn client(configs: &[Config], id: u64, rights: &Rights, runtime: &OctopiiRuntime) -> Client {
+    let identity = authority(&configs[0]).issue_with(id, PeerRole::Client, rights).unwrap();
+    Client::new(runtime, &identity, configs.iter().map(|config| config.bind), Duration::from_secs(15))
+        .unwrap()
+}
+
+fn noise(len: usize, seed: u64) -> Vec<u8> {
+    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
+    let mut bytes = vec![0; len.next_multiple_of(8)];
+    for word in bytes.chunks_exact_mut(8) {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        word.copy_from_slice(&state.to_le_bytes());
+    }
+    bytes.truncate(len);
+    bytes
+}
+
+fn site(text: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("index.html"), text).unwrap();
+    dir
+}
+
+fn counting() -> Router {
+    let mut router = Router::new();
+    router.register("double", |_: Context, n: u64| async move { Ok(2 * n) });
+    router.register_server_stream(
+        "count",
+        |_: Context, n: u64| async move { Ok(stream::iter((0..n).map(Ok))) },
+    );
+    router
+}
+
+/// A queue of jobs in memory.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Queue {
+    waiting: VecDeque<String>,
+    taken: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+enum QueueCommand {
+    Push(String),
+    Pop,
+    Drain,
+}
+
+impl Replicated for Queue {
+    type Command = QueueCommand;
+    type Reply = Vec<String>;
+
+    fn apply(&mut self, command: QueueCommand) -> Vec<String> {
+        let taken: Vec<_> = match command {
+            QueueCommand::Push(job) => {
+                self.waiting.push_back(job);
+                Vec::new()
+            }
+            QueueCommand::Pop => self.waiting.pop_front().into_iter().collect(),
+            QueueCommand::Drain => self.waiting.drain(..).collect(),
+        };
+        self.taken += taken.len() as u64;
+        taken
+    }
+}
+
+async fn replicas<T: Replicated + Default>(configs: &[Config], runtime: &OctopiiRuntime) -> Vec<Replica<T>> {
+    let mut nodes = Vec::new();
+    for config in configs {
+        nodes
+            .push(OctopiiNode::builder(config.clone()).replicate(T::default()).start(runtime).await.unwrap());
+    }
+    for node in &nodes {
+        node.wait_for_leader(SOON).await.unwrap();
+    }
+    nodes
+}
+
+/// Starts peers that each share a directory `blobs`, and returns these directories too.
+async fn sharing(count: usize, runtime: &OctopiiRuntime) -> (Vec<OctopiiNode>, Vec<PathBuf>, Configs) {
+    let configs = testing::configs(count);
+    let mut nodes = Vec::new();
+    let mut dirs = Vec::new();
+    for config in configs.iter() {
+        let dir = config.data_dir.with_extension("files").join("blobs");
+        std::fs::create_dir_all(&dir).unwrap();
+        nodes.push(OctopiiNode::builder(alone(config)).share(&dir).start(runtime).await.unwrap());
+        dirs.push(dir);
+    }
+    (nodes, dirs, configs)
+}
+
+/// Resolves every name to the same addresses.
+#[derive(Debug)]
+struct Names(Vec<SocketAddr>);
+
+impl octopii::network::Resolve for Names {
+    fn resolve(&self, _: &str, _: u16) -> std::io::Result<Vec<SocketAddr>> {
+        Ok(self.0.clone())
+    }
+}

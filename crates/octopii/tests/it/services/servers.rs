@@ -1,0 +1,139 @@
+//! Calls to servers that stop, die and register themselves.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_worker_is_noticed_at_once() {
+    let runtime = OctopiiRuntime::new(2);
+    let config = |dir: &Path, name| {
+        let identity = IdentitySource::LocalAuthority(dir.join("authority"));
+        Config { identity, ..Config::new(dir.join::<&str>(name)) }
+    };
+    if let Some(dir) = std::env::var_os("HOME_OF_THE_WORKER").map(PathBuf::from) {
+        let node = serve(&config(&dir, "worker"), counting(), &runtime).await;
+        std::fs::write(dir.join("address"), node.local_addr().to_string()).unwrap();
+        return sleep(2 * SOON).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let caller = serve(&config(dir.path(), "caller"), Router::new(), &runtime).await;
+    let mut worker = std::process::Command::new(std::env::current_exe().unwrap());
+    worker.args(["--exact", std::thread::current().name().unwrap()]).env("HOME_OF_THE_WORKER", dir.path());
+    let mut worker = worker.stdout(std::process::Stdio::null()).spawn().unwrap();
+    let address = || std::fs::read_to_string(dir.path().join("address")).ok()?.parse::<SocketAddr>().ok();
+    until("the worker", || address().is_some()).await;
+    let call = async |limit| caller.rpc().call::<_, u64>(address().unwrap(), "double", &1u64, limit).await;
+    let first = call(SOON).await;
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+    assert_eq!(first, Ok(2));
+    let mut doubts = 0;
+    while !call(Duration::from_secs(1)).await.unwrap_err().code.is_retryable() {
+        doubts += 1;
+    }
+    assert!(doubts <= 2, "{doubts} calls in a row had an unknown outcome");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_leaves_no_call_in_doubt() {
+    let runtime = OctopiiRuntime::new(2);
+    let configs = testing::configs(2);
+    let caller = serve(&configs[0], Router::new(), &OctopiiRuntime::new(2)).await;
+    let mut doubts = Vec::new();
+    for _ in 0..10 {
+        if !doubts.is_empty() {
+            break;
+        }
+        let server = serve(&configs[1], counting(), &runtime).await;
+        let addr = server.local_addr();
+        let stop = Arc::new(AtomicBool::new(false));
+        while caller.rpc().call::<_, u64>(addr, "double", &1u64, SOON).await.is_err() {
+            sleep(ms(50)).await;
+        }
+        let tasks = Vec::from_iter((0..16).map(|_| {
+            let rpc = caller.rpc().clone();
+            let stop = stop.clone();
+            tokio::spawn(async move {
+                let mut doubts = Vec::new();
+                while !stop.load(SeqCst) {
+                    let outcome = rpc.call::<_, u64>(addr, "double", &1u64, Duration::from_secs(2)).await;
+                    doubts.extend(outcome.err().filter(|status| !status.code.is_retryable()));
+                    sleep(ms(1)).await;
+                }
+                doubts
+            })
+        }));
+        sleep(ms(50)).await;
+        server.shutdown().await;
+        stop.store(true, SeqCst);
+        doubts.extend(join_all(tasks).await.into_iter().flat_map(Result::unwrap));
+    }
+    assert!(
+        doubts.is_empty(),
+        "{} calls of one shutdown have an unknown outcome: {}",
+        doubts.len(),
+        doubts[0]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idempotent_call_leaves_a_draining_server_of_its_host_name() {
+    let runtime = OctopiiRuntime::new(2);
+    let configs = testing::configs(3);
+    let mut servers = Vec::new();
+    for n in 0..2 {
+        let mut router = Router::new();
+        router.register("who", move |_: Context, (): ()| async move { Ok(n) });
+        router.register_server_stream("events", |_: Context, (): ()| async {
+            Ok(stream::pending::<Result<u8, Status>>())
+        });
+        servers.push(serve(&configs[n], router, &runtime).await);
+    }
+    let names = Arc::new(Names(servers.iter().map(OctopiiNode::local_addr).collect()));
+    let caller = OctopiiNode::builder(alone(&configs[2])).resolver(names).start(&runtime).await.unwrap();
+    let name: Address = "workers:4700".parse().unwrap();
+    let who =
+        async || caller.rpc().call::<_, usize>(&name, "who", &(), CallOptions::new(SOON).idempotent()).await;
+    let first = who().await.unwrap();
+    let _events = caller.rpc().server_stream::<_, u8>(&name, "events", &(), SOON).await.unwrap();
+    sleep(ms(300)).await;
+    let (answer, ()) = tokio::join!(
+        async {
+            sleep(ms(300)).await;
+            who().await
+        },
+        servers[first].shutdown()
+    );
+    assert_eq!(answer, Ok(1 - first));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_follow_a_prefix_and_outlast_the_store() {
+    let runtime = OctopiiRuntime::new(2);
+    let store = testing::cluster(1, &runtime).await.unwrap();
+    let mut workers = Vec::new();
+    for id in [2u64, 3] {
+        let mut router = Router::new();
+        router.register("who", move |_: Context, (): ()| async move { Ok(id) });
+        let first = &store.configs()[0];
+        let config = Config {
+            identity: first.identity.clone(),
+            ..Config::new(first.data_dir.with_extension(id.to_string()))
+        };
+        workers.push(serve(&config, router, &runtime).await);
+    }
+    let client = client(store.configs(), 9, &Rights::default(), &runtime);
+    let servers = octopii::rpc::Servers::from_prefix(client.kv(), "jobs/").await.unwrap();
+    let who = async |limit| client.rpc().call::<_, u64>(&servers, "who", &(), limit).await;
+    let status = who(ms(50)).await.unwrap_err();
+    assert!(status.code == Code::Unavailable && status.message.contains("jobs/"), "{status}");
+
+    let kv = store[0].kv();
+    kv.put("jobs/readme", "no address").await.unwrap();
+    kv.put("jobs/a", format!("{}\n", workers[0].local_addr())).await.unwrap();
+    assert_eq!(who(SOON).await, Ok(2));
+    kv.delete("jobs/a").await.unwrap();
+    kv.put("jobs/b", workers[1].local_addr().to_string()).await.unwrap();
+    soon("the second worker", async { while who(SOON).await != Ok(3) {} }).await;
+    store[0].shutdown().await;
+    assert_eq!(join_all((0..10).map(|_| who(SOON))).await, vec![Ok(3); 10]);
+}
