@@ -187,7 +187,7 @@ bench-releases *args: (_needs "rclone" "rclone") (_needs "etcd" "etcd-server") (
 bench-peers *args:
     cd crates/octopii-bench-peers && cargo run --release --locked --no-default-features --features logs --bin octopii-bench-peers -- {{args}}
 
-# Compare RPC with tonic and tarpc
+# Compare RPC with tonic and tarpc. With --fleet: three servers that restart, die or are slow
 bench-rpc-peers *args:
     cd crates/octopii-bench-peers && cargo run --release --locked --no-default-features --features rpc --bin rpc-peers -- {{args}}
 

@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
 mod certificate;
+mod fleet;
 mod octopii;
 mod tarpc_echo;
 mod tonic_echo;
@@ -29,6 +30,12 @@ struct Args {
     /// Use the datagrams of a real network. For TCP, the loopback device needs an MTU of 1,500 bytes
     #[arg(long)]
     ethernet: bool,
+    /// Measure three server processes instead: a rolling restart, a kill, and a slow server
+    #[arg(long)]
+    fleet: bool,
+    /// Run one of these servers
+    #[arg(long, hide = true, num_args = 3)]
+    serve: Vec<String>,
 }
 
 /// A library and configuration to measure.
@@ -36,19 +43,30 @@ struct Args {
 enum Peer {
     Octopii,
     OctopiiStreams,
+    OctopiiBalanced,
+    OctopiiTcp,
     Tonic,
     TarpcPlain,
     TarpcTls,
 }
 
 impl Peer {
-    const ALL: [Self; 5] =
-        [Self::Octopii, Self::OctopiiStreams, Self::Tonic, Self::TarpcPlain, Self::TarpcTls];
+    const ALL: [Self; 7] = [
+        Self::Octopii,
+        Self::OctopiiStreams,
+        Self::OctopiiBalanced,
+        Self::OctopiiTcp,
+        Self::Tonic,
+        Self::TarpcPlain,
+        Self::TarpcTls,
+    ];
 
     fn name(self) -> &'static str {
         match self {
             Self::Octopii => "octopii, mutual TLS",
             Self::OctopiiStreams => "octopii without lanes, mutual TLS",
+            Self::OctopiiBalanced => "octopii with `Servers`, mutual TLS",
+            Self::OctopiiTcp => "octopii over TCP, mutual TLS",
             Self::Tonic => "tonic 0.14.9, mutual TLS",
             Self::TarpcPlain => "tarpc 0.38.0, plaintext TCP",
             Self::TarpcTls => "tarpc 0.38.0, mutual TLS",
@@ -79,6 +97,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> Outcome<()> {
     let args = Args::parse();
+    if let [library, addr, millis] = &args.serve[..] {
+        return fleet::serve(library, addr.parse()?, Duration::from_millis(millis.parse()?));
+    }
+    if args.fleet {
+        return fleet::compare(args.rounds);
+    }
     for (size, in_flight) in [(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)] {
         let load =
             Load { size, in_flight, time: Duration::from_secs_f64(args.seconds), ethernet: args.ethernet };
@@ -116,8 +140,9 @@ fn sample(peer: Peer, load: Load) -> Outcome<Sample> {
     let on = server.handle().clone();
     client.block_on(async move {
         match peer {
-            Peer::Octopii => octopii::echo(load, on, true).await,
-            Peer::OctopiiStreams => octopii::echo(load, on, false).await,
+            Peer::Octopii | Peer::OctopiiStreams | Peer::OctopiiBalanced | Peer::OctopiiTcp => {
+                octopii::echo(load, on, peer).await
+            }
             Peer::Tonic => tonic_echo::echo(load, on).await,
             Peer::TarpcPlain => tarpc_echo::plain(load, on).await,
             Peer::TarpcTls => tarpc_echo::tls(load, on).await,

@@ -1,7 +1,9 @@
 //! tonic: HTTP/2 over mutual TLS, with raw bytes instead of protobuf messages and with the same windows as
 //! Octopii.
 
+use std::net::SocketAddr;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use octopii_bench::Outcome;
@@ -20,48 +22,60 @@ const CONNECTION_WINDOW: u32 = 64 << 20;
 
 pub(crate) async fn echo(load: Load, server: Handle) -> Outcome<Sample> {
     let ours = certificate::make()?;
-    let identity = Identity::from_pem(&ours.certificate, &ours.key);
-    let trusted = Certificate::from_pem(&ours.certificate);
+    let pem = ours.certificate + &ours.key;
     let incoming = {
         let _entered = server.enter();
-        TcpIncoming::bind("127.0.0.1:0".parse()?)?.with_nodelay(Some(true))
+        TcpIncoming::bind("127.0.0.1:0".parse()?)?
     };
-    let addr = incoming.local_addr()?;
-    let tls = ServerTlsConfig::new().identity(identity.clone()).client_ca_root(trusted.clone());
+    let endpoint = endpoint(&pem, incoming.local_addr()?)?;
+    let serving = server.spawn(serve(pem, incoming, Duration::ZERO, std::future::pending()));
+    let body = load.body();
+    let taken = load.drive(endpoint.connect().await?, move |channel| call(channel, body.clone())).await;
+    serving.abort();
+    taken
+}
+
+/// Answers each call after `delay`, until `stop`. `pem` has the certificate and its key.
+pub(crate) async fn serve(
+    pem: String,
+    incoming: TcpIncoming,
+    delay: Duration,
+    stop: impl Future<Output = ()>,
+) -> Outcome<()> {
+    let tls = ServerTlsConfig::new()
+        .identity(Identity::from_pem(&pem, &pem))
+        .client_ca_root(Certificate::from_pem(&pem));
     let serving = Server::builder()
         .tls_config(tls)?
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .add_service(Echo);
-    let serving = server.spawn(async move { serving.serve_with_incoming(incoming).await });
-    let tls = ClientTlsConfig::new().identity(identity).ca_certificate(trusted).domain_name("localhost");
-    let channel = Endpoint::from_shared(format!("https://{addr}"))?
+        .add_service(Echo(delay));
+    Ok(serving.serve_with_incoming_shutdown(incoming.with_nodelay(Some(true)), stop).await?)
+}
+
+pub(crate) fn endpoint(pem: &str, addr: SocketAddr) -> Outcome<Endpoint> {
+    let tls = ClientTlsConfig::new()
+        .identity(Identity::from_pem(pem, pem))
+        .ca_certificate(Certificate::from_pem(pem))
+        .domain_name("localhost");
+    Ok(Endpoint::from_shared(format!("https://{addr}"))?
         .tls_config(tls)?
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .connect()
-        .await?;
-    let body = load.body();
-    let taken = load
-        .drive(channel, move |channel: Channel| {
-            let body = body.clone();
-            async move {
-                let mut grpc = tonic::client::Grpc::new(channel);
-                grpc.ready().await?;
-                let path = http::uri::PathAndQuery::from_static("/echo.Echo/Echo");
-                grpc.unary(Request::new(body), path, Raw).await?;
-                Ok(())
-            }
-        })
-        .await;
-    serving.abort();
-    taken
+        .initial_connection_window_size(CONNECTION_WINDOW))
+}
+
+pub(crate) async fn call(channel: Channel, body: Bytes) -> Outcome<()> {
+    let mut grpc = tonic::client::Grpc::new(channel);
+    grpc.ready().await?;
+    let path = http::uri::PathAndQuery::from_static("/echo.Echo/Echo");
+    grpc.unary(Request::new(body), path, Raw).await?;
+    Ok(())
 }
 
 #[derive(Clone)]
-struct Echo;
+struct Echo(Duration);
 
 impl NamedService for Echo {
     const NAME: &'static str = "echo.Echo";
@@ -77,7 +91,13 @@ impl Service<http::Request<tonic::body::Body>> for Echo {
     }
 
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
-        Box::pin(async move { Ok(tonic::server::Grpc::new(Raw).unary(Echoing, request).await) })
+        let delay = self.0;
+        Box::pin(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            Ok(tonic::server::Grpc::new(Raw).unary(Echoing, request).await)
+        })
     }
 }
 
