@@ -30,6 +30,9 @@ struct Args {
     /// Use the datagrams of a real network. For TCP, the loopback device needs an MTU of 1,500 bytes
     #[arg(long)]
     ethernet: bool,
+    /// Measure only small calls, 64 at once, with and without `Servers`
+    #[arg(long)]
+    balancer: bool,
     /// Measure three server processes instead: a rolling restart, a kill, and a slow server
     #[arg(long)]
     fleet: bool,
@@ -103,18 +106,21 @@ fn main() -> Outcome<()> {
     if args.fleet {
         return fleet::compare(args.rounds);
     }
-    for (size, in_flight) in [(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)] {
+    let loads: &[_] =
+        if args.balancer { &[(64, 64)] } else { &[(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)] };
+    let peers: &[_] = if args.balancer { &[Peer::Octopii, Peer::OctopiiBalanced] } else { &Peer::ALL };
+    for &(size, in_flight) in loads {
         let load =
             Load { size, in_flight, time: Duration::from_secs_f64(args.seconds), ethernet: args.ethernet };
         let mut subjects: Vec<Subject<'_, Sample>> = Vec::new();
-        for peer in Peer::ALL {
+        for &peer in peers {
             subjects.push(Box::new(move || sample(peer, load)));
         }
         let taken = in_turn(args.rounds, &mut subjects)?;
         let rates: Vec<Vec<f64>> = taken.iter().map(|s| s.iter().map(|s| s.rate).collect()).collect();
         println!("\n### Echo of {size} B, {in_flight} in flight\n");
         println!("| | calls/s | p50, p99 | octopii, ratio (lowest to highest) |\n|---|---|---|---|");
-        for ((peer, samples), rate) in Peer::ALL.iter().zip(&taken).zip(&rates) {
+        for ((peer, samples), rate) in peers.iter().zip(&taken).zip(&rates) {
             let mut against = ratios(&rates[0], rate);
             let middle = median(&mut against);
             let time =

@@ -34,6 +34,11 @@ impl Attempt<'_> {
         if first && let Some(outcome) = self.at_once(addr, &mut waited).await {
             return outcome;
         }
+        // Most small calls never come here, so their futures need no room for it.
+        self.connect_and_send(addr, waited).boxed().await
+    }
+
+    async fn connect_and_send(&self, addr: &Address, waited: bool) -> Result<Bytes, Status> {
         let (connection, agreement, named) = self.connect(addr).await.map_err(Status::declined)?;
         let attempt = Attempt { request: named.as_ref().unwrap_or(self.request), ..*self };
         attempt

@@ -52,7 +52,7 @@ impl Client {
             Target::Several(set) => {
                 let send =
                     |choice: Choice| async move { attempt.run(&choice.addr.into(), choice.is_first).await };
-                let (body, lease) = set.call(attempt, false, send).boxed().await?;
+                let (body, lease) = set.call(attempt, false, send).await?;
                 (body, Address::from(lease.addr()))
             }
         };

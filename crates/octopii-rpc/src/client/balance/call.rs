@@ -83,7 +83,7 @@ impl BalancedCall<'_> {
         let mut is_first = first.is_some();
         let mut lease = match first {
             Some(lease) => lease,
-            None => self.wait_for_server().await?,
+            None => Box::pin(self.wait_for_server()).await?,
         };
         loop {
             let sending =

@@ -185,13 +185,17 @@ impl Lease {
 
     /// Records the answer to a unary call, or to the start of a stream.
     pub(super) fn answer(&mut self, failure: Option<&Status>) {
-        let Some(elapsed) = self.since.take().map(|since| since.elapsed()) else { return };
+        let Some(since) = self.since.take() else { return };
         let mut record = self.member.record.lock();
         record.calls -= 1;
         record.answers += 1;
+        // Among many calls, a sample is enough, and the clock is not free.
+        if failure.is_none() && record.calls > 8 && !record.answers.is_multiple_of(7) {
+            return;
+        }
         let Some(latency) = record.latency(self.demand) else { return };
         match failure {
-            None => latency.record(elapsed.as_secs_f32()),
+            None => latency.record(since.elapsed().as_secs_f32()),
             // Another server gets the call, so nobody has suffered.
             Some(status) if status.is_declined() => {}
             // An ordinary answer, but its time is not that of the work.

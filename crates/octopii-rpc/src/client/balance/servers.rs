@@ -1,6 +1,8 @@
 //! The addresses that a call can go to.
 
+use std::borrow::Cow;
 use std::fmt::{self, Display};
+use std::sync::OnceLock;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
@@ -96,36 +98,48 @@ impl From<&Self> for Servers {
     }
 }
 
+type OwnedPool = (Weak<ClientShared>, Arc<Pool>);
+
 pub(in crate::client) struct ServerSet {
     /// The addresses, or the mistake in them.
     list: Result<watch::Receiver<Vec<Address>>, String>,
     pub(super) origin: String,
-    /// A pool for each client, because clients differ in their connections and rights.
-    pools: Mutex<Vec<(Weak<ClientShared>, Arc<Pool>)>>,
+    /// A pool for each client, because clients differ in their connections and rights. Usually there is one, which needs no lock.
+    first_pool: OnceLock<OwnedPool>,
+    pools: Mutex<Vec<OwnedPool>>,
 }
 
 impl ServerSet {
     fn servers(list: Result<watch::Receiver<Vec<Address>>, String>, origin: String) -> Servers {
-        Servers(Target::Several(Arc::new(Self { list, origin, pools: Mutex::default() })))
+        Servers(Target::Several(Arc::new(Self {
+            list,
+            origin,
+            first_pool: OnceLock::new(),
+            pools: Mutex::default(),
+        })))
     }
 
-    pub(super) fn pool(&self, client: &Client) -> Result<Arc<Pool>, Status> {
-        let mut pools = self.pools.lock();
-        if let Some((_, pool)) = pools.iter().find(|(owner, _)| owner.as_ptr() == Arc::as_ptr(&client.shared))
-        {
-            return Ok(Arc::clone(pool));
+    pub(super) fn pool(&self, client: &Client) -> Result<Cow<'_, Arc<Pool>>, Status> {
+        let list = self.list.as_ref().map_err(|mistake| Status::new(Code::InvalidArgument, mistake))?;
+        let new = || (Arc::downgrade(&client.shared), Arc::new(Pool::new(list.clone())));
+        let is_own = |(owner, _): &OwnedPool| owner.as_ptr() == Arc::as_ptr(&client.shared);
+        let first = self.first_pool.get_or_init(new);
+        if is_own(first) {
+            return Ok(Cow::Borrowed(&first.1));
         }
-        let list = self.list.clone().map_err(|mistake| Status::new(Code::InvalidArgument, mistake))?;
-        let pool = Arc::new(Pool::new(list));
+        let mut pools = self.pools.lock();
         pools.retain(|(owner, _)| owner.strong_count() > 0);
-        pools.push((Arc::downgrade(&client.shared), Arc::clone(&pool)));
-        Ok(pool)
+        let position = pools.iter().position(is_own).unwrap_or(pools.len());
+        if position == pools.len() {
+            pools.push(new());
+        }
+        Ok(Cow::Owned(Arc::clone(&pools[position].1)))
     }
 }
 
 impl Drop for ServerSet {
     fn drop(&mut self) {
-        self.pools.get_mut().iter().for_each(|(_, pool)| pool.stop_monitor());
+        self.pools.get_mut().iter().chain(self.first_pool.get()).for_each(|(_, pool)| pool.stop_monitor());
     }
 }
 
