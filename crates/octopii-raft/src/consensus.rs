@@ -421,7 +421,16 @@ impl Consensus {
         let consensus = self.clone();
         let found = self.run(async move {
             let wait = consensus.inner.raft.wait(Some(timeout.min(Executor::LONGEST)));
-            let known = wait.metrics(|metrics| metrics.current_leader.is_some(), "a leader").await;
+            // A new member can hear of the leader before it has the list with its address.
+            let known = wait
+                .metrics(
+                    |now| {
+                        now.current_leader
+                            .is_some_and(|id| now.membership_config.membership().get_node(&id).is_some())
+                    },
+                    "a leader",
+                )
+                .await;
             known.ok().filter(|_| consensus.status().role != Role::Stopped).and_then(|_| consensus.leader())
         });
         found.await.flatten()

@@ -1,4 +1,4 @@
-//! A service under `#[tokio::main]` whose handlers use their own node, and which stops in order on Ctrl-C or on a call.
+//! A service under `#[tokio::main]` whose handlers use their own node, and which stops in order on Ctrl-C, SIGTERM or a call.
 //! `cargo run --example graceful_service`
 #![allow(clippy::disallowed_methods, reason = "an application spawns on its own runtime")]
 
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use octopii::rpc::{Context, Router};
 use octopii::{Config, OctopiiNode, OctopiiRuntime, testing};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::SetOnce;
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -16,6 +17,9 @@ type Failure = Box<dyn Error + Send + Sync>;
 async fn main() -> Result<(), Failure> {
     // A real service reads its configuration with `Config::load`.
     let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(1));
+
+    // systemd, containers and `octopii kv hold` stop a program with this signal.
+    let mut terminate = signal(SignalKind::terminate())?;
 
     // The router is needed before the node exists, so the handlers wait for the node.
     let own = Arc::new(SetOnce::new());
@@ -32,6 +36,7 @@ async fn main() -> Result<(), Failure> {
                 None => break Ok(()),
             },
             signal = tokio::signal::ctrl_c() => break signal,
+            _ = terminate.recv() => break Ok(()),
         }
     };
     // Lets calls in progress end, and waits until the port and the data directory are free.

@@ -390,7 +390,7 @@ fn is_reachable_at(local: SocketAddr, listed: &Address, advertised: Option<&Addr
 
 const SHUT_DOWN: &str = "the node has been shut down";
 
-const NO_CONSENSUS: &str = "this node was configured without consensus";
+const NO_CONSENSUS: &str = "this node was configured without consensus: reach the cluster through a `Client`";
 
 /// Time for incoming transfers to end. Later ones are interrupted and can be sent again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -54,6 +54,8 @@ impl Consensus {
     }
 
     fn living_leader(&self) -> Option<NodeId> {
+        // The times are those of the node's runtime. That of the caller can have a paused clock.
+        let _clock = self.inner.executor.handle().enter();
         let leader = &self.inner.leader;
         living_leader(&leader.operations.local, &self.inner.removal, &leader.network)
     }

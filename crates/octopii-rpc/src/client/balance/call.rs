@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 
 use super::member::Demand;
 use super::member::{Health, Lease, Member};
@@ -15,6 +16,9 @@ use super::servers::ServerSet;
 use crate::client::attempt::Attempt;
 use crate::client::retry;
 use crate::status::{Advice, Code, Status};
+
+/// Longest wait for a server that is down, if no other one understands a call. Its prober finds a restart within this time.
+const RESTART: Duration = Duration::from_secs(2);
 
 /// The server for one attempt.
 pub(in crate::client) struct Choice {
@@ -98,7 +102,7 @@ impl BalancedCall<'_> {
                 Err(status) => prepared.failed(status),
             };
             if !self.may_repeat(&lease.member, &status) {
-                return Err(status);
+                return Err(name_server(status, lease.addr()));
             }
             tracing::debug!(server = %lease.addr(), method = self.attempt.method, "the call moves on: {status}");
             if status.is_declined() && status.advice == Advice::Elsewhere {
@@ -202,8 +206,11 @@ impl BalancedCall<'_> {
         let Attempt { client, prepared, .. } = self.attempt;
         let executor = client.endpoint.executor();
         let policy = &client.shared.options.retry;
-        self.tried.clear();
         let status = self.transient.take().unwrap_or(status);
+        if status.is_declined() && matches!(status.code, Code::InvalidArgument | Code::Unimplemented) {
+            return self.wait_for_newer(status).await;
+        }
+        self.tried.clear();
         let may_queue = status.advice == Advice::WhenFree && self.demand != Demand::Stream;
         if may_queue && prepared.leaves_full_server.swap(false, Ordering::Relaxed) {
             return self.wait_for_server().await;
@@ -218,8 +225,32 @@ impl BalancedCall<'_> {
         executor.sleep(pause).await;
         self.wait_for_server().await
     }
+
+    /// During an upgrade, the only server that knows a method or a field can be the one that restarts.
+    async fn wait_for_newer(&mut self, misfit: Status) -> Result<Lease, Status> {
+        let Some(absent) = self.pool.any_other(&self.tried) else { return Err(misfit) };
+        let executor = self.attempt.client.endpoint.executor();
+        let patience = RESTART.min(self.attempt.prepared.left(executor) / 2);
+        tokio::select! { biased;
+            lease = self.wait_for_server() => return lease,
+            () = executor.sleep(patience) => {}
+        }
+        self.is_waiting = false;
+        Err(Status {
+            message: format!("{} (the server at {absent} is down, and was not asked)", misfit.message),
+            ..misfit
+        })
+    }
 }
 
 fn is_transient(status: &Status) -> bool {
     (status.code.is_retryable() || status.code == Code::Unknown) && status.advice != Advice::Never
+}
+
+/// After an unknown outcome, the caller must know where to look whether the call has run.
+fn name_server(status: Status, server: SocketAddr) -> Status {
+    if status.code != Code::Unknown || status.message.contains(&server.to_string()) {
+        return status;
+    }
+    Status { message: format!("{} (the server is {server})", status.message), ..status }
 }

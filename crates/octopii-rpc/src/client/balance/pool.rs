@@ -79,6 +79,10 @@ impl Pool {
         self.state.lock().members.iter().any(|member| member.health() == health)
     }
 
+    pub(super) fn any_other(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
+        self.state.lock().members.iter().map(|member| member.addr).find(|addr| !tried.contains(addr))
+    }
+
     pub(super) fn set_health(&self, member: &Member, health: Health, cause: Option<Status>) {
         let mut record = member.record.lock();
         if record.health == health && record.cause == cause {
