@@ -3,6 +3,7 @@
 //! gix-glob does the matching. The receiver also matches patterns, and they come from the network. This module
 //! therefore limits them, so that the work stays proportional to the product of the lengths of pattern and path.
 
+mod rules;
 mod selection;
 
 use std::ffi::OsStr;
@@ -11,10 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gix_glob::Pattern;
-use gix_glob::pattern::Case;
-use gix_glob::wildmatch::Mode;
 use octopii_vfs::{ChangedDirs, DirHandle, EntryKind};
 
+use self::rules::{Effect, Rules};
 pub use self::selection::Depth;
 use self::selection::Selection;
 use crate::TransferError;
@@ -37,18 +37,11 @@ const CLASSES: [&str; 10] =
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exclude {
     text: String,
-    rules: Vec<(Pattern, Effect)>,
+    rules: Rules,
     /// If it is set, all other paths are left out too.
     selection: Option<Arc<Selection>>,
     /// Defect of the first invalid pattern.
     defect: Option<&'static str>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Effect {
-    Exclude,
-    Include,
-    Search,
 }
 
 impl Exclude {
@@ -67,9 +60,9 @@ impl Exclude {
             }
             let line = portable(line);
             match parse(&line) {
-                Ok(rule) if !prefix.is_empty() => self.rules.push((rule, Effect::Search)),
-                Ok(rule) if rule.is_negative() => self.rules.push((rule, Effect::Include)),
-                Ok(rule) => self.rules.push((rule, Effect::Exclude)),
+                Ok(rule) if !prefix.is_empty() => self.rules.push(rule, Effect::Search),
+                Ok(rule) if rule.is_negative() => self.rules.push(rule, Effect::Include),
+                Ok(rule) => self.rules.push(rule, Effect::Exclude),
                 Err(defect) => self.defect = self.defect.or(Some(defect)),
             }
             self.text.push_str(prefix);
@@ -149,7 +142,7 @@ impl Exclude {
     }
 
     pub(crate) fn has_search(&self) -> bool {
-        self.rules.iter().any(|(_, effect)| *effect == Effect::Search)
+        self.rules.has_search()
     }
 
     /// Returns an entry to send below a searched directory. An error counts as such an entry, so that the walk reports
@@ -187,14 +180,7 @@ impl Exclude {
         if self.selection.as_ref().is_some_and(|all| !all.contains(Path::new(OsStr::from_bytes(&path)))) {
             return Effect::Exclude;
         }
-        let name_at = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
-        let path = path.as_slice().into();
-        let mode = Mode::NO_MATCH_SLASH_LITERAL;
-        let matches = |(rule, effect): &&(Pattern, Effect)| {
-            (is_directory || *effect != Effect::Search)
-                && rule.matches_repo_relative_path(path, name_at, Some(is_directory), Case::Sensitive, mode)
-        };
-        self.rules.iter().rev().find(matches).map_or(Effect::Include, |(_, effect)| *effect)
+        self.rules.effect(&path, is_directory)
     }
 }
 
@@ -277,6 +263,10 @@ mod tests {
             ("d/**/a", &["d/a", "d/x/a", "d/x/y/a"], &["d/x", "a"]),
             ("*.log\n!keep.log", &["a.log"], &["keep.log", "d/keep.log"]),
             ("!a\na", &["a"], &[]),
+            ("a\n!a*\nab", &["ab"], &["a"]),
+            ("a\n!d/a", &["a", "e/a"], &["d/a"]),
+            ("!d/a\na", &["d/a"], &[]),
+            ("a\n!a/", &["a"], &["a/"]),
             ("a?c", &["abc"], &["ac", "a/c"]),
             ("[a-c]x[!0-9]", &["axy", "cx-"], &["dxy", "ax1"]),
             ("[]a-]", &["]", "a", "-"], &["b"]),
