@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use octopii_transport::{AcceptorTaken, ConnectError, StreamError};
 
+use crate::released_text::{CHECK_SUPPORT, GIVE_ACCESS, is_refused_by_disk};
+
 /// Error of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -236,11 +238,6 @@ impl TransferError {
     }
 }
 
-/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type. Peers match these
-/// words, so they must stay.
-pub(crate) const GIVE_ACCESS: &str = "give the receiver's user access";
-pub(crate) const CHECK_SUPPORT: &str = "check what its file system allows";
-
 /// Describes an error of the receiver's disk for the sender. `doing` is the text that precedes the path in the
 /// receiver's own message. The sender gets no path.
 pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
@@ -423,6 +420,10 @@ impl Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The formats have only the code of an I/O error for this, which would blame the disk.
+        if is_refused_by_disk(&self.message) {
+            return f.write_str(&self.message);
+        }
         write!(f, "{} ({})", self.message, self.code)
     }
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::protocol::display::display_path;
+use crate::released_text::is_refused_by_disk;
 use crate::{AckLevel, Digest, TransferId};
 
 /// Result of a successful transfer of a file, a directory or memory.
@@ -269,6 +270,10 @@ impl EntryError {
 
 impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The formats have only the code of an I/O error for this, which would blame the disk.
+        if is_refused_by_disk(&self.message) {
+            return f.write_str(&self.message);
+        }
         write!(f, "{} ({})", self.message, self.reason)
     }
 }

@@ -1,6 +1,9 @@
 //! Recognizes sentences of peers, where the released formats have no code. No other module reads their messages.
 
-use crate::error::{CHECK_SUPPORT, GIVE_ACCESS};
+/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type. Peers match these
+/// words, so they must stay.
+pub(crate) const GIVE_ACCESS: &str = "give the receiver's user access";
+pub(crate) const CHECK_SUPPORT: &str = "check what its file system allows";
 
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a directory passes that back
 /// with the code of an I/O error.
