@@ -36,7 +36,7 @@ pub(crate) const MAX_LINK_DESTS: usize = 20;
 pub(crate) const MAX_LINK_DEST: usize = 4095;
 
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
-type OnCorrected = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
+type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
 
 /// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type and the default.
 macro_rules! options {
@@ -56,13 +56,14 @@ macro_rules! options {
             $(pub(crate) $name: $type,)*
             pub(crate) on_progress: Option<ProgressFn>,
             pub(crate) on_entry: Option<OnEntry>,
-            pub(crate) on_corrected: Option<OnCorrected>,
+            pub(crate) on_corrected: Option<OnPath>,
+            pub(crate) on_current: Option<OnPath>,
         }
 
         impl TransferPlan {
             /// Returns the defaults for sending to a peer.
             pub fn push() -> Self {
-                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None }
+                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None, on_current: None }
             }
 
             $(
@@ -217,7 +218,7 @@ impl TransferPlan {
     /// Sets the callback for each entry of a directory, and for a pushed file, of which only mode, time, owner or
     /// attributes change, or would change in a dry run. Such an entry also has the outcome `Unchanged`. The time of a
     /// directory does not count, and a receiver before version 0.1.2 reports nothing. The callback must return quickly.
-    pub fn on_corrected(&mut self, callback: OnCorrected) -> &mut Self {
+    pub fn on_corrected(&mut self, callback: OnPath) -> &mut Self {
         self.on_corrected = Some(callback);
         self
     }
@@ -226,6 +227,19 @@ impl TransferPlan {
     #[doc(hidden)]
     pub fn report_corrected(&self, peer: SocketAddr, path: &Path) {
         self.on_corrected.iter().for_each(|callback| callback(peer, path));
+    }
+
+    /// Sets the callback for a file of a directory that is in transfer now. It serves a display, and misses files.
+    #[doc(hidden)]
+    pub fn on_current(&mut self, callback: OnPath) -> &mut Self {
+        self.on_current = Some(callback);
+        self
+    }
+
+    /// Calls the callback of [`on_current`](Self::on_current), if there is one.
+    #[doc(hidden)]
+    pub fn report_current(&self, peer: SocketAddr, path: &Path) {
+        self.on_current.iter().for_each(|callback| callback(peer, path));
     }
 
     /// Logs what a receiver warns of. The user of a fetch is at the receiver, and has seen it there.

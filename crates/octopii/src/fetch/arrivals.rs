@@ -360,7 +360,16 @@ impl TreePolicy for Arrivals {
             (EntryOutcome::Removed, mut totals) => totals.removed += 1,
             _ => {}
         }
+        if matches!(outcome, EntryOutcome::Stored { .. }) {
+            expected.plan.report_current(offer.remote_addr, path);
+        }
         expected.plan.report_entry(offer.remote_addr, path, outcome);
+    }
+
+    fn receiving(&self, offer: &TreeOffer, path: &Path, _: u64) {
+        if let Some(expected) = self.find(offer.id, &offer.peer) {
+            expected.plan.report_current(offer.remote_addr, path);
+        }
     }
 
     fn corrected(&self, offer: &TreeOffer, path: &Path) {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::checker::{Checker, Grant};
 use super::destination::TreeDestination;
 use super::disk::ReceiverDisk;
-use super::incoming_files::{Arrival, Registered, Session};
+use super::incoming_files::{Arrival, Observer, Registered, Session};
 use super::place::kind::RootKind;
 use super::place::owner::WriteRequest;
 use super::policy::{TreeOffer, TreePolicy};
@@ -180,6 +180,7 @@ fn register(
     work: &ReceiverDisk,
     arrived: mpsc::UnboundedSender<Arrival>,
 ) -> Result<Registered, Refusal> {
+    let observer = |policy| Observer { policy, offer: work.offer.clone(), root: work.root.path.clone() };
     let state = Session {
         awaited: Arc::clone(&work.checker.applier.requests.awaited),
         base: Arc::clone(&work.root.base),
@@ -189,6 +190,7 @@ fn register(
         superseded: Notify::new(),
         packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
         packs: Arc::clone(&work.packs),
+        observer: work.policy.clone().map(observer),
     };
     let duplicate =
         || Refusal::new(FailureCode::DuplicateId, "a transfer of a directory with this id is in progress");

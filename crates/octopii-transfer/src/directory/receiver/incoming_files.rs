@@ -1,9 +1,10 @@
 //! Receives the chunks that belong to directories: large files, and packs for several receivers.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fmt, io};
 
 use octopii_transport::NodeId;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::place::staging::{Staging, packs_name};
+use super::policy::{TreeOffer, TreePolicy};
 use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta};
 use crate::receiver::state::Parents;
@@ -39,6 +41,21 @@ pub(crate) struct Session {
     /// Permits for chunks of packs.
     pub(crate) packs_places: Arc<Semaphore>,
     pub(crate) packs: Arc<ReceivedPacks>,
+    pub(crate) observer: Option<Observer>,
+}
+
+/// The policy of a directory, which hears of the progress of its large files.
+pub(crate) struct Observer {
+    pub(crate) policy: Arc<dyn TreePolicy>,
+    pub(crate) offer: TreeOffer,
+    /// Path of the directory, below the base.
+    pub(crate) root: PathBuf,
+}
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Observer").finish_non_exhaustive()
+    }
 }
 
 /// Chunks of packs of one directory.
@@ -204,6 +221,16 @@ impl ReceivePolicy for LargeFiles {
             name: wanted.hidden_name(),
             existing: Existing::Replace,
         })
+    }
+
+    fn progress(&self, offer: &Offer, verified: u64) {
+        if let Some((session, entry)) = self.0.find(offer)
+            && let Some(observer) = &session.observer
+            && let Some(wanted) = session.awaited.get(entry)
+            && let Ok(path) = wanted.path.strip_prefix(&observer.root)
+        {
+            observer.policy.receiving(&observer.offer, path, verified);
+        }
     }
 
     fn syncs_later(&self, offer: &Offer) -> bool {

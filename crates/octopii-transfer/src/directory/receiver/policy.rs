@@ -126,6 +126,10 @@ pub trait TreePolicy: Send + Sync + 'static {
         let _ = (offer, path);
     }
 
+    /// Called while a large file arrives, with its verified bytes. Must return quickly.
+    #[doc(hidden)]
+    fn receiving(&self, _offer: &TreeOffer, _path: &Path, _verified: u64) {}
+
     /// Called for a large file that the receiver has hashed itself, with the attributes that it is about to get.
     #[doc(hidden)]
     fn hashed(&self, _offer: &TreeOffer, _file: Attributes, _digest: Digest) {}

@@ -444,6 +444,10 @@ impl TreeSender {
     }
 
     pub(super) fn report_progress(&self) {
+        if self.plan.on_current.is_some() {
+            let current = self.state.lock().current_file();
+            current.inspect(|path| self.plan.report_current(self.addr, path));
+        }
         let (now, stored, partial) = {
             let state = self.state.lock();
             let partial = self.large.sum(|entry| state.unsettled.contains_key(entry));

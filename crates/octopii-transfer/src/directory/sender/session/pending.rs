@@ -369,6 +369,13 @@ impl SenderState {
             .min(answered)
     }
 
+    /// Returns the oldest file whose content is on its way, or else the next one to send.
+    pub(super) fn current_file(&self) -> Option<PathBuf> {
+        let sent = self.unsettled.values().find(|entry| entry.stage == Stage::Sent);
+        let next = self.large.front().or(self.small.front()).map(|file| &file.path);
+        sent.map(|entry| &entry.path).or(next).cloned()
+    }
+
     fn sent(&mut self, entry: u64) {
         if let Some(unsettled) = self.unsettled.get_mut(&entry) {
             unsettled.stage = Stage::Sent;
