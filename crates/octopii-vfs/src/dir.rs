@@ -58,6 +58,12 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
         Ok(None)
     }
 
+    /// Fails if this process is known to lack the right to create entries in the directory `path`. Changes nothing.
+    #[doc(hidden)]
+    fn check_writable(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns whether `path` lies on another mount than the open directory. Detects bind mounts if the
     /// kernel reports mount ids. File systems without mounts return `false`.
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {

@@ -168,6 +168,11 @@ layer! {
     }
 
     impl VfsDir {
+        fn check_writable(&self, path: &Path) -> io::Result<()> {
+            let (dir, path) = self.locate(path);
+            dir.check_writable(&path)
+        }
+
         fn is_file_system_sync_reliable(&self) -> bool {
             DirLayer::is_file_system_sync_reliable(self)
         }

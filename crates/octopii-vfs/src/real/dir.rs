@@ -295,6 +295,24 @@ impl VfsDir for RealDir {
         self.with_parent(path, |dir, name| system().created(dir, name))
     }
 
+    fn check_writable(&self, path: &Path) -> io::Result<()> {
+        let rights = rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK;
+        let check = |dir: BorrowedFd<'_>, name: &OsStr| match rustix::fs::accessat(
+            dir,
+            name,
+            rights,
+            AtFlags::EACCESS,
+        ) {
+            Err(e @ (Errno::ACCESS | Errno::ROFS)) => Err(e),
+            // A sandbox can forbid the question itself.
+            _ => Ok(()),
+        };
+        if path.as_os_str().is_empty() {
+            return Ok(check(self.fd.as_fd(), OsStr::new("."))?);
+        }
+        self.with_parent(path, check)
+    }
+
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
         self.is_foreign(self.mount_at(path)?)
     }

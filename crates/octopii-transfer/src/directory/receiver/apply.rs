@@ -124,6 +124,9 @@ impl Applier {
         );
         let in_the_way =
             if is_new_entry { self.directory_in_the_way(place).map_err(Obstacle::OfAction)? } else { None };
+        if is_new_entry && !place.is_new {
+            place.root.predict_creation(&place.listed.path).map_err(failed("creating it"))?;
+        }
         let verdict = match action {
             Action::Skip => Verdict::Noted,
             Action::Look => {

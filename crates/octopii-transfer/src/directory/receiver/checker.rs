@@ -64,6 +64,10 @@ impl Checker {
         open: Arc<Open>,
         grant: Grant,
     ) -> Result<Self, TransferError> {
+        if root.fresh {
+            let predicted = root.predict_creation(&root.path);
+            predicted.map_err(|e| TransferError::store("creating", root.base_path.join(&root.path), e))?;
+        }
         let originals = Arc::default();
         let snapshots = grant.open_snapshots(service, root);
         let mirror =
@@ -285,12 +289,14 @@ impl Grant {
             Some(dir) => dir.join(&root.path),
             None => root.staging.absolute(&root.path),
         };
-        let (snapshots, unreadable) = Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
+        let (mut snapshots, unreadable) = Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
         if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
             let advice = "a relative path begins at the new copy, as in ../yesterday";
             root.warnings.advise(format!(
                 "--link-dest {dir} is no readable directory, so nothing is linked from it; {advice}"
             ));
+        } else if matches!(self.terms.rules, RuleSet::Mirror) {
+            snapshots.warnings = Some(Arc::clone(&root.warnings));
         }
         snapshots
     }

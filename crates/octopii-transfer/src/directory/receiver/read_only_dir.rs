@@ -61,6 +61,10 @@ impl VfsDir for ReadOnlyDir {
         self.dir.created(path)
     }
 
+    fn check_writable(&self, path: &Path) -> io::Result<()> {
+        self.dir.check_writable(path)
+    }
+
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
         self.dir.crosses_mount(path)
     }

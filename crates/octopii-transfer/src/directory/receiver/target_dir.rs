@@ -156,6 +156,21 @@ impl Root {
         self.read_only.as_ref().map_or(Ok(()), |dir| dir.check())
     }
 
+    /// In a dry run, fails if a real transfer could not create `path` in its directory, which must exist. Blocks.
+    pub(crate) fn predict_creation(&self, path: &Path) -> io::Result<()> {
+        // A dry run of rsync does not look at permissions.
+        if self.read_only.is_none() || self.is_shared() {
+            return Ok(());
+        }
+        let dir = path.parent().unwrap_or(Path::new(""));
+        let Err(error) = self.base.check_writable(dir) else { return Ok(()) };
+        let user = rustix::process::geteuid().as_raw();
+        let is_own = self.base.status(dir)?.owner.is_some_and(|(owner, _)| owner == user);
+        // `enter` makes such a directory writable, except the one above the root.
+        let is_opened = is_own && path != self.path && error.kind() == io::ErrorKind::PermissionDenied;
+        if is_opened { Ok(()) } else { Err(error) }
+    }
+
     /// Records that the transfer is complete, and removes all hidden files. Durable when this returns. Blocks.
     pub(crate) fn complete(&mut self) -> io::Result<()> {
         if let Some(owner) = &mut self.owner {

@@ -198,7 +198,7 @@ impl Applier {
         if self.open.dry_run && place.is_new {
             return Ok(None);
         }
-        match base.create_dir(path) {
+        match base.create_dir(path).and_then(|()| place.root.predict_creation(path)) {
             Ok(()) => return Ok(None),
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
             Err(e) => return Err(failed("creating the directory")(e)),

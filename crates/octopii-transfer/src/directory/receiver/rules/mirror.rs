@@ -4,6 +4,7 @@
 //! stores a new file instead. Links and hard links can therefore lead anywhere without harm.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
@@ -79,6 +80,11 @@ impl Rules for Mirror {
         }
     }
 
+    fn finish(&self) -> io::Result<()> {
+        self.snapshots.advise_if_useless();
+        Ok(())
+    }
+
     fn first_snapshot(&self) -> Option<DirHandle> {
         self.snapshots.first.clone()
     }
@@ -114,6 +120,9 @@ impl Mirror {
             if has_content(place, found, &metadata) {
                 kept = self.keep(place, found, &metadata);
             }
+        }
+        if kept.is_some() {
+            self.snapshots.note_match();
         }
         let mut search = self.snapshots.search(&self.originals);
         let replace = move || {

@@ -4,6 +4,7 @@
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, slice};
 
 use octopii_vfs::{DirHandle, EntryKind, Status, Vfs};
@@ -12,6 +13,8 @@ use super::{Action, Place};
 use crate::directory::receiver::hard_link::Originals;
 use crate::directory::receiver::metadata::Metadata;
 use crate::directory::receiver::requested::Basis;
+use crate::display_path;
+use crate::warnings::Warnings;
 
 /// The older snapshots of a transfer.
 #[derive(Debug)]
@@ -23,6 +26,11 @@ pub(crate) struct Snapshots {
     pub(super) first: Option<DirHandle>,
     /// Whether a file with the right content is linked only if it has the time of its source too.
     pub(super) needs_same_time: bool,
+    /// Set if the user should learn that the snapshots were of no use.
+    pub(crate) warnings: Option<Arc<Warnings>>,
+    was_searched: AtomicBool,
+    /// Whether a file is linked, or is unchanged and so can be a link of an earlier transfer.
+    has_match: AtomicBool,
 }
 
 /// The search for one file in the snapshots. It yields a link to each equal file, and reads no further until that has failed.
@@ -55,7 +63,15 @@ pub(crate) fn below_top(path: &Path) -> &Path {
 impl Snapshots {
     /// Opens the `typed` directories for the new copy `own`. Also returns the first one that cannot be read. Blocks.
     pub(crate) fn open<'a>(vfs: &dyn Vfs, own: &Path, typed: &'a [PathBuf]) -> (Self, Option<&'a Path>) {
-        let mut snapshots = Self { dirs: Vec::new(), top: None, first: None, needs_same_time: true };
+        let mut snapshots = Self {
+            dirs: Vec::new(),
+            top: None,
+            first: None,
+            needs_same_time: true,
+            warnings: None,
+            was_searched: AtomicBool::new(false),
+            has_match: AtomicBool::new(false),
+        };
         let mut unreadable = None;
         for typed in typed {
             match open_snapshot(vfs, own, typed) {
@@ -75,6 +91,23 @@ impl Snapshots {
         (snapshots, unreadable)
     }
 
+    pub(super) fn note_match(&self) {
+        self.has_match.store(true, Ordering::Relaxed);
+    }
+
+    /// Warns if the new copy shares no file with the snapshots, and so takes its whole size.
+    pub(super) fn advise_if_useless(&self) {
+        let is_useless = self.was_searched.load(Ordering::Relaxed) && !self.has_match.load(Ordering::Relaxed);
+        if is_useless && let Some(warnings) = &self.warnings {
+            // The sender gets no paths of the receiver.
+            let name = display_path(self.dirs[0].file_name().unwrap_or_default().as_ref());
+            warnings.advise(format!(
+                "--link-dest links nothing, because no file in {name} has the same path, content and metadata: \
+                 name the older copy itself, not the directory above it"
+));
+        }
+    }
+
     pub(super) fn search<'a>(&'a self, originals: &'a Originals) -> Search<'a> {
         Search { snapshots: self, remaining: self.dirs.iter(), originals, basis: None }
     }
@@ -85,6 +118,7 @@ impl Search<'_> {
     pub(super) fn next_link(&mut self, place: &Place<'_>, wanted: &Metadata) -> Option<Action> {
         let Place { root, listed, .. } = place;
         let top = self.snapshots.top.as_ref()?;
+        self.snapshots.was_searched.store(true, Ordering::Relaxed);
         while let Some(dir) = self.remaining.next() {
             let original = dir.join(root.within(&listed.path));
             let path = below_top(&original);
@@ -101,6 +135,7 @@ impl Search<'_> {
                 && (has_time || !self.snapshots.needs_same_time)
                 && self.can_share(top, path, &found, wanted)
             {
+                self.snapshots.note_match();
                 return Some(Action::LinkUnchanged { original });
             }
         }
