@@ -4,6 +4,7 @@
 mod client;
 mod cluster;
 mod fetch;
+mod habits;
 mod http;
 mod node;
 mod parse;
@@ -27,6 +28,7 @@ use octopii::{Address, Client, network};
 pub(crate) use self::client::{Call, KvCommand};
 pub(crate) use self::cluster::{ClusterCommand, MemberName, TokenCommand};
 pub(crate) use self::fetch::{Get, Ls, Share};
+pub(crate) use self::habits::with_suggestion;
 pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;

@@ -2,6 +2,7 @@
 //! Ctrl-C, print the results, and decide the exit code.
 
 pub(crate) mod printer;
+pub(crate) mod search;
 mod stream;
 
 use std::net::SocketAddr;

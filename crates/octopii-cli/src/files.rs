@@ -47,3 +47,11 @@ pub(crate) fn create_dir_durable(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     new.iter().try_for_each(|dir| RealVfs.sync_dir(&dir.join("..")))
 }
+
+/// Fails if this user is known to lack the right to create `path` and the missing directories above it.
+pub(crate) fn check_creatable(path: &Path) -> io::Result<()> {
+    let path = Path::new(".").join(path);
+    let existing = path.ancestors().skip(1).find_map(|dir| dir.canonicalize().ok());
+    let opened = existing.and_then(|dir| RealVfs.open_dir(&dir).ok());
+    opened.map_or(Ok(()), |dir| dir.check_writable(Path::new("")))
+}

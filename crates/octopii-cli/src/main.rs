@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
 
-use crate::args::{Args, Command, Get, Send};
+use crate::args::{Args, Command, Get, Send, with_suggestion};
 use crate::command::{
     call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, send, share, token, up, wal,
 };
@@ -86,13 +86,16 @@ fn main() -> ExitCode {
         Command::Rsync { .. } => (true, false, false),
         _ => (false, false, false),
     };
-    log::init(match &args.command {
+    let filter = match &args.command {
         _ if is_quiet => log::QUIET_FILTER,
         // The demo reports elections and dead nodes itself, as its steps.
         Command::Demo(_) => log::QUIET_FILTER,
         Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Release(_) => log::TRANSFER_FILTER,
         _ => log::DEFAULT_FILTER,
-    });
+    };
+    let is_transfer =
+        matches!(args.command, Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Recv(_));
+    log::init(filter, is_transfer);
     let output = Output::new(args.json).quiet(is_quiet).strict(is_strict).verbose(is_verbose);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         _ => output,
     };
     let outcome = hidden.and_then(|()| run(output, args.command));
+    log::print_repeated();
     log::STDOUT.drain(log::LAST_WAIT);
     match &outcome {
         Err(failure) if failure.kind == Kind::Usage => args::exit_with_usage_error(failure),
@@ -134,9 +138,13 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Demo(args) => Box::pin(demo::run(cx, args)),
         Command::Up(args) => Box::pin(up::run(cx, args)),
         Command::Node(args) => Box::pin(node::run(cx, args)),
-        Command::Send(args) => Box::pin(async move { send::run(cx, Plan::send(args, output)?).await }),
+        Command::Send(args) => {
+            Box::pin(async move { send::run(cx, Plan::send(args, output).map_err(with_suggestion)?).await })
+        }
         Command::Recv(args) => Box::pin(recv::run(cx, args)),
-        Command::Get(args) => Box::pin(async move { get::run(cx, Plan::get(args)?).await }),
+        Command::Get(args) => {
+            Box::pin(async move { get::run(cx, Plan::get(args).map_err(with_suggestion)?).await })
+        }
         Command::Share(args) => Box::pin(share::run(cx, args)),
         Command::Ls(args) => Box::pin(ls::run(cx, args)),
         Command::Kv(args) => Box::pin(kv::run(cx, args)),

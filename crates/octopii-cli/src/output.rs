@@ -1,16 +1,19 @@
 //! Output of the command: text, or JSON with `--json`.
 
+pub(crate) mod advice;
 pub(crate) mod command_line;
 pub(crate) mod log;
 pub(crate) mod progress;
+mod screen;
+pub(crate) mod warnings;
 
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
@@ -67,6 +70,10 @@ impl Output {
 
     pub(crate) fn is_quiet(self) -> bool {
         self.is_quiet
+    }
+
+    pub(crate) fn is_strict(self) -> bool {
+        self.is_strict
     }
 
     pub(crate) fn shows_omitted(self) -> bool {
@@ -160,6 +167,25 @@ impl Output {
         );
     }
 
+    /// Names one of several failures on standard error. With `--json`, the results name them.
+    pub(crate) fn name_failure(self, failure: impl Display) {
+        if !self.json {
+            STDERR.line(display_text(format!("octopii: failed: {failure}")));
+        }
+    }
+
+    /// Names a failure that has a line among the results, unless the reader of standard error sees that line.
+    pub(crate) fn repeat_failure(self, failure: impl Display) {
+        if self.has_separate_errors() {
+            self.name_failure(failure);
+        }
+    }
+
+    /// Returns whether results are text, and go to another place than errors.
+    pub(crate) fn has_separate_errors(self) -> bool {
+        !self.json && !self.is_aside && !*IS_ONE_STREAM
+    }
+
     fn notice(self, line: String, value: &Value) {
         STDERR.line(if self.json { escape_json(&value.to_string()) } else { display_text(line) });
     }
@@ -176,6 +202,10 @@ impl Output {
 
 /// Writes to standard output. An error waits in [`write_error`].
 pub(crate) fn write(bytes: &[u8]) {
+    if *IS_ONE_STREAM { screen::above_bars(|| write_now(bytes)) } else { write_now(bytes) }
+}
+
+fn write_now(bytes: &[u8]) {
     // Both streams can be the same terminal, where a progress bar must be gone before the result appears.
     STDERR.drain(Duration::from_millis(200));
     let mut out = io::stdout().lock();
@@ -246,6 +276,13 @@ impl WithName for Value {
 
 /// Whether standard output is closed. Commands with long output can then stop.
 static CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Whether standard output and standard error are the same terminal, pipe or file.
+static IS_ONE_STREAM: LazyLock<bool> = LazyLock::new(|| {
+    let Ok(results) = rustix::fs::fstat(io::stdout()) else { return false };
+    let Ok(errors) = rustix::fs::fstat(io::stderr()) else { return false };
+    results.st_dev == errors.st_dev && results.st_ino == errors.st_ino
+});
 
 static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 

@@ -10,6 +10,7 @@ mod list;
 mod patterns;
 mod pull;
 mod push;
+pub(crate) mod surprises;
 #[cfg(test)]
 mod tests;
 pub(crate) mod together;
@@ -41,7 +42,7 @@ pub(crate) struct Plan<C> {
     pub(crate) options: TransferPlan,
     /// Whether to transfer every change, until the user stops the command.
     pub(crate) is_watch: bool,
-    /// Whether to print the entries of a directory, instead of progress bars.
+    /// Whether to print the entries of a directory.
     pub(crate) lists_entries: bool,
 }
 

@@ -6,7 +6,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
-use super::Args;
+use super::{Args, habits};
 use crate::exit::Failure;
 use crate::output::command_line::TYPED;
 use crate::output::{Output, escape_lines, log};
@@ -47,7 +47,13 @@ fn exit(error: &clap::Error) -> ! {
         // The user asked for the help or the version.
         error.exit();
     }
-    let text = error.render().to_string();
+    let mut text = error.render().to_string();
+    if matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
+        && let Some(suggestion) = habits::suggestion()
+    {
+        // The tips of clap would lead elsewhere.
+        text = format!("{}; {suggestion}\n", text.lines().next().unwrap_or_default());
+    }
     if std::env::args_os().take_while(|arg| arg != "--").any(|arg| arg == "--json") {
         let cause =
             text.lines().take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"));

@@ -21,11 +21,11 @@ use self::wildcards::{Match, last_name};
 use crate::context::Context;
 use crate::delivery::{Delivery, check_entries, printer};
 use crate::exit::{Failure, Kind};
-use crate::files::create_dir_durable;
+use crate::files::{check_creatable, create_dir_durable};
 use crate::output::Output;
 use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
-use crate::plan::{Plan, Pull, together};
+use crate::plan::{Plan, Pull, surprises, together};
 use crate::process::signals::Stop;
 use crate::ssh::Session;
 
@@ -79,7 +79,13 @@ impl Sources {
         for path in delivery.session.as_ref().map_or_else(typed, Session::shared) {
             let Some(mut plan) = self.todo.pop_front() else { break };
             plan.host().inspect(|host| delivery.peers[0].0 = host.to_string());
-            match wildcards::expand(delivery, &mut plan, path).await {
+            let mut unreadable = Vec::new();
+            let found = wildcards::expand(delivery, &mut plan, path, &mut unreadable).await;
+            for failure in unreadable {
+                self.has_several = true;
+                self.skip(delivery, None, failure)?;
+            }
+            match found {
                 Ok(found) => self.fetch_matches(delivery, &plan, found).await?,
                 Err(failure) => self.skip(delivery, None, failure)?,
             }
@@ -272,17 +278,9 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         (None, found, _) if *is_piped => node.fetch_into(found[0].1, path, stdout()),
         (None, found, _) => node.fetch(found[0].1, path, destination),
     };
-    // The lines of entries would tear the bars.
-    let bars = TransferBars::new(output, if plan.lists_entries { &[] } else { &peers.found });
-    let mut fetching = fetch.plan(options).on_progress(bars.callback()).into_future();
-    let outcome = match delivery.wait(advice, &bars, fetching.as_mut()).await {
-        Ok(outcome) => outcome,
-        // The shutdown lets a fetch end that is almost complete. Only further ones are then stopped.
-        Err(stopped) => {
-            delivery.stop = Stop(Box::pin(async {}));
-            Ok(timeout(LAST_RESULT, fetching).await.ok().and_then(Result::ok).ok_or(stopped)?)
-        }
-    };
+    let bars = TransferBars::new(output, if dry_run { &[] } else { &peers.found });
+    bars.name_files(&name, &mut options);
+    let outcome = wait_for(delivery, fetch.plan(options), &bars, advice).await?;
     let mut fetched = match outcome {
         Err(FetchError::Transfer(TransferError::Unacceptable(refusal)))
             if refusal.code == FailureCode::Skipped =>
@@ -302,9 +300,39 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     if *is_piped {
         fetched.path = "-".into();
     }
+    if fetched.tree.is_none() {
+        check_file(plan, &fetched)?;
+    }
     warn_if_numbered(&fetched.path);
     printer::fetched(output, &delivery.node, &peers.label(fetched.peer), &fetched, dry_run);
     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
+}
+
+/// Runs a fetch, and returns its result. Fails with `advice` if the user stops it.
+async fn wait_for(
+    delivery: &mut Delivery,
+    fetch: Fetch,
+    bars: &TransferBars,
+    advice: &str,
+) -> Result<Result<Fetched, FetchError>, Failure> {
+    let mut fetching = fetch.on_progress(bars.callback()).into_future();
+    match delivery.wait(advice, bars, fetching.as_mut()).await {
+        Ok(outcome) => Ok(outcome),
+        // The shutdown lets a fetch end that is almost complete. Only further ones are then stopped.
+        Err(stopped) => {
+            delivery.stop = Stop(Box::pin(async {}));
+            timeout(LAST_RESULT, fetching).await.ok().filter(Result::is_ok).ok_or(stopped)
+        }
+    }
+}
+
+/// Makes the checks for a source that has turned out to be a file.
+fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
+    surprises::warn_of_single_file(&plan.options);
+    if plan.options.dry_run() && !printer::is_unchanged(fetched) {
+        check_creatable(&fetched.path).map_err(|e| Failure::at(&fetched.path, e))?;
+    }
+    Ok(())
 }
 
 fn warn_of_number(copy: &Path) {

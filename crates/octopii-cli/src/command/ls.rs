@@ -2,19 +2,21 @@
 
 use std::pin::pin;
 
-use octopii::transfer::{SharedFile, SharedKind, decode_name, display_path};
+use octopii::transfer::{Exclude, SharedFile, SharedKind, decode_name, display_path};
 use serde_json::json;
 
-use crate::args::Ls;
+use crate::args::{Ls, with_suggestion};
 use crate::context::Context;
 use crate::delivery::Route;
+use crate::delivery::search::Search;
 use crate::exit::Failure;
+use crate::files::WILDCARDS;
 use crate::output::{Output, WithName, bytes};
 use crate::plan;
 use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
-    let (route, path) = plan::listing(args)?;
+    let (route, path) = plan::listing(args).map_err(with_suggestion)?;
     let output = cx.output;
     // Only a login needs an orderly end. Its messages are no part of the list.
     let stop = if matches!(route, Route::Hosts(_)) { Stop::listen()? } else { Stop::never() };
@@ -23,7 +25,12 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     let path =
         path.or(delivery.session.as_ref().map(|session| session.shared().remove(0))).unwrap_or_default();
     let listing = async {
-        let mut files = delivery.node.list_shared(&delivery.peers[0].1, path).await?;
+        let (label, peer) = &delivery.peers[0];
+        let search = Search::new(&delivery.node, peer);
+        if path.contains(WILDCARDS) && !search.exists(&path).await {
+            return list_matches(output, search, label, &path).await;
+        }
+        let mut files = delivery.node.list_shared(peer, path).await?;
         while output.is_open()
             && let Some(file) = files.next().await
         {
@@ -33,6 +40,31 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     };
     let outcome = delivery.stop.guard("stopped before the end of the list", pin!(listing)).await;
     delivery.finish(outcome.flatten()).await
+}
+
+/// Prints what `get` would fetch for a path with wildcards. The names begin at the first part that has one.
+async fn list_matches(
+    output: Output,
+    mut search: Search<'_>,
+    label: &str,
+    path: &str,
+) -> Result<(), Failure> {
+    let parts = path.split('/').filter(|part| !part.is_empty());
+    let fixed = parts.take_while(|part| !part.contains(WILDCARDS)).count();
+    let mut found = search.find(path, &Exclude::default()).await?;
+    for file in &mut found {
+        file.name = file.name.splitn(fixed + 1, '/').last().unwrap_or_default().to_owned();
+        print_file(output, file);
+    }
+    let last = search.unreadable.pop();
+    for failure in search.unreadable {
+        output.failure(&failure.naming(label));
+    }
+    match last {
+        Some(failure) => Err(failure),
+        None if found.is_empty() => Err(Failure::failed(format!("{label}: nothing matches the wildcards"))),
+        None => Ok(()),
+    }
 }
 
 fn print_file(output: Output, file: &SharedFile) {

@@ -87,6 +87,7 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
     if args.ticket.is_none() && args.dir.as_os_str() == "-" {
         args.ticket = Some(std::mem::replace(&mut args.dir, ".".into()).into());
     }
+    plan::surprises::warn_of_recv(&args.dir);
     let ticket = ticket::read(args.ticket.as_deref(), TicketUse::Receive)?;
     let identity = args.identity.identity.as_deref();
     let has_http = args.http.http.is_some();
@@ -173,7 +174,7 @@ impl Inbox {
         for _ in 0..self.args.count.unwrap_or(u64::MAX) {
             match arrivals.recv().await {
                 Some(Arrival::End(outcome)) => return outcome,
-                Some(arrival) => self.bars.suspend(|| arrival.print(cx.output)),
+                Some(arrival) => arrival.print(cx.output),
                 None => break,
             }
         }
@@ -185,7 +186,7 @@ impl Inbox {
         let count = self.bars.count();
         if count > 0 && self.stdout.is_none() {
             let advice = "Their parts stay for a day: start this command again to continue";
-            self.bars.suspend(|| cx.output.line(format_args!("unfinished transfers: {count}. {advice}")));
+            cx.output.line(format_args!("unfinished transfers: {count}. {advice}"));
         }
         if holds_ticket {
             Err(Failure::new(Kind::Stopped, "stopped before everything arrived"))

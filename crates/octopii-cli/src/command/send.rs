@@ -100,6 +100,7 @@ async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Fail
 fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: usize) -> Result<(), Failure> {
     if plan.content.items.len() > 1 {
         print_summary(output, plan, results, peers);
+        name_failures(output, plan, results);
     }
     let failures: Vec<_> = results.iter().filter_map(|result| result.failure.as_ref()).collect();
     let unreachable = failures.iter().filter(|failure| failure.kind == Kind::Unreachable).count();
@@ -109,6 +110,19 @@ fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: us
         (_, all) if unreachable == all => Err(Failure::unreachable("no peer could be reached")),
         (Some(&last), _) if failures.iter().all(|failure| failure.kind == Kind::Unknown) => Err(last.clone()),
         (_, all) => Err(Failure::failed(format!("{} of {all} did not reach all peers", failures.len()))),
+    }
+}
+
+/// Names the failed items on standard error. Also on a terminal, a long summary would hide them.
+fn name_failures(output: Output, plan: &Plan<Push>, results: &[ItemResult]) {
+    // A quiet summary consists of these lines.
+    if output.is_quiet() && !output.has_separate_errors() {
+        return;
+    }
+    for (item, result) in plan.content.items.iter().zip(results) {
+        if let Some(failure) = result.failure.as_ref().filter(|failure| failure.kind != Kind::Stopped) {
+            output.name_failure(format_args!("{}: {failure}", display_path(&item.path)));
+        }
     }
 }
 

@@ -118,6 +118,9 @@ impl Printer<'_> {
         };
         let output = if is_skipped(error) { self.output } else { self.output.quiet(false) };
         output.result(format_args!("{}  {state}", self.subject(peer)), &object);
+        if !is_skipped(error) && !matches!(error, TransferError::Unfinished) {
+            output.repeat_failure(format_args!("{peer}  {}: {message}", display_path(self.path)));
+        }
     }
 
     fn report_bulk(&self, peer: &str) -> u64 {
@@ -200,6 +203,7 @@ fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut 
 /// Prints that `--watch` has lost a peer.
 pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Into<Failure>) {
     let error = describe(peer, error);
+    output.repeat_failure(format_args!("{peer}  {error}; trying again"));
     output.quiet(false).result(
         format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(&error)),
         &json!({ "event": "interrupted", "peer": peer, "error": error }),
@@ -249,6 +253,12 @@ pub(crate) fn also(count: u64, what: &str) -> String {
     if count == 0 { String::new() } else { format!(", {count} {what}") }
 }
 
+/// Returns whether the dry run for a file has found its content at the destination.
+pub(crate) fn is_unchanged(fetched: &Fetched) -> bool {
+    fetched.resumed == fetched.bytes
+        && fetched.path.metadata().is_ok_and(|found| found.len() == fetched.bytes)
+}
+
 pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: &Fetched, dry_run: bool) {
     let Fetched { path, peer, digest, bytes: size, resumed, duration, tree } = fetched;
     let bulk = report_bulk(output, node, label, *peer);
@@ -260,7 +270,7 @@ pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: 
         return output.result(directory_line(label, path, "fetched", report, dry_run), &object);
     }
     if dry_run {
-        let is_unchanged = resumed == size && path.metadata().is_ok_and(|found| found.len() == *size);
+        let is_unchanged = is_unchanged(fetched);
         let object = json!({ "peer": peer, "dry_run": true }).with_name("path", path);
         return dry_run_file(output, label, path, (!is_unchanged).then_some(*size), object);
     }
@@ -285,6 +295,9 @@ pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: 
 
 pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
     let from = offer.peer.node_id;
+    for entry in report.errors().filter(|entry| !is_omitted(entry)) {
+        output.name_failure(format_args!("{}: {}", display_path(&path.join(&entry.path)), entry.error));
+    }
     let failed = report.failed;
     let unchanged = report.unchanged;
     let object = counts(report, json!({ "event": "received_tree", "failed": failed, "from": from }))
@@ -341,6 +354,27 @@ fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
         output.quiet(false).line(format_args!("{peer}  and {} more", all - shown));
     }
     report.warnings().for_each(|entry| output.line(format_args!("{peer}  warning: {entry}")));
+    if output.has_separate_errors() {
+        name_failed_entries(output, peer, report);
+        for entry in report.warnings() {
+            let path = display_path(&report.name.join(&entry.path));
+            tracing::warn!(target: ADVICE, %path, "{peer}  {}", entry.error.message);
+        }
+    }
+}
+
+/// Names the failed entries of a directory on standard error, as far as the report lists them.
+fn name_failed_entries(output: Output, peer: &str, report: &TreeReport) {
+    let tolerated = if output.is_strict() { 0 } else { report.omitted };
+    let mut unnamed = report.failed - tolerated;
+    for entry in report.errors().filter(|entry| tolerated == 0 || !is_omitted(entry)) {
+        let path = display_path(&report.name.join(&entry.path));
+        output.name_failure(format_args!("{peer}  {path}: {}", entry.error));
+        unnamed = unnamed.saturating_sub(1);
+    }
+    if unnamed > 0 {
+        output.name_failure(format_args!("{peer}  and {unnamed} more"));
+    }
 }
 
 /// Adds the fields that both sides print for a directory.

@@ -11,6 +11,11 @@ use octopii::transfer::display_text;
 /// Options that the user typed: the long name, and the value unless the option is a flag.
 pub(crate) static TYPED: OnceLock<Vec<(String, Option<OsString>)>> = OnceLock::new();
 
+/// Returns whether the command line has the option with this long name.
+pub(crate) fn was_typed(option: &str) -> bool {
+    TYPED.get().into_iter().flatten().any(|(name, _)| name == option)
+}
+
 /// Options that no printed command repeats. People paste commands without reading them, and `--privileged` lets a
 /// peer create set-id programs.
 const NEVER_REPEATED: [&str; 2] = ["privileged", "json"];

@@ -12,11 +12,14 @@ use std::time::{Duration, Instant};
 
 use octopii::transfer::display_text;
 use parking_lot::{Condvar, Mutex};
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
+
+use super::screen::above_bars;
+use super::warnings::WARNINGS;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
 pub(crate) const DEFAULT_FILTER: &str =
@@ -51,14 +54,27 @@ pub(crate) static STDERR: Log = Log::new(|| io::stderr().as_fd().try_clone_to_ow
 pub(crate) static STDOUT: Log = Log::new(|| io::stdout().as_fd().try_clone_to_owned());
 
 /// Sends the messages of the library to [`STDERR`]. `OCTOPII_LOG` overrides the `default` filter.
-pub(crate) fn init(default: &str) {
+///
+/// Without that variable, a command that `is_transfer` prints all its warnings like [`ADVICE`], and counts repeated ones.
+pub(crate) fn init(default: &str, is_transfer: bool) {
+    let counts_warnings = is_transfer && std::env::var_os("OCTOPII_LOG").is_none();
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(default));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &STDERR);
-    subscriber.log_internal_errors(false).event_format(Lines).init();
+    subscriber.log_internal_errors(false).event_format(Lines { counts_warnings }).init();
+}
+
+/// Prints how often warnings were repeated, at the end of the command.
+pub(crate) fn print_repeated() {
+    let repeated = WARNINGS.lock().take_repeated();
+    for text in repeated {
+        STDERR.line(format_args!("{WARNING}{}", display_text(text)));
+    }
 }
 
 /// Formats [`ADVICE`] as a plain line, and everything else with time and level.
-struct Lines;
+struct Lines {
+    counts_warnings: bool,
+}
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for Lines {
     fn format_event(
@@ -67,11 +83,17 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
         mut line: Writer<'_>,
         event: &Event<'_>,
     ) -> std::fmt::Result {
-        if event.metadata().target() != ADVICE {
-            return tracing_subscriber::fmt::format().with_target(false).format_event(cx, line, event);
-        }
-        if HAS_LOGIN.load(Ordering::Relaxed) && event.metadata().fields().field("peer").is_some() {
+        let metadata = event.metadata();
+        let is_advice = metadata.target() == ADVICE;
+        if is_advice && HAS_LOGIN.load(Ordering::Relaxed) && metadata.fields().field("peer").is_some() {
             return Ok(());
+        }
+        if self.counts_warnings && *metadata.level() == Level::WARN {
+            let text = WARNINGS.lock().admit(event);
+            return text.map_or(Ok(()), |text| write!(line, "{WARNING}{text}"));
+        }
+        if !is_advice {
+            return tracing_subscriber::fmt::format().with_target(false).format_event(cx, line, event);
         }
         line.write_str(WARNING)?;
         cx.field_format().format_fields(line, event)
@@ -102,7 +124,7 @@ impl Log {
 
     /// Adds a line, like [`push`](Self::push).
     pub(crate) fn line(&'static self, line: impl Display) {
-        self.push(format!("{line}\n").as_bytes());
+        above_bars(|| self.push(format!("{line}\n").as_bytes()));
     }
 
     /// Adds `text`, or drops it if the queue is full.

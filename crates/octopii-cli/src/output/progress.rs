@@ -1,28 +1,32 @@
 //! Progress bars on a terminal.
 
+mod pace;
 mod terminal;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use indicatif::{
     HumanDuration, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle,
 };
-use octopii::transfer::{Phase, Progress, TreeProgress};
+use octopii::transfer::{Phase, Progress, TransferPlan, TreeProgress, display_path};
 use parking_lot::Mutex;
 
+use self::pace::Pace;
 use self::terminal::Terminal;
 use crate::exit::one_line;
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, screen};
 
 /// Weight of a file in the progress of a directory, in bytes. Without it, many small files would show no
 /// progress.
 const FILE_WEIGHT: u64 = 64 << 10;
 
-/// Progress bars, one per line. Hidden unless standard error is a terminal. They fit 60 columns.
-pub(crate) struct Bars(MultiProgress);
+/// Progress bars, each above a line for its files. Hidden unless standard error is a terminal. They fit 60 columns.
+pub(crate) struct Bars(Arc<MultiProgress>);
 
 impl Bars {
     pub(crate) fn new(output: Output) -> Self {
@@ -30,12 +34,7 @@ impl Bars {
             true => ProgressDrawTarget::term_like_with_hz(Box::new(Terminal::default()), 20),
             false => ProgressDrawTarget::hidden(),
         };
-        Self(MultiProgress::with_draw_target(target))
-    }
-
-    /// Prints lines without damage to the bars.
-    pub(crate) fn suspend(&self, print: impl FnOnce()) {
-        self.0.suspend(print);
+        Self(Arc::new(MultiProgress::with_draw_target(target)))
     }
 
     /// Adds a bar for a peer or a file.
@@ -44,23 +43,42 @@ impl Bars {
         let shown = Arc::clone(&text);
         let status = move |state: &ProgressState, out: &mut dyn Write| {
             let text = shown.lock();
+            let rate = || describe_rate(state.fraction(), state.per_sec(), Some(state.eta()));
             // Formatting into memory does not fail.
-            let _ = if text.is_empty() { write_rate(state, out) } else { out.write_str(&text) };
+            let _ = if text.is_empty() { out.write_str(&rate()) } else { out.write_str(&text) };
         };
-        let style = ProgressStyle::with_template("{prefix:21!} [{wide_bar}] {status}")
+        let style = ProgressStyle::with_template("{prefix:21!} [{wide_bar}] {status}\n  {wide_msg}")
             .expect("the template is valid")
             .with_key("status", status)
             .progress_chars("=> ");
         let bar = self.0.add(ProgressBar::new(0).with_style(style).with_prefix(one_line(label)));
-        Bar { bar, text }
+        if !self.0.is_hidden() {
+            screen::show(&self.0);
+        }
+        let files = Files {
+            counts: String::new(),
+            current: String::new(),
+            bytes: Pace::starting_at(0),
+            work: Pace::starting_at(0),
+        };
+        Bar { bar, text, files: Arc::new(Mutex::new(files)), _all: Arc::clone(&self.0) }
     }
 }
 
-/// Writes the percentage, the rate and the remaining time.
-fn write_rate(state: &ProgressState, out: &mut dyn Write) -> fmt::Result {
-    let percent = state.fraction() * 100.0;
-    let rate = bytes(state.per_sec() as u64);
-    write!(out, "{percent:>3.0}% {rate:>11}/s {:>4}", format!("{:#}", HumanDuration(state.eta())))
+/// Returns the percentage, the rate and the remaining time.
+fn describe_rate(fraction: f32, bytes_per_second: f64, remaining: Option<Duration>) -> String {
+    let percent = fraction * 100.0;
+    let rate = bytes(bytes_per_second as u64);
+    let remaining = remaining.map_or("-".to_owned(), |time| format!("{:#}", HumanDuration(time)));
+    format!("{percent:>3.0}% {rate:>11}/s {remaining:>4}")
+}
+
+/// Cuts the beginning off a path with more than `room` characters, because its end names the file.
+fn shorten(path: &str, room: usize) -> String {
+    match path.chars().count().saturating_sub(room) {
+        0 => path.to_owned(),
+        excess => std::iter::once('…').chain(path.chars().skip(excess + 1)).collect(),
+    }
 }
 
 /// A progress bar. Clones show the same bar.
@@ -68,6 +86,18 @@ fn write_rate(state: &ProgressState, out: &mut dyn Write) -> fmt::Result {
 pub(crate) struct Bar {
     bar: ProgressBar,
     text: Arc<Mutex<String>>,
+    files: Arc<Mutex<Files>>,
+    /// Keeps the bars known to [`screen`].
+    _all: Arc<MultiProgress>,
+}
+
+/// What a bar knows about its files.
+struct Files {
+    counts: String,
+    current: String,
+    bytes: Pace,
+    /// The bytes plus the weights of the files.
+    work: Pace,
 }
 
 impl Bar {
@@ -94,9 +124,48 @@ impl Bar {
     /// Shows the progress of a directory.
     pub(crate) fn set_tree(&self, now: &TreeProgress) {
         let more = if now.complete { "" } else { "+" };
-        let text = format!("{}/{}{more} files {:>11}", now.settled, now.found, bytes(now.settled_bytes));
         let weighted = |files: u64, bytes: u64| bytes.saturating_add(files.saturating_mul(FILE_WEIGHT));
-        self.set(weighted(now.settled, now.settled_bytes), weighted(now.found, now.found_bytes), text);
+        let done = weighted(now.settled, now.settled_bytes);
+        let total = weighted(now.found, now.found_bytes).max(done).max(1);
+        let mut files = self.files.lock();
+        files.counts = format!("{}/{}{more} files, {}  ", now.settled, now.found, bytes(now.settled_bytes));
+        let seconds = (total - done) as f64 / files.work.rate(done);
+        let remaining = Duration::try_from_secs_f64(seconds).ok();
+        let rate = describe_rate(done as f32 / total as f32, files.bytes.rate(now.settled_bytes), remaining);
+        self.set(done, total, rate + more);
+        self.show_files(&files);
+    }
+
+    /// Shows the `size` so far and the rate of a transfer without a known total. A directory also has a `count` of files.
+    pub(crate) fn set_open_ended(&self, size: u64, count: Option<u64>) {
+        let mut files = self.files.lock();
+        files.counts = count.map(|count| format!("{count} files  ")).unwrap_or_default();
+        let rate = bytes(files.bytes.rate(size) as u64);
+        self.set(0, u64::MAX, format!("{} {rate:>11}/s", bytes(size)));
+        self.show_files(&files);
+    }
+
+    /// Names the file in transfer, from the next update on.
+    pub(crate) fn set_current(&self, path: &Path) {
+        self.files.lock().current = display_path(path);
+    }
+
+    /// Shows the progress of a single file, with `text` as in [`set`](Self::set).
+    pub(crate) fn set_file(&self, verified: u64, size: Option<u64>, text: &str) {
+        if size.is_none() && text.is_empty() {
+            return self.set_open_ended(verified, None);
+        }
+        self.set(verified, size.unwrap_or(u64::MAX), text);
+        self.show_files(&self.files.lock());
+    }
+
+    fn show_files(&self, files: &Files) {
+        if self.bar.is_hidden() {
+            return;
+        }
+        let (columns, _) = Terminal::size();
+        let room = usize::from(columns).saturating_sub(files.counts.len() + 2);
+        self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room)));
     }
 }
 
@@ -138,6 +207,20 @@ impl TransferBars {
         Self { bars, tallies: Arc::default() }
     }
 
+    /// Lets the bars name `source`, and for a directory each file that a transfer with these `options` has reached.
+    pub(crate) fn name_files(&self, source: &Path, options: &mut TransferPlan) {
+        if self.bars.values().all(|bar| bar.bar.is_hidden()) {
+            return;
+        }
+        self.bars.values().for_each(|bar| bar.set_current(source));
+        let bars = self.bars.clone();
+        options.on_current(Arc::new(move |peer, path| {
+            if let Some(bar) = bars.get(&peer) {
+                bar.set_current(path);
+            }
+        }));
+    }
+
     /// Returns a progress callback for transfers. The bars show the bytes that the receiver has verified.
     pub(crate) fn callback(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let bars = self.bars.clone();
@@ -161,15 +244,14 @@ impl TransferBars {
             if is_first {
                 bar.start_at(progress.resumed);
             }
-            let text = match (progress.phase, progress.total) {
-                (Phase::Connecting, _) => "connecting".to_owned(),
-                (Phase::Waiting, _) => "reconnecting".to_owned(),
-                (Phase::Queued, _) => "the peer is busy".to_owned(),
-                (Phase::Finishing, _) => "syncing".to_owned(),
-                (_, None) => bytes(progress.verified),
-                _ => String::new(),
+            let text = match progress.phase {
+                Phase::Connecting => "connecting",
+                Phase::Waiting => "reconnecting",
+                Phase::Queued => "the peer is busy",
+                Phase::Finishing => "syncing",
+                _ => "",
             };
-            bar.set(progress.verified, progress.total.unwrap_or(u64::MAX), text);
+            bar.set_file(progress.verified, progress.total, text);
         }
     }
 
@@ -187,7 +269,6 @@ impl TransferBars {
 #[cfg(test)]
 mod tests {
     use std::io;
-    use std::time::Duration;
 
     use indicatif::TermLike;
 
@@ -240,7 +321,7 @@ mod tests {
     fn screen(width: u16, draw: impl FnOnce(&Bars)) -> String {
         let lines = Arc::default();
         let target = ProgressDrawTarget::term_like(Box::new(Screen(width, Arc::clone(&lines))));
-        draw(&Bars(MultiProgress::with_draw_target(target)));
+        draw(&Bars(Arc::new(MultiProgress::with_draw_target(target))));
         let lines = lines.lock();
         lines.iter().rev().find(|line| line.contains('[')).cloned().unwrap_or_default()
     }
@@ -263,10 +344,11 @@ mod tests {
             let directory = screen(width, |bars| {
                 let bar = bars.add("192.168.100.100:47000");
                 bar.set_tree(&tree);
+                assert!(bar.bar.message().contains("12345/100000+ files"));
                 bar.bar.tick();
             });
             assert!(file.contains("33%") && file.contains("/s"), "{file}");
-            assert!(directory.contains("12345/100000+ files"), "{directory}");
+            assert!(directory.contains("/s"), "{directory}");
             for line in [file, directory] {
                 assert_eq!(line.trim_end().chars().count(), usize::from(width), "{line}");
                 assert!(line.contains("[=") || line.contains("[>"), "no bar: {line}");
@@ -276,7 +358,7 @@ mod tests {
 
     #[test]
     fn resumed_bytes_do_not_count_for_the_rate() {
-        let bar = Bars(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())).add("peer");
+        let bar = Bars(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden()))).add("peer");
         bar.set(0, 10 << 30, "connecting");
         bar.start_at(9 << 30);
         std::thread::sleep(Duration::from_millis(50));

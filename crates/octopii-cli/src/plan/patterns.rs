@@ -8,7 +8,9 @@
 //! only the meaning that git gives them.
 
 mod anchor;
+mod mistakes;
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -20,6 +22,7 @@ pub(crate) use self::anchor::{Entries, MAX_READ};
 use crate::args::PatternArg;
 use crate::exit::Failure;
 use crate::files::read_limited;
+use crate::output::log::ADVICE;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;
@@ -37,6 +40,9 @@ pub(super) struct Patterns {
     /// For each line of `all`, the directory of its `.gitignore`.
     bases: Vec<Option<PathBuf>>,
     rest: Vec<String>,
+    has_gitignore: bool,
+    /// `all` behind `rest`. A shell can pass thousands of paths, which must not parse the patterns again.
+    all_with_rest: OnceCell<Exclude>,
 }
 
 /// A pattern with its place on the command line.
@@ -56,6 +62,7 @@ impl Patterns {
         for arg in args {
             lines.extend(lines_of(arg)?);
         }
+        mistakes::warn(lines.iter().map(|line| (&*line.origin, &*line.text)));
         let mut patterns = Self::default();
         if lines.iter().any(|line| line.is_include) {
             let is_rest = |line: &mut Line| {
@@ -65,7 +72,7 @@ impl Patterns {
             };
             patterns.rest = lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
             if patterns.rest.is_empty() && lines.iter().all(|line| line.is_include) {
-                tracing::warn!("--include alone leaves nothing out: add --exclude '*' for only these files");
+                tracing::warn!(target: ADVICE, "--include alone leaves nothing out: add --exclude '*' for only these files");
             }
         }
         // In the order of git, earlier groups come last.
@@ -80,6 +87,7 @@ impl Patterns {
         for Line { text, origin, .. } in lines.iter().filter(|line| line.is_include) {
             if patterns.all.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
                 tracing::warn!(
+                    target: ADVICE,
                     "{origin} has no effect, because an earlier --exclude matches it: put it first"
                 );
             }
@@ -102,8 +110,11 @@ impl Patterns {
         let (negation, pattern) = split_negation(line.trim_start_matches('\u{feff}'));
         // In git, `./name` matches nothing.
         let pattern = &pattern[usize::from(pattern.starts_with("./") && base.is_none())..];
+        let known = self.all.as_text().len();
         self.all.add(&format!("{negation}{pattern}"));
-        self.bases.resize(self.all.as_text().matches('\n').count(), base.map(Path::to_owned));
+        let added = self.all.as_text()[known..].matches('\n');
+        self.bases.extend(added.map(|_| base.map(Path::to_owned)));
+        self.has_gitignore |= base.is_some();
         self.all.check().map_err(|error| error.to_string())
     }
 
@@ -123,6 +134,10 @@ impl Patterns {
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
             return false;
         }
+        if !self.has_gitignore {
+            let all = self.all_with_rest.get_or_init(|| self.with_rest(&self.all));
+            return is_left_out(path, &self.all, all);
+        }
         let spellings = spellings(path);
         let mut own = Exclude::default();
         let parent = real_parent(path).unwrap_or_default();
@@ -137,10 +152,7 @@ impl Patterns {
                 own.add(&format!("{negation}*"));
             }
         }
-        let all = self.with_rest(&own);
-        // A directory can contain included files.
-        let is_rest = path.is_file() && spellings.iter().all(|spelling| all.matches(spelling, false));
-        is_rest || spellings.iter().any(|spelling| own.matches(spelling, path.is_dir()))
+        is_left_out(path, &own, &self.with_rest(&own))
     }
 
     /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also yields `/key`.
@@ -151,7 +163,28 @@ impl Patterns {
         // Local listings never wait.
         self.warn_of_readings(dir, is_alone, &list, ", or send `.` from inside for only the other one")
             .now_or_never();
-        self.inside_at(dir, dir.canonicalize().ok().as_deref(), is_alone)
+        let real = dir.canonicalize().ok();
+        if let Some(real) = &real {
+            self.warn_of_whole_path(real, dir);
+        }
+        self.inside_at(dir, real.as_deref(), is_alone)
+    }
+
+    /// Warns of the first pattern that begins with the `whole` path of a source, if the patterns know that source only as `dir`.
+    pub(super) fn warn_of_whole_path(&self, whole: &Path, dir: &Path) {
+        if whole.file_name().is_none() {
+            return;
+        }
+        for ((_, pattern), _) in self.lines() {
+            if let Ok(rest) = Path::new(pattern).strip_prefix(whole)
+                && rest != ""
+                && second_readings(pattern, dir, true).is_empty()
+            {
+                let rest = rest.display();
+                tracing::warn!(target: ADVICE, "the pattern {pattern} begins inside the directory, not above it: write /{rest}");
+                return;
+            }
+        }
     }
 
     /// Like [`inside`](Self::inside), for a directory of a peer. The lines of a `.gitignore` begin in that directory.
@@ -192,7 +225,7 @@ impl Patterns {
                 if let Some(path) = ambiguity(list, head, &rest[1..]).await {
                     let path = display_path(&dir.join(path));
                     tracing::warn!(
-                        target: "octopii::advice",
+                        target: ADVICE,
                         "the pattern {head}{rest} begins inside the directory and also with its name, so it matches {path} too; \
                          write {rest} for only that reading{remedy}"
                     );
@@ -221,6 +254,14 @@ impl Patterns {
     }
 }
 
+/// Matches a path of the command line. `all` has the `own` patterns, and those for the rest.
+fn is_left_out(path: &Path, own: &Exclude, all: &Exclude) -> bool {
+    let spellings = spellings(path);
+    // A directory can contain included files.
+    let is_rest = path.is_file() && spellings.iter().all(|spelling| all.matches(spelling, false));
+    is_rest || spellings.iter().any(|spelling| own.matches(spelling, path.is_dir()))
+}
+
 /// Returns the patterns of an option. In a file, `+ ` and `- ` mark patterns to include and to exclude, as in rsync.
 fn lines_of(&PatternArg { is_include, ref text, ref file }: &PatternArg) -> Result<Vec<Line>, Failure> {
     let option = if is_include { "--include" } else { "--exclude" };
@@ -231,6 +272,9 @@ fn lines_of(&PatternArg { is_include, ref text, ref file }: &PatternArg) -> Resu
         origin: format!("{option} {text}"),
         base: None,
     };
+    if text.starts_with('#') && !text.contains('\n') {
+        tracing::warn!(target: ADVICE, "{option} {text}: this pattern is a comment: write \\# for the character");
+    }
     let mut lines: Vec<_> = text.split('\n').map(typed).collect();
     if let Some(path) = file {
         let file = format!("{option}-from {}", display_path(path));

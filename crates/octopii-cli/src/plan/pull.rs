@@ -6,10 +6,11 @@ use std::rc::Rc;
 
 use octopii::Address;
 use octopii::transfer::{
-    Depth, Digest, Exclude, Existing, TransferPlan, decode_name, display_path, encode_name,
+    Depth, Digest, Exclude, Existing, Ticket, TransferPlan, decode_name, display_path, encode_name,
 };
 
 use super::patterns::{Entries, Patterns};
+use super::surprises::{looks_remote, warn_of_port};
 use super::{
     Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh, to_peers,
     warn_of_slash,
@@ -107,6 +108,7 @@ impl Plan<Pull> {
                     {
                         warn_of_slash(&host, &display_path(&destination.join(last)));
                     }
+                    patterns.warn_of_whole_path(&host.path, requested.unwrap_or_default().as_ref());
                     let requested = requested.map(encode_name);
                     let task = Task::Share { archive: flags.archive };
                     let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
@@ -227,14 +229,16 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
     };
     let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(Source::Peers(..))));
     forbid(is_peer && sources.len() > 1, "the last argument is the local destination: end with a directory")?;
+    let shown = display_path(&destination);
+    let advice =
+        format!("the last argument is the local destination: end with a directory, or write ./{shown}");
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
-        let advice =
-            format!("the last argument is the local destination: end with a directory, or write ./{last}");
         forbid(last.path.as_os_str().is_empty() || sources.len() > 1, &advice)?;
-        if sources.iter().any(|source| matches!(source, Source::Host(host) if host.host == last.host)) {
-            tracing::warn!(target: ADVICE, "{last} is not fetched, because {advice}");
-        }
     }
+    if looks_remote(&destination) {
+        tracing::warn!(target: ADVICE, "{shown} is not fetched, because {advice}");
+    }
+    warn_of_port(&destination);
     Ok((sources, destination))
 }
 
@@ -249,7 +253,11 @@ fn locate(typed: &OsStr) -> Result<Option<Source>, Failure> {
 }
 
 fn no_source(typed: &OsStr) -> Failure {
-    Failure::usage(format!("{:?} should look like web1:4700:logs/today.log", encode_name(typed)))
+    let typed = encode_name(typed);
+    if Ticket::resembles(&typed) {
+        return Failure::usage("this is a ticket: type octopii recv, and then the ticket");
+    }
+    Failure::usage(format!("{typed:?} should look like web1:logs for ssh, or web1:4700:logs for a peer"))
 }
 
 /// Returns the name that a pull from a host may replace, if `destination` ends with it. `destination` then becomes its

@@ -12,6 +12,7 @@ use octopii::transfer::{
 use serde_json::json;
 
 use super::patterns::Patterns;
+use super::surprises::{looks_remote, warn_of_idle, warn_of_single_file};
 use super::{
     LISTENS_ON_TCP, Plan, check_standard_input, check_transport, ends_with_slash, list, meeting, options,
     over_ssh, to_peers, warn_of_slash,
@@ -19,6 +20,8 @@ use super::{
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
 use crate::exit::{Failure, forbid};
+use crate::output::advice::warn_of_followed_links;
+use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, WithName};
 use crate::process::hook::Hook;
 use crate::ssh::{HostPath, Hosts, Task};
@@ -131,7 +134,41 @@ impl Plan<Push> {
         if !args.to_all {
             plan.check_quorum()?;
         }
+        plan.warn_of_surprises();
         Ok(plan)
+    }
+
+    fn warn_of_surprises(&self) {
+        let items = &self.content.items;
+        let is_stream = matches!(items[0].kind, ItemKind::Stream(_));
+        if is_stream {
+            warn_of_idle(&["exclude", "include"], "on a stream");
+        } else if self.options.archive() || self.options.links() {
+            warn_of_followed_links(items.iter().map(|item| &item.path));
+        }
+        let directories = items.iter().filter(|item| item.kind == ItemKind::Directory).count();
+        if directories == 0 {
+            warn_of_idle(&["delete", "source-id"], "on files: send their directory");
+        }
+        if directories == items.len() {
+            warn_of_idle(&["no-resume"], "on a directory");
+        } else {
+            warn_of_single_file(&self.options);
+        }
+        if !self.content.is_to_all {
+            warn_of_idle(&["node"], "without --to-all");
+        }
+        if !self.content.is_release {
+            warn_of_idle(&["hook-timeout"], "without --release");
+        }
+        if !matches!(self.route, Route::Ticket(_)) {
+            warn_of_idle(&["keep", "ttl", "listen"], "without a ticket");
+        } else if let [_, .., last] = &items[..]
+            && looks_remote(&last.path)
+        {
+            let last = display_path(&last.path);
+            tracing::warn!(target: ADVICE, "{last} exists here, so it is a source and no host");
+        }
     }
 
     /// Fails if the route has too few peers.

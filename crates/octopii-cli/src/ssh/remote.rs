@@ -33,7 +33,8 @@ use super::throttle::Sending;
 use crate::args::Remote;
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::files::{WILDCARDS, create_dir_durable, measure};
+use crate::files::{WILDCARDS, check_creatable, create_dir_durable, measure};
+use crate::output::advice;
 use crate::process::hook::{Hook, REMOTE_OUTPUT};
 use crate::process::signals::Stop;
 
@@ -143,6 +144,10 @@ async fn start(
         Task::Receive { .. } | Task::Rsync | Task::Release => Default::default(),
         Task::Share { .. } => shares([&typed].into_iter().chain(&more))?,
     };
+    if matches!(task, Task::Share { archive: true }) {
+        let sources = [&typed].into_iter().chain(&more).take(shared.len());
+        advice::warn_of_followed_links(sources.filter_map(|typed| expand(typed).ok()));
+    }
     let real: Arc<[_]> =
         shares.values().filter_map(|path| Some((path.canonicalize().ok()?, false))).collect();
     // Listens only where sshd has accepted the login.
@@ -213,7 +218,15 @@ fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<St
     let name = path.file_name().filter(|name| file.is_some() && names_file(typed, name));
     Ok(match name.filter(|_| path.is_file() || name == file && !path.exists()) {
         Some(name) => (Path::new(".").join(path.with_file_name("")), Some(encode_name(name))),
-        None => (path, None),
+        None => {
+            if let Some(file) = file
+                && name.is_some()
+                && !path.exists()
+            {
+                advice::warn_if_meant_as_name(&path, file);
+            }
+            (path, None)
+        }
     })
 }
 
@@ -274,7 +287,8 @@ fn prepare_directory(dir: &Path, dry_run: bool) -> Result<(Vec<PathBuf>, Option<
     let missing =
         real.iter().flat_map(|real| real.ancestors()).take_while(|it| !it.exists()).map(Into::into).collect();
     let prepared = match dry_run {
-        true => (!dir.exists()).then(node::private_dir).transpose(),
+        true if dir.exists() => Ok(None),
+        true => check_creatable(&dir).and_then(|()| node::private_dir()).map(Some),
         false => create_dir_durable(&dir).map(|()| None),
     };
     prepared

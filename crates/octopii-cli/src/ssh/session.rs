@@ -25,6 +25,7 @@ use super::node::{self, Permit};
 use crate::args::Transport;
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
+use crate::output::warnings::WARNINGS;
 use crate::process::signals::Stop;
 
 /// A node with a temporary authority, and the remote sides of its hosts. End it with [`finish`](Self::finish).
@@ -105,6 +106,7 @@ impl Session {
             let settled = state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
             let State { reached, loss } = settled.map(|state| state.clone()).unwrap_or_default();
             if let Some(reached) = reached {
+                WARNINGS.lock().name_host(reached.addr, target.login());
                 self.hosts.push((target, reached, state));
                 continue;
             }
@@ -115,6 +117,7 @@ impl Session {
             let object =
                 json!({ "peer": target.to_string(), "success": false, "error": failure.to_string() });
             self.common.output.quiet(false).result(format_args!("{target}  failed: {failure}"), &object);
+            self.common.output.repeat_failure(format_args!("{target}  {failure}"));
             failures.push(failure);
         }
         match failures.len() == all {

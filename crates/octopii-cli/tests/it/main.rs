@@ -183,8 +183,9 @@ fn succeeded(output: &Output) -> String {
 fn failed(output: &Output, code: i32, expected: &str) {
     let all = stderr(output);
     assert_eq!(output.status.code(), Some(code), "{all}");
-    // Ignore warnings about a busy machine, and the events of a node.
-    let mut lines = all.lines().filter(|line| !line.contains("WARN") && !line.contains(" event="));
+    // Ignore warnings about a busy machine, the events of a node, and the parts that the error sums up.
+    let asides = ["WARN", "octopii: warning: ", " event=", "octopii: failed: "];
+    let mut lines = all.lines().filter(|line| !asides.iter().any(|aside| line.contains(aside)));
     let line = lines.next().unwrap_or_default();
     assert!(line.contains(expected), "{expected:?} is not in {line:?}: {all}");
     assert_eq!(lines.next(), None, "more than one line: {all}");

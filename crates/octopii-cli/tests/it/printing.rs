@@ -118,7 +118,10 @@ fn keys_errors_and_logs_are_escaped() {
     fs::write(home.path().join(&marked), "").unwrap();
     let mut recv = home.command(&["recv", "--listen", "127.0.0.1:0", "--count", "0"]);
     let log = stderr(&recv.env("OCTOPII_STATE_DIR", format!("{marked}/state")).output().unwrap());
-    assert!(log.lines().any(|line| line.contains("WARN") && line.contains(r"inv\u{202e}fdp")), "{log}");
+    assert!(
+        log.lines().any(|line| line.starts_with("octopii: warning: ") && line.contains(r"inv\u{202e}fdp")),
+        "{log}"
+    );
 }
 
 #[test]

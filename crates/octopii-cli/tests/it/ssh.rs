@@ -3,6 +3,7 @@
 mod as_typed;
 mod overlap;
 mod rsync;
+mod telling;
 
 use std::ffi::OsStr;
 use std::fs;

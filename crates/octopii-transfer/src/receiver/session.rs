@@ -242,7 +242,8 @@ impl Published {
             Ok(ack) => {
                 let mut message = Vec::new();
                 for warning in warnings.take("".as_ref()) {
-                    tracing::warn!(name = ?ack.name, "{}", warning.error.message);
+                    let name = ack.name.as_ref().map(tracing::field::debug);
+                    tracing::warn!(name, "{}", warning.error.message);
                     message.extend(protocol::warning(&warning.error.message));
                 }
                 message.extend(protocol::ack(&ack));

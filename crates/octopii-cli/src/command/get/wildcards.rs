@@ -1,18 +1,14 @@
-//! Wildcards in the sources of `octopii get`. The command matches the lists of the peer itself, so the peer cannot
-//! choose a name that the user has not asked for.
+//! What `octopii get` learns about a source from the lists of its peer.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
-use octopii::transfer::{Exclude, FetchError, SharedKind, decode_name, encode_name};
-use octopii::{Address, Code, OctopiiNode};
+use octopii::transfer::{Exclude, SharedKind, decode_name, encode_name};
 
 use crate::delivery::Delivery;
+use crate::delivery::search::Search;
 use crate::exit::Failure;
 use crate::plan::{Entries, MAX_READ, Plan, Pull};
-
-/// Maximum number of matches of one source.
-const MAX_MATCHES: usize = 100_000;
 
 const STOPPED: &str = "stopped before the transfer began";
 
@@ -20,11 +16,12 @@ const STOPPED: &str = "stopped before the transfer began";
 pub(super) type Match = (String, Option<(SharedKind, u64)>);
 
 /// Returns what to fetch for a source that the peer has at `path`: that path, or the matches that `--exclude` leaves.
-/// Their destination becomes a directory. Fails without a match.
+/// Their destination becomes a directory. Fails without a match. Adds the errors of directories to `unreadable`.
 pub(super) async fn expand(
     delivery: &mut Delivery,
     plan: &mut Plan<Pull>,
     path: String,
+    unreadable: &mut Vec<Failure>,
 ) -> Result<Vec<Match>, Failure> {
     let shown = plan.host().map_or_else(|| path.clone(), |host| encode_name(host.path.as_os_str()));
     let Plan { content: pull, options, .. } = plan;
@@ -35,17 +32,19 @@ pub(super) async fn expand(
             "the host offers another name than the requested one, so nothing was written",
         ));
     }
-    let node = &delivery.node;
-    let peer = &delivery.peers[0].1;
+    let mut search = Search::new(&delivery.node, &delivery.peers[0].1);
     let expanding = async {
-        if !pull.is_pattern || exists(node, peer, &path).await {
+        if !pull.is_pattern || search.exists(&path).await {
             return Ok(vec![(path.clone(), None)]);
         }
-        let mut found = vec![Match::default()];
         let exclude = pull.exclude_matches()?;
-        let mut parts = path.split_inclusive('/').filter(|part| *part != "/").peekable();
-        while let Some(part) = parts.next() {
-            found = matches(node, peer, &found, part, parts.peek().is_none().then_some(&exclude)).await?;
+        let found = search.find(&path, &exclude).await?;
+        unreadable.append(&mut search.unreadable);
+        // The only match must be certain.
+        if pull.needs_one
+            && let Some(failure) = unreadable.pop()
+        {
+            return Err(failure);
         }
         let advice = "end the destination with a slash, and leave out --as, --files-from and --watch";
         match (found.len(), pull.needs_one) {
@@ -64,7 +63,7 @@ pub(super) async fn expand(
                 options.set_name(None);
             }
         }
-        Ok(found)
+        Ok(found.into_iter().map(|file| (file.name, Some((file.kind, file.size)))).collect())
     };
     delivery.stop.guard(STOPPED, pin!(expanding)).await?
 }
@@ -77,10 +76,11 @@ pub(super) fn last_name(path: &str) -> PathBuf {
 pub(super) async fn is_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
     let path = path.trim_matches('/');
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let dirs = [(dir.to_owned(), None)];
     let part = format!("{name}/");
-    let listing = matches(&delivery.node, &delivery.peers[0].1, &dirs, &part, None);
-    Ok(delivery.stop.guard(STOPPED, pin!(listing)).await??.iter().any(|(found, _)| found == path))
+    let mut search = Search::new(&delivery.node, &delivery.peers[0].1);
+    let listing = search.add_matches(dir, &part, None);
+    delivery.stop.guard(STOPPED, pin!(listing)).await??;
+    Ok(search.found.iter().any(|found| found.name == path))
 }
 
 /// Warns of each pattern whose two readings match different entries in the directory at `path`.
@@ -101,46 +101,4 @@ pub(super) async fn warn_of_readings(
         found
     };
     delivery.stop.guard(STOPPED, pin!(pull.warn_of_readings(path, list))).await
-}
-
-/// Returns false only if the peer says that `path` is absent. The fetch reports or retries all other errors.
-async fn exists(node: &OctopiiNode, peer: &Address, path: &str) -> bool {
-    let first = async { node.list_shared(peer, path).await?.next().await.transpose() };
-    !matches!(first.await, Err(FetchError::Refused { status, .. }) if status.code == Code::NotFound)
-}
-
-/// Returns the entries of `dirs` that match one `part` of a path. With a slash at its end, it matches only directories.
-async fn matches(
-    node: &OctopiiNode,
-    peer: &Address,
-    dirs: &[Match],
-    part: &str,
-    exclude: Option<&Exclude>,
-) -> Result<Vec<Match>, Failure> {
-    let mut pattern = Exclude::default();
-    let mut found = Vec::new();
-    pattern.add(&format!("/{part}"));
-    for (dir, _) in dirs {
-        let mut entries = node.list_shared(peer, dir).await?;
-        while let Some(entry) = entries.next().await.transpose()? {
-            let name = decode_name(&entry.name);
-            let is_directory = entry.kind == SharedKind::Directory;
-            let is_match = |patterns: &Exclude| patterns.matches(Path::new(&name), is_directory);
-            let is_literal = part.strip_suffix('/').filter(|_| is_directory).unwrap_or(part) == entry.name;
-            // As in a shell, only a dot matches the dot of a hidden name. With an empty name or a dot for a name, the copy
-            // would get that of the share, which a host chooses.
-            let is_visible = Path::new(&name).file_name() == Some(&name)
-                && (part.starts_with('.') || !entry.name.starts_with('.'));
-            if is_visible && (is_literal || is_match(&pattern)) && !exclude.is_some_and(is_match) {
-                let path = if dir.is_empty() { entry.name } else { format!("{dir}/{}", entry.name) };
-                found.push((path, Some((entry.kind, entry.size))));
-            }
-            if found.len() > MAX_MATCHES {
-                return Err(Failure::failed(format!(
-                    "{part:?} matches too many entries: fetch their directory with --include"
-                )));
-            }
-        }
-    }
-    Ok(found)
 }

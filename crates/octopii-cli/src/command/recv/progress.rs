@@ -1,7 +1,7 @@
 //! Progress bars and the number of incoming transfers.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,8 +13,8 @@ use octopii::transfer::{
 };
 use parking_lot::Mutex;
 
+use crate::output::Output;
 use crate::output::progress::{Bar, Bars};
-use crate::output::{Output, bytes};
 
 /// Identifies a transfer: the sender chooses the second part.
 type Key = (NodeId, TransferId);
@@ -23,6 +23,7 @@ type Key = (NodeId, TransferId);
 #[derive(Clone)]
 pub(super) struct ReceiveBars {
     all: Arc<Bars>,
+    output: Output,
     active: Arc<Mutex<BTreeMap<Key, Incoming>>>,
     /// Number of files and directories that have arrived.
     pub(super) arrivals: Arc<AtomicU64>,
@@ -33,11 +34,27 @@ struct Incoming {
     bar: Bar,
     files: u64,
     bytes: u64,
+    /// Verified bytes of the large files that have no outcome yet.
+    partial: BTreeMap<PathBuf, u64>,
+}
+
+impl Incoming {
+    fn show_directory(&self, current: &Path) {
+        let size = self.partial.values().copied().fold(self.bytes, u64::saturating_add);
+        self.bar.set_current(current);
+        self.bar.set_open_ended(size, Some(self.files));
+    }
 }
 
 impl ReceiveBars {
     pub(super) fn new(output: Output, limit: Option<u64>) -> Self {
-        Self { all: Arc::new(Bars::new(output)), active: Arc::default(), arrivals: Arc::default(), limit }
+        Self {
+            all: Arc::new(Bars::new(output)),
+            output,
+            active: Arc::default(),
+            arrivals: Arc::default(),
+            limit,
+        }
     }
 
     /// Refuses an offer after the last arrival. The sender can be faster than the shutdown.
@@ -53,11 +70,6 @@ impl ReceiveBars {
         self.active.lock().len()
     }
 
-    /// Prints something above the bars.
-    pub(super) fn suspend(&self, print: impl FnOnce()) {
-        self.all.suspend(print);
-    }
-
     /// Returns a policy that shows the transfers of `policy`.
     pub(super) fn watch<P: ?Sized>(&self, policy: Box<P>) -> Watched<P> {
         Watched { policy, bars: self.clone() }
@@ -68,9 +80,17 @@ impl ReceiveBars {
         let start = || {
             let bar = self.all.add(display_path(name));
             bar.start_at(position);
-            Incoming { bar, files: 0, bytes: 0 }
+            bar.set_current(name);
+            Incoming { bar, files: 0, bytes: 0, partial: BTreeMap::new() }
         };
         update(self.active.lock().entry(key).or_insert_with(start));
+    }
+
+    /// Names a transfer that this machine could not store. The sender resumes or reports the others.
+    fn report(&self, name: &Path, error: &TransferError) {
+        if matches!(error, TransferError::Store { .. } | TransferError::StorageFull(_)) {
+            self.output.name_failure(format_args!("{}: {error}", display_path(name)));
+        }
     }
 
     fn remove(&self, key: Key) {
@@ -97,11 +117,9 @@ impl ReceivePolicy for Watched<dyn ReceivePolicy> {
         if offer.size == Some(verified) {
             return;
         }
-        let name = decode_name(offer.name.as_deref().unwrap_or("unnamed"));
         let key = (offer.peer.node_id, offer.id);
-        self.bars.update(key, Path::new(&name), verified, |incoming| match offer.size {
-            Some(size) => incoming.bar.set(verified, size, ""),
-            None => incoming.bar.set(0, u64::MAX, bytes(verified)),
+        self.bars.update(key, &name_of(offer), verified, |incoming| {
+            incoming.bar.set_file(verified, offer.size, "");
         });
     }
 
@@ -111,6 +129,7 @@ impl ReceivePolicy for Watched<dyn ReceivePolicy> {
     }
 
     fn failed(&self, offer: &Offer, error: &TransferError) {
+        self.bars.report(&name_of(offer), error);
         self.bars.remove((offer.peer.node_id, offer.id));
         self.policy.failed(offer, error);
     }
@@ -131,7 +150,7 @@ impl ReceivePolicy for Watched<dyn ReceivePolicy> {
         self.policy.min_free_space()
     }
 
-    fn directories(&self) -> Vec<std::path::PathBuf> {
+    fn directories(&self) -> Vec<PathBuf> {
         self.policy.directories()
     }
 }
@@ -142,14 +161,21 @@ impl TreePolicy for Watched<dyn TreePolicy> {
         self.policy.accept(offer)
     }
 
+    fn receiving(&self, offer: &TreeOffer, path: &Path, verified: u64) {
+        self.bars.update((offer.peer.node_id, offer.id), &offer.name, 0, |incoming| {
+            incoming.partial.insert(path.to_owned(), verified);
+            incoming.show_directory(path);
+        });
+    }
+
     fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
         self.bars.update((offer.peer.node_id, offer.id), &offer.name, 0, |incoming| {
             if let EntryOutcome::Stored { bytes } = outcome {
                 incoming.files += 1;
                 incoming.bytes += bytes;
             }
-            let text = format!("{} files {:>11}", incoming.files, bytes(incoming.bytes));
-            incoming.bar.set(0, u64::MAX, text);
+            incoming.partial.remove(path);
+            incoming.show_directory(path);
         });
         self.policy.entry(offer, path, outcome);
     }
@@ -160,11 +186,12 @@ impl TreePolicy for Watched<dyn TreePolicy> {
     }
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
+        self.bars.report(&offer.name, error);
         self.bars.remove((offer.peer.node_id, offer.id));
         self.policy.failed(offer, error);
     }
 
-    fn directories(&self) -> Vec<std::path::PathBuf> {
+    fn directories(&self) -> Vec<PathBuf> {
         self.policy.directories()
     }
 
@@ -175,4 +202,8 @@ impl TreePolicy for Watched<dyn TreePolicy> {
     fn is_privileged(&self, offer: &TreeOffer) -> bool {
         self.policy.is_privileged(offer)
     }
+}
+
+fn name_of(offer: &Offer) -> PathBuf {
+    decode_name(offer.name.as_deref().unwrap_or("unnamed")).into()
 }

@@ -64,8 +64,7 @@ pub(super) async fn send(
     };
     let started = Instant::now();
     let peers = delivery.resolve(advice).await?;
-    // The lines of entries would tear the bars.
-    let has_bars = !(dry_run || is_directory && plan.lists_entries);
+    let has_bars = !dry_run;
     let bars = TransferBars::new(output, if has_bars { &peers.found } else { &[] });
     let source = match kind {
         ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
@@ -75,6 +74,7 @@ pub(super) async fn send(
     let labels = peers.clone();
     if has_bars {
         own.on_progress(Arc::new(bars.callback()));
+        bars.name_files(path, &mut own);
     }
     if plan.lists_entries {
         printer::list_entries(output, &mut own, move |addr| labels.label(addr));

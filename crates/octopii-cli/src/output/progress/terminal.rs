@@ -17,7 +17,7 @@ impl Terminal {
         std::env::var_os("TERM").is_some_and(|name| name != "dumb")
     }
 
-    fn size() -> (u16, u16) {
+    pub(super) fn size() -> (u16, u16) {
         let size = rustix::termios::tcgetwinsize(io::stderr()).ok();
         size.map(|size| (size.ws_col, size.ws_row))
             .filter(|size| size.0 > 0 && size.1 > 0)

@@ -11,11 +11,11 @@ impl Scene {
         fs::metadata(self.path(path)).unwrap().permissions().mode() & 0o777
     }
 
-    fn set_mode(&self, path: &str, mode: u32) {
+    pub(super) fn set_mode(&self, path: &str, mode: u32) {
         fs::set_permissions(self.path(path), fs::Permissions::from_mode(mode)).unwrap();
     }
 
-    fn names(&self, dir: &str) -> String {
+    pub(super) fn names(&self, dir: &str) -> String {
         let names = self.path(dir).read_dir().unwrap().map(|entry| entry.unwrap().file_name());
         let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();
         names.sort();
@@ -23,7 +23,7 @@ impl Scene {
     }
 
     /// Runs a command that succeeds, and returns its warnings.
-    fn warnings(&self, args: &[&str]) -> Vec<String> {
+    pub(super) fn warnings(&self, args: &[&str]) -> Vec<String> {
         let output = self.run(args);
         succeeded(&output);
         stderr(&output)
@@ -32,7 +32,7 @@ impl Scene {
             .collect()
     }
 
-    fn warns(&self, args: &[&str], words: &str) {
+    pub(super) fn warns(&self, args: &[&str], words: &str) {
         let warnings = self.warnings(args);
         assert!(matches!(&warnings[..], [only] if only.contains(words)), "{args:?}: {warnings:?}");
     }

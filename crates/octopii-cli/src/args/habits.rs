@@ -1,0 +1,172 @@
+//! Translates a refused command line with the habits of scp into one that works. It is only printed, never run.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use clap::{Arg, CommandFactory};
+use octopii::transfer::Ticket;
+
+use super::Args;
+use crate::exit::Failure;
+use crate::output::quoted;
+
+/// What other tools call `send` and `get`.
+const SYNONYMS: [&str; 9] = ["cp", "scp", "copy", "put", "push", "upload", "pull", "fetch", "download"];
+
+/// Adds the line that would work to an error about the arguments, if there is such a line.
+pub(crate) fn with_suggestion(failure: Failure) -> Failure {
+    match suggestion() {
+        Some(suggestion) => Failure::new(failure.kind, format_args!("{failure}; {suggestion}")),
+        None => failure,
+    }
+}
+
+/// Returns a question with the corrected arguments of this process.
+pub(super) fn suggestion() -> Option<String> {
+    let words = std::env::args_os().skip(1).filter(|word| word != "--json");
+    let words: Vec<_> = words.map(OsString::into_string).collect::<Result<_, _>>().ok()?;
+    let (typed, words) = words.split_first()?;
+    let is_copy = matches!(&**typed, "send" | "get" | "ls") || SYNONYMS.contains(&&**typed);
+    let has_ticket =
+        std::env::var_os("OCTOPII_TICKET").is_some() || words.iter().any(|word| Ticket::resembles(word));
+    if !is_copy || has_ticket {
+        return None;
+    }
+    let mut line = Line::parse(words)?;
+    line.add_colon(typed);
+    let command = line.command(typed)?;
+    if command == typed && !line.is_corrected {
+        return None;
+    }
+    let words = line.into_words(command);
+    Args::command().try_get_matches_from(&words).ok()?;
+    let words: Vec<_> = words.iter().map(|word| quoted(OsStr::new(word))).collect();
+    Some(format!("did you mean `{}`?", words.join(" ")))
+}
+
+/// The words after the command.
+#[derive(Default)]
+struct Line {
+    options: Vec<String>,
+    /// The value of `-e`.
+    login: Option<String>,
+    /// Options of scp that belong to ssh, quoted and each after a space.
+    for_ssh: String,
+    paths: Vec<String>,
+    is_corrected: bool,
+}
+
+impl Line {
+    fn parse(words: &[String]) -> Option<Self> {
+        let all = Args::command();
+        let known =
+            all.find_subcommand("send")?.get_arguments().chain(all.find_subcommand("get")?.get_arguments());
+        let with_value = known.filter(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set());
+        let with_value: Vec<_> = with_value.filter_map(Arg::get_long).collect();
+        let mut line = Self::default();
+        let mut rest = words;
+        while let Some(word) = rest.split_off_first() {
+            match word.strip_prefix("--") {
+                // With these, the arguments need not be paths.
+                Some("" | "stdin" | "exec" | "sha256" | "to-all") => return None,
+                Some("rsh") => line.login = rest.split_off_first().cloned(),
+                Some("port") => line.pass_to_ssh('p', rest.split_off_first()?),
+                Some(name) if with_value.contains(&name) => {
+                    line.options.extend([word.clone(), rest.split_off_first()?.clone()]);
+                }
+                Some(_) => line.options.push(word.clone()),
+                None if word.len() > 1 && word.starts_with('-') => {
+                    line.parse_letters(&word[1..], &mut rest)?;
+                }
+                None => line.paths.push(word.clone()),
+            }
+        }
+        Some(line)
+    }
+
+    /// Reads short options such as `rP`. The last one can take its value from `rest`.
+    fn parse_letters(&mut self, letters: &str, rest: &mut &[String]) -> Option<()> {
+        let mut letters = letters.chars();
+        while let Some(letter) = letters.next() {
+            let attached = letters.as_str();
+            let value = if attached.is_empty() { rest.first().map(String::as_str) } else { Some(attached) };
+            let is_port = value.is_some_and(|value| value.parse::<u16>().is_ok() && !exists(value));
+            match letter {
+                'P' | 'p' if is_port => self.pass_to_ssh('p', value?),
+                'i' | 'J' | 'o' | 'F' => self.pass_to_ssh(letter, value?),
+                'e' => self.login = Some(value?.to_owned()),
+                // The sender compresses by itself.
+                'C' => {
+                    self.is_corrected = true;
+                    continue;
+                }
+                _ => {
+                    self.options.push(format!("-{letter}"));
+                    continue;
+                }
+            }
+            if attached.is_empty() {
+                *rest = &rest[1..];
+            }
+            break;
+        }
+        Some(())
+    }
+
+    fn pass_to_ssh(&mut self, letter: char, value: &str) {
+        self.for_ssh += &format!(" -{letter} {}", quoted(OsStr::new(value)));
+        self.is_corrected = true;
+    }
+
+    /// Turns `web1` or `web1/srv` into a host, where the `typed` command needs one.
+    fn add_colon(&mut self, typed: &str) {
+        if self.paths.iter().any(|path| is_remote(path)) {
+            return;
+        }
+        let (("get" | "ls", [word, ..]) | ("send", [_, .., word])) = (typed, &mut self.paths[..]) else {
+            return;
+        };
+        let (host, path) = word.split_at(word.find('/').unwrap_or(word.len()));
+        let is_like_file = host.matches('.').count() == 1 && !host.contains('@');
+        let lacks_source = typed == "get" && path.is_empty();
+        if host.starts_with(char::is_alphanumeric) && !exists(host) && !is_like_file && !lacks_source {
+            *word = format!("{host}:{path}");
+            self.is_corrected = true;
+        }
+    }
+
+    /// Returns the command that copies in the direction of the paths.
+    fn command(&self, typed: &str) -> Option<&'static str> {
+        match &self.paths[..] {
+            [only] if typed == "ls" && is_remote(only) => Some("ls"),
+            _ if typed == "ls" => None,
+            [first, .., last] if exists(first) && is_remote(last) => Some("send"),
+            // `send` can also have its files and its destination in the wrong order.
+            [_, .., last] if typed == "send" && Path::new(last).is_file() => None,
+            [first, .., last] if is_remote(first) && !is_remote(last) => Some("get"),
+            [only] if is_remote(only) && typed != "send" => Some("get"),
+            [first, _, ..] if exists(first) && SYNONYMS.contains(&typed) => Some("rsync"),
+            _ => None,
+        }
+    }
+
+    fn into_words(self, command: &str) -> Vec<String> {
+        let mut words = vec!["octopii".to_owned(), command.to_owned()];
+        if self.login.is_some() || !self.for_ssh.is_empty() {
+            let login = self.login.or_else(|| std::env::var("OCTOPII_SSH").ok());
+            words.push("-e".to_owned());
+            words.push(format!("{}{}", login.as_deref().unwrap_or("ssh"), self.for_ssh));
+        }
+        words.extend(self.options);
+        words.extend(self.paths);
+        words
+    }
+}
+
+fn exists(word: &str) -> bool {
+    Path::new(word).symlink_metadata().is_ok()
+}
+
+fn is_remote(word: &str) -> bool {
+    word.split_once(':').is_some_and(|(host, _)| !host.contains('/')) && !exists(word)
+}

@@ -1,0 +1,78 @@
+//! Turns the logged warnings of a transfer into sentences, and counts those that repeat.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tracing::Event;
+use tracing::field::Field;
+
+/// Maximum number of different warnings that are counted. Further ones are always printed.
+const MAX_COUNTED: usize = 1024;
+
+/// Time after which a warning is printed again. `recv` and `--watch` can run for months.
+const REMINDER: Duration = Duration::from_secs(60);
+
+pub(crate) static WARNINGS: Mutex<Warnings> =
+    Mutex::new(Warnings { hosts: BTreeMap::new(), seen: BTreeMap::new() });
+
+pub(crate) struct Warnings {
+    /// The names of ssh hosts, by the addresses under which the library logs them.
+    hosts: BTreeMap<String, String>,
+    seen: BTreeMap<String, Repeats>,
+}
+
+struct Repeats {
+    printed_at: Instant,
+    count: u64,
+}
+
+impl Warnings {
+    pub(crate) fn name_host(&mut self, addr: SocketAddr, name: String) {
+        self.hosts.insert(addr.to_string(), name);
+    }
+
+    /// Returns the text to print, or `None` for a repetition. Details, such as the file, do not make a warning new.
+    pub(super) fn admit(&mut self, event: &Event<'_>) -> Option<String> {
+        let mut text = String::new();
+        let mut peer = None;
+        let mut details = Vec::new();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
+            "message" => text = format!("{value:?}"),
+            "peer" => peer = Some(format!("{value:?}")),
+            name => details.push(format!("{name} {value:?}")),
+        });
+        if let Some(peer) = peer {
+            text = format!("{}: {text}", self.hosts.get(&peer).unwrap_or(&peer));
+        }
+        if let Some(repeats) = self.seen.get_mut(&text)
+            && repeats.printed_at.elapsed() < REMINDER
+        {
+            repeats.count += 1;
+            return None;
+        }
+        details.extend(self.seen.remove(&text).and_then(|repeats| repeats.describe()));
+        if self.seen.len() < MAX_COUNTED {
+            self.seen.insert(text.clone(), Repeats { printed_at: Instant::now(), count: 0 });
+        }
+        Some(if details.is_empty() { text } else { format!("{text} ({})", details.join(", ")) })
+    }
+
+    /// Returns a text for each warning with repetitions that were not printed.
+    pub(super) fn take_repeated(&mut self) -> Vec<String> {
+        let seen = std::mem::take(&mut self.seen);
+        seen.iter().filter_map(|(text, repeats)| Some(format!("{text} ({})", repeats.describe()?))).collect()
+    }
+}
+
+impl Repeats {
+    fn describe(&self) -> Option<String> {
+        match self.count {
+            0 => None,
+            1 => Some("1 more time".to_owned()),
+            count => Some(format!("{count} more times")),
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Warnings about options and arguments that are valid, but do not do what they seem to.
+
+use std::path::Path;
+
+use octopii::Address;
+use octopii::transfer::{TransferPlan, display_path};
+
+use crate::output::command_line::was_typed;
+use crate::output::log::ADVICE;
+use crate::ssh::HostPath;
+
+/// Warns of each of the long `options` that the user has typed. `situation` ends the sentence.
+pub(super) fn warn_of_idle(options: &[&str], situation: &str) {
+    for option in options.iter().filter(|option| was_typed(option)) {
+        tracing::warn!(target: ADVICE, "--{option} has no effect {situation}");
+    }
+}
+
+/// Warns of the options that do nothing for a source that is a file.
+pub(crate) fn warn_of_single_file(options: &TransferPlan) {
+    if !options.link_dest().is_empty() {
+        tracing::warn!(target: ADVICE, "--link-dest links no file that is named by itself: copy its directory");
+    }
+}
+
+/// Warns if the directory of `recv` seems to be meant as a source.
+pub(crate) fn warn_of_recv(dir: &Path) {
+    if looks_remote(dir) && !dir.exists() {
+        let dir = display_path(dir);
+        tracing::warn!(target: ADVICE, "{dir} becomes a local directory: `octopii get` fetches from a host, and --bind sets an address");
+    }
+}
+
+/// Warns if the destination of `get` seems to be the value of scp's `-P`.
+pub(super) fn warn_of_port(destination: &Path) {
+    if was_typed("progress")
+        && !destination.exists()
+        && let Ok(port) = destination.to_string_lossy().parse::<u16>()
+    {
+        tracing::warn!(target: ADVICE, "{port} is the local destination, because -P takes no port: use -e 'ssh -p {port}'");
+    }
+}
+
+/// Returns whether a local path has the form of a host or a peer, with or without a path.
+pub(super) fn looks_remote(path: &Path) -> bool {
+    !matches!(HostPath::parse(path.as_os_str()), Ok(None))
+        || path.to_string_lossy().parse::<Address>().is_ok()
+}

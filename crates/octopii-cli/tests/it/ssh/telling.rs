@@ -1,0 +1,154 @@
+//! No argument does nothing silently, and the messages of a command lead to the remedy.
+
+use super::*;
+
+impl Scene {
+    fn line(&self, line: &str) -> Output {
+        self.run(&words(line))
+    }
+
+    /// Lets permissions apply to the login at `web1`, also if the test runs as root.
+    fn drop_privileges(&self) {
+        if rustix::process::geteuid().is_root() {
+            self.put("hosts/web1/profile", r#"exec setpriv --bounding-set=-all --inh-caps=-all sh -c "$2""#);
+        }
+    }
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[test]
+fn surprising_arguments_cause_one_warning() {
+    let scene = Scene::new(&["web1"]);
+    symlink("site", scene.path("current")).unwrap();
+    symlink("monday", scene.path("hosts/web1/latest")).unwrap();
+    for line in [
+        "send site web1:monday",
+        "send site web1:tuesday --link-dest ../../monday/site",
+        "send -a current/ web1:",
+        "send login web1:conf.d/",
+    ] {
+        assert_eq!(scene.warnings(&words(line)), [""; 0], "{line}");
+    }
+    for (line, warning) in [
+        ("send site web1:friday --link-dest ../../monday", "--link-dest links nothing"),
+        ("send login web1: --link-dest monday", "--link-dest links no file"),
+        ("send -a current web1:", "current: a link among the arguments"),
+        ("get -a web1:latest", "latest: a link among the arguments"),
+        ("get web1:[lm]*/site/index.html pages/", "behind links"),
+        ("send login web1:login.bak", "the copy is login.bak/login"),
+        ("send login web1: --delete", "--delete has no effect"),
+        ("send site web1: --include *.css", "--include alone"),
+        ("get web1:login web2:other", "web2:other is not fetched"),
+        ("get web1:login -P 2222", "ssh -p 2222"),
+    ] {
+        scene.warns(&words(line), warning);
+    }
+}
+
+#[test]
+fn a_pattern_that_cannot_match_causes_a_warning() {
+    let scene = Scene::new(&["web1"]);
+    for pattern in ["  key", "\"key\"", "key # private", "key\t", "~/key", "../key", "*.{a,b}", r"css\key"] {
+        scene.put("list", format!("*.log \r\n{pattern}\n  # comment\n{pattern}\n"));
+        scene.warns(&words("send site web1: --exclude-from list"), "list: line 2 and 1 more");
+    }
+    let whole = scene.path("site/css").canonicalize().unwrap();
+    scene.warns(&["send", "site", "web1:", "--exclude", whole.to_str().unwrap()], "write /css");
+}
+
+#[test]
+fn wildcards_of_get_and_ls_pass_over_an_unreadable_directory() {
+    let scene = Scene::new(&["web1"]);
+    scene.drop_privileges();
+    for name in ["a/a.log", "private/p.log", "z/z.log"] {
+        scene.put(format!("hosts/web1/log/{name}"), "");
+    }
+    scene.set_mode("hosts/web1/log/private", 0o000);
+    let fetched = scene.line("get web1:log/*/*.log in/");
+    let listed = scene.line("ls web1:log/*/*.log");
+    scene.set_mode("hosts/web1/log/private", 0o700);
+    assert_eq!(scene.names("in"), "a.log z.log");
+    assert!(stdout(&listed).contains("  z/z.log"), "{listed:?}");
+    for output in [fetched, listed] {
+        assert!(output.status.code() == Some(1) && stderr(&output).contains("log/private"), "{output:?}");
+    }
+    assert!(succeeded(&scene.line("ls web1:log/a/*.log")).ends_with("  a.log\n"));
+}
+
+#[test]
+fn both_streams_name_each_failure() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/login/inner", "");
+    scene.put("hosts/web1/site/index.html/inner", "");
+    let output = scene.line("send login site web1: web9:");
+    for subject in ["login: ", "web1:  site/index.html: ", "web9:  "] {
+        assert!(stderr(&output).contains(&format!("octopii: failed: {subject}")), "{output:?}");
+    }
+    assert!(stdout(&output).contains("web1:  failed: index.html"), "{output:?}");
+}
+
+#[test]
+fn a_repeated_warning_is_counted() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/profile", "for n in 1 2 3; do echo 'octopii: warning: look out' >&2; done");
+    assert_eq!(
+        scene.warnings(&words("send login web1:")),
+        ["web1: look out", "web1: look out (2 more times)"]
+    );
+}
+
+#[test]
+fn a_habit_of_scp_gets_the_line_that_works() {
+    let scene = Scene::new(&[]);
+    for (typed, code, suggested) in [
+        ("send -rP 2222 site web1:", 1, "send -e 'ssh -p 2222' -r site web1:"),
+        ("get -i key -J gate web1:*.log .", 2, "get -e 'ssh -i key -J gate' 'web1:*.log' ."),
+        ("cp site web1: --exclude css", 2, "send --exclude css site web1:"),
+        ("send web1:log .", 1, "get web1:log ."),
+        ("get site web1:", 2, "send site web1:"),
+        ("send site web1/srv", 1, "send site web1:/srv"),
+        ("ls web1", 2, "ls web1:"),
+    ] {
+        // Without a `PATH`, no mistake can start the real ssh.
+        let output =
+            scene.0.command(&words(typed)).env_remove("OCTOPII_SSH").env("PATH", "").output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(stderr(&output).contains(&format!("`octopii {suggested}`")), "{output:?}");
+    }
+    let mut sending = Running::spawn(&mut scene.0.command(&words("send site --listen 127.0.0.1:0")));
+    let output = scene.run(&["get", sending.line()["ticket"].as_str().unwrap()]);
+    assert!(stderr(&output).contains("octopii recv"), "{output:?}");
+}
+
+#[test]
+fn a_missing_permission_is_foreseen_and_does_not_blame_the_disk() {
+    let scene = Scene::new(&["web1"]);
+    scene.drop_privileges();
+    fs::create_dir(scene.path("hosts/web1/www")).unwrap();
+    scene.set_mode("hosts/web1/www", 0o555);
+    for line in ["send site web1:www", "send -n site web1:www", "send -n site web1:www/new"] {
+        let output = scene.line(line);
+        failed(&output, 1, "Permission denied");
+        assert!(!stderr(&output).contains("input/output"), "{output:?}");
+    }
+    // The receiver makes its own copy writable.
+    succeeded(&scene.line("send -n site web1: --as www"));
+}
+
+#[test]
+#[ignore = "needs script: just system-tests"]
+fn the_bar_of_a_verbose_directory_names_its_file_and_rate() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("videos/film", noise(6 << 20));
+    for line in ["send videos web1:", "get web1:videos back/"] {
+        let line = format!("stty cols 80 rows 24; bin/octopii {line} -v -e 'sh login' --limit-rate 2M");
+        let mut terminal = scene.0.program("script", &["-qefc", &line, "/dev/null"]);
+        let screen = succeeded(&terminal.env("TERM", "xterm").stdin(Stdio::null()).output().unwrap());
+        for part in ["[=", "B/s", "B  film", "stored film"] {
+            assert!(screen.contains(part), "{part}: {screen:?}");
+        }
+    }
+}
