@@ -5,7 +5,6 @@
 
 #[cfg(target_os = "linux")]
 mod linux;
-#[cfg(any(not(target_os = "linux"), feature = "posix-switch"))]
 mod posix;
 
 use std::ffi::OsStr;

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use rustix::fs::{
     AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RawDir, RawMode, ResolveFlags, SeekFrom, Statx,
@@ -15,6 +16,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, retry_on_intr};
 
+use super::posix::Posix;
 use super::{Access, MountId, Scope, System, device_of};
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
 use crate::real::space::free_bytes;
@@ -23,6 +25,9 @@ use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode}
 
 /// Bytes of directory entries that one system call reads.
 const LIST_BUFFER: usize = 32 << 10;
+
+/// A [`PathInode`] needs `/proc`, which chroots and image builds often lack.
+pub(super) static HAS_PROC: LazyLock<bool> = LazyLock::new(|| rustix::fs::stat("/proc/self/fd").is_ok());
 
 pub(super) struct Linux;
 
@@ -50,12 +55,15 @@ impl System for Linux {
     }
 
     fn open_inode(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Box<dyn VfsInode>, Errno> {
+        if !*HAS_PROC {
+            return Posix.open_inode(dir, name);
+        }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         Ok(self.inode_of(openat(dir, name, flags, Mode::empty())?))
     }
 
     fn inode_of(&self, fd: OwnedFd) -> Box<dyn VfsInode> {
-        Box::new(PathInode(fd))
+        if *HAS_PROC { Box::new(PathInode(fd)) } else { Posix.inode_of(fd) }
     }
 
     fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno> {
@@ -224,7 +232,11 @@ impl VfsInode for PathInode {
 
     fn set_owner(&self, user: u32, group: u32) -> io::Result<()> {
         let (user, group) = owner_ids(user, group)?;
-        Ok(rustix::fs::chownat(&self.0, "", user, group, AtFlags::EMPTY_PATH)?)
+        match rustix::fs::chownat(&self.0, "", user, group, AtFlags::EMPTY_PATH) {
+            // fakeroot does not know that flag.
+            Err(Errno::NOENT) => self.with_path(|path| rustix::fs::chown(path, user, group)),
+            changed => Ok(changed?),
+        }
     }
 
     fn set_mode(&self, mode: u32) -> io::Result<()> {

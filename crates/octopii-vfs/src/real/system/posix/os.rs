@@ -38,12 +38,12 @@ mod calls {
     use std::io;
     use std::os::fd::BorrowedFd;
 
-    use rustix::fs::OFlags;
+    use rustix::fs::{AtFlags, Mode, OFlags};
     use rustix::io::Errno;
 
     use crate::SpecialFile;
     use crate::real::system::System;
-    use crate::real::system::linux::Linux;
+    use crate::real::system::linux::{HAS_PROC, Linux};
 
     pub(crate) const SEARCH: OFlags = OFlags::PATH;
 
@@ -51,8 +51,11 @@ mod calls {
         Err(Errno::NOTSUP)
     }
 
-    /// `fchmodat` of Linux always follows a link.
+    /// `fchmodat` of Linux always follows a link. Without `/proc`, only the check of the caller prevents that.
     pub(crate) fn set_mode(dir: BorrowedFd<'_>, name: &OsStr, mode: u32) -> io::Result<()> {
+        if !*HAS_PROC {
+            return Ok(rustix::fs::chmodat(dir, name, Mode::from_raw_mode(mode), AtFlags::empty())?);
+        }
         Linux.open_inode(dir, name)?.set_mode(mode)
     }
 
