@@ -203,3 +203,13 @@ async fn a_list_that_can_never_work_fails_at_once() {
         assert!(status.message.contains(cause) && !status.is_retryable_here(), "{status}");
     }
 }
+
+#[tokio::test]
+async fn an_unknown_method_names_the_server_that_could_not_be_asked() {
+    let fleet = Fleet::start(|_, _| {}).await;
+    fleet.endpoints[0].close(SOON).await;
+    let asking = async {
+        while !fleet.call("new", SOON).await.unwrap_err().message.contains("is down, and was not asked") {}
+    };
+    timeout(SOON, asking).await.unwrap();
+}
