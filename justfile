@@ -148,10 +148,11 @@ rsync-compare *seeds="0..2000": (_needs "rsync" "rsync")
     cargo build -p octopii-cli
     tests/rsync/compare target/debug/octopii {{seeds}}
 
-# Run unchanged Ansible and rsnapshot through a link named rsync, as root. Installs Ansible below the target directory
-rsync-tools: (_needs "rsnapshot" "rsnapshot") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv")
+# Run unchanged Ansible and three backup tools through a link named rsync, as root. Installs two of them below the target directory
+rsync-tools: (_needs "rsnapshot" "rsnapshot") (_needs "backintime" "backintime-common") (_needs "setfacl" "acl") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv")
     cargo build -p octopii-cli
     tests/rsync/tools "${CARGO_TARGET_DIR:-target}/debug/octopii"
+    tests/rsync/backups "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Fuzz a target: `just fuzz rpc 60` for 60 seconds
 fuzz target="wal" seconds="600":

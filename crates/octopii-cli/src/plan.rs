@@ -79,6 +79,7 @@ fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
     // A second attempt of a dry run would print all entries again.
     options.set_retries(if args.dry_run { 0 } else { args.retries });
     options.set_strict(args.strict);
+    options.set_allow_changing(args.allow_changing);
     options.set_timeout(args.timeout.filter(|limit| !limit.is_zero()));
     options
 }
@@ -100,6 +101,7 @@ fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&
         more: Vec::new(),
         job: Vec::new(),
         launch: Launch::Script,
+        time_limit: None,
         program,
         may_upload,
         transport,

@@ -12,6 +12,8 @@ mod filter;
 mod flags;
 mod host;
 mod keep;
+mod links;
+mod literals;
 mod names;
 mod options;
 mod output;
@@ -31,18 +33,18 @@ use self::error::Error;
 pub(crate) use self::host::serve;
 use self::options::Options;
 use self::output::Printer;
+use self::output::messages::Messages;
 use self::paths::Paths;
 use crate::context::Context;
-use crate::exit::one_line;
-use crate::output::log::STDERR;
 use crate::output::write;
 
-/// Tools read the version, the protocol and the capabilities of rsync from this text.
+/// Tools read the version, the protocol and the capabilities of rsync from this text. An empty line must end the capabilities.
 const VERSION: &str = concat!(
-    "rsync  version 3.2.7  protocol version 31\nThis is Octopii ",
+    "rsync  version 3.2.7  protocol version 31\n",
+    "Capabilities:\n    64-bit files, symlinks, symtimes, hardlinks, IPv6, ACLs, xattrs, inplace, no batchfiles\n\n",
+    "This is Octopii ",
     env!("OCTOPII_VERSION"),
-    ", which takes the command lines of that rsync, and speaks its own protocol.\n\
-     Capabilities:\n    64-bit files, symlinks, symtimes, hardlinks, IPv6, ACLs, xattrs, no batchfiles, no inplace\n"
+    ", which takes the command lines of that rsync, and speaks its own protocol.\n"
 );
 
 const USAGE: &str = "\
@@ -65,8 +67,10 @@ pub(crate) fn words() -> Option<Vec<OsString>> {
 /// Returns the exit code.
 pub(crate) async fn run(cx: &mut Context, words: &[OsString]) -> u8 {
     try_run(cx, words).await.unwrap_or_else(|Error { code, message: why }| {
-        STDERR.line(format_args!("octopii rsync: {}", one_line(why)));
-        code.0
+        // The error can be that the log cannot be opened.
+        let mut messages = Messages::open(&Options::of_log(words)).unwrap_or_default();
+        messages.fail(code, &why);
+        messages.finish()
     })
 }
 

@@ -64,7 +64,7 @@ pub enum TransferError {
     #[error(transparent)]
     Source(#[from] SourceError),
     /// The source was rewritten or truncated during the transfer. The receiver has discarded the content.
-    #[error("{} changed while it was being sent: send it again when nothing rewrites it", .0.display())]
+    #[error("{} changed while it was being sent: send it again when nothing rewrites it, or take it as it is read with `--allow-changing`", .0.display())]
     SourceChanged(PathBuf),
     /// The stream to send returned an error. The receiver has discarded the content.
     #[error("the stream to send could not be read: {0}")]

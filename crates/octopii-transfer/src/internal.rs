@@ -3,6 +3,7 @@
 pub use crate::directory::hash::hash_file;
 pub use crate::directory::sender::view_error::ViewError;
 pub use crate::plan::RELEASE;
+pub use crate::sender::changing::MIXED;
 pub use crate::sender::session::retry::Retry;
 
 pub mod rules {
@@ -18,4 +19,5 @@ pub mod rules {
     };
     pub use crate::protocol::inode::Inode;
     pub use crate::receiver::write::inode::{AttributeScope, WantedAttributes, WantedInode, Written};
+    pub use crate::receiver::write::layout::{Layout, Overlay};
 }

@@ -21,6 +21,7 @@ use octopii_vfs::ChangedDirs;
 
 use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
+use crate::sender::changing::OnMixed;
 use crate::{
     AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, TransferError, TransferId,
 };
@@ -58,12 +59,13 @@ macro_rules! options {
             pub(crate) on_entry: Option<OnEntry>,
             pub(crate) on_corrected: Option<OnPath>,
             pub(crate) on_current: Option<OnPath>,
+            pub(crate) on_mixed: Option<OnMixed>,
         }
 
         impl TransferPlan {
             /// Returns the defaults for sending to a peer.
             pub fn push() -> Self {
-                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None, on_current: None }
+                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None }
             }
 
             $(
@@ -131,6 +133,11 @@ options! {
     /// also counts as vanished if its directory has changed during the transfer and any entry is new, because that can be
     /// the same entry after a move.
     strict() set_strict: bool = false;
+    /// Whether a file that a program keeps rewriting arrives as it was read. Its copy can mix versions, and has an earlier time
+    /// than its source, so that no later transfer trusts it. A [warning](crate::TreeReport::warnings) names it, which the log has
+    /// for a single file. Peers do not relay such a single file. Releases and transfers by digest ignore this.
+    /// Default: such a file fails.
+    allow_changing() set_allow_changing: bool = false;
     /// Entries of a directory that are neither sent nor removed. Default: none.
     exclude(&) set_exclude: Exclude = Exclude::default();
     /// The only directories to read. All others must not have changed since the last complete transfer to this
@@ -185,7 +192,7 @@ options! {
     /// [`source_id`](Self::source_id). Default: the path of the source.
     typed_path(&) set_typed_path: Option<PathBuf> = None;
     /// All sources of the command, as absolute paths without symbolic links, each with whether it is sent without patterns.
-    /// The push of a directory fails if its destination holds one of them, or lies in one without patterns. Default: none.
+    /// The push of a directory fails if its destination holds one of them, or if it removes entries and lies in one without patterns. Default: none.
     all_sources(&) set_all_sources: Arc<[(PathBuf, bool)]> = Arc::default();
     /// Device of the file system that must contain a pushed directory. An unmounted file system leaves an empty
     /// directory, and [`delete`](Self::delete) would remove everything. Default: any.
@@ -221,6 +228,17 @@ impl TransferPlan {
     pub fn on_corrected(&mut self, callback: OnPath) -> &mut Self {
         self.on_corrected = Some(callback);
         self
+    }
+
+    /// Sets the callback for a single file that has changed under [`allow_changing`](Self::allow_changing), in place of the log.
+    #[doc(hidden)]
+    pub fn on_mixed(&mut self, callback: Arc<dyn Fn() + Send + Sync>) -> &mut Self {
+        self.on_mixed = Some(callback);
+        self
+    }
+
+    pub(crate) fn takes_changing(&self) -> bool {
+        self.allow_changing && self.purpose != RELEASE && self.digest.is_none()
     }
 
     /// Calls the callback of [`on_corrected`](Self::on_corrected), if there is one.

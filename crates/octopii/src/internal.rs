@@ -2,7 +2,7 @@
 
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
-pub use octopii_transfer::internal::{ViewError, rules};
+pub use octopii_transfer::internal::{MIXED, ViewError, rules};
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, MemoryLink, pipe};
 
 pub use crate::client::deny_if_revoked;
@@ -14,6 +14,7 @@ pub use crate::metrics::verdict::Verdict;
 pub use crate::release::held::{Held, Listed};
 #[cfg(feature = "fuzzing")]
 pub use crate::release::local::manifest::parse_manifest;
+pub use crate::release::local::site::MARKER as RELEASE_MARKER;
 pub use crate::service::health::Report;
 
 pub mod direct {

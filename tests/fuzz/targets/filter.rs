@@ -12,6 +12,8 @@ mod filter;
 #[path = "../../../crates/octopii-cli/src/rsync/flags.rs"]
 #[expect(dead_code, reason = "only the parser is fuzzed")]
 mod flags;
+#[path = "../../../crates/octopii-cli/src/rsync/literals.rs"]
+mod literals;
 #[path = "../../../crates/octopii-cli/src/rsync/pattern.rs"]
 mod pattern;
 

@@ -83,14 +83,6 @@ def words_of_messages(case: Case, theirs: Result, ours: Result) -> None:
 
 
 @exception
-def name_in_a_message(case: Case, theirs: Result, ours: Result) -> None:
-    """If a single file is skipped, the message has the name that it would have got."""
-    if not case.destination.endswith("/") and not theirs.items():
-        for result in (theirs, ours):
-            result.rewrite("skipping non-regular file .*", "skipping non-regular file")
-
-
-@exception
 def counted_bytes(case: Case, theirs: Result, ours: Result) -> None:
     """The numbers of sent and received bytes count only content.
 

@@ -71,6 +71,7 @@ pub(crate) struct Send {
     /// Store the source as a new version in DIR on each host, and point DIR/current at it when all hosts have it
     #[arg(long, help_heading = RELEASE, conflicts_with_all = [
         "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive", "timeout",
+        "allow_changing",
     ])]
     pub(crate) release: bool,
     /// With --release: command to run on each host after its switch, in the directory of the version
@@ -132,6 +133,9 @@ pub(crate) struct TransferArgs {
     /// Fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) strict: bool,
+    /// Take a file that a program keeps rewriting as it is read, with a warning. Its copy can mix versions
+    #[arg(long)]
+    pub(crate) allow_changing: bool,
     /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer that stalls always
     /// ends
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]

@@ -12,6 +12,9 @@ use super::flags::{Class, Flags};
 /// Gets the changes of a run in rsync's order, with the removals last. It runs on blocking threads.
 pub(super) type Report = Arc<dyn Fn(Change) + Send + Sync>;
 
+/// Start of the [`Change::Notice`] about an entry of a class that the options do not copy.
+pub(super) const NOT_COPIED: &str = "skipping non-regular file";
+
 /// An event at the destination. Entries that fail are not among them: the sending end knows these best.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {

@@ -17,6 +17,7 @@ mod entry;
 mod hard_links;
 mod itemize;
 mod metadata;
+mod own_files;
 mod skip;
 mod survey;
 
@@ -43,6 +44,7 @@ use super::change::{Change, Item, Report, Totals};
 use super::error::Error;
 use super::flags::{Class, Flags};
 use super::keep::Keep;
+use super::links;
 use super::options::Options;
 use super::scope::Scope;
 
@@ -85,6 +87,8 @@ struct State {
     /// Whether the run has created the directory, and no transfer into it has ended yet.
     is_new: bool,
     real_dir: PathBuf,
+    /// Where this command keeps its state and its uploaded program, below the destination.
+    own_dirs: Vec<PathBuf>,
     pass: Pass,
     /// Whether a first pass has removed what the source lacks.
     has_removed: bool,
@@ -132,10 +136,16 @@ impl Destination {
             return Err(Refusal::new(FailureCode::Rejected, "the two ends disagree about --dry-run"));
         }
         let (existing, real) = self.create(self.snapshots.get().is_none())?;
+        if let Some(Err(e)) = options.backup_dir.as_ref().map(|dir| links::resolve(options, &real.join(dir)))
+        {
+            return Err(Refusal::rejected(format!("cannot use the --backup-dir: {e}")));
+        }
         let open = |typed: &Path| {
             let name = display_path(typed);
             let advice = "a relative path begins at the destination";
-            let opened = open_snapshot(&RealVfs, &real, typed).map(|(path, dir)| Snapshot { path, dir });
+            let opened = open_snapshot(&RealVfs, &real, typed).and_then(|(path, dir)| {
+                links::check_dir(options, &real.join(typed), &*dir).map(|()| Snapshot { path, dir })
+            });
             opened.map_err(|e| warn(format!("--link-dest cannot use {name}: {e}; {advice}"))).ok()
         };
         self.snapshots.get_or_init(|| {
@@ -143,6 +153,7 @@ impl Destination {
             options.link_dest.iter().filter_map(|typed| open(typed.as_ref())).collect()
         });
         let state = &mut *self.state.lock();
+        state.own_dirs = own_files::below(&real);
         state.real_dir = real;
         state.pass = if offer.meta != FIRST_PASS {
             Pass::Copy
@@ -170,7 +181,9 @@ impl Destination {
             |dir: &&Path| RealVfs.open_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
         let missing: Vec<_> = dir.ancestors().take_while(is_missing).collect();
         let above = dir.ancestors().nth(missing.len()).unwrap_or(&dir);
-        let real = RealVfs.open_dir(above).and_then(|_| RealVfs.canonicalize(above));
+        let real = links::resolve(options, &dir)
+            .and_then(|_| RealVfs.open_dir(above))
+            .and_then(|_| RealVfs.canonicalize(above));
         let real = real.map_err(|e| refuse(FailureCode::Rejected, &e))?;
         if missing.len() > 1 && !options.mkpath && !options.dry_run {
             return Err(refuse(FailureCode::Io, &"its parent is missing: create that, or add --mkpath"));
@@ -250,6 +263,9 @@ impl SharedRoot for Destination {
     }
 
     fn open(&self, base: DirHandle, dir: &Path) -> io::Result<DirHandle> {
+        if !self.rules.options.dry_run {
+            links::check_dir(&self.rules.options, &self.dir, &*base)?;
+        }
         let (keep, view) = Keep::open(&self.rules.options, base, dir)?;
         *self.keep.lock() = keep;
         Ok(view)
@@ -316,6 +332,7 @@ impl Rules for Destination {
     }
 
     fn settle(&self, entry: u64, has_failed: bool) {
+        self.keep.lock().in_place.iter().for_each(|in_place| in_place.settle(entry));
         let state = &mut *self.state.lock();
         if has_failed {
             state.waiting.remove(&entry);
@@ -326,6 +343,9 @@ impl Rules for Destination {
     }
 
     fn protects(&self, base: &DirHandle, path: &Path, found: &Status, is_inner: bool) -> bool {
+        if self.state.lock().own_dirs.iter().any(|own| path.starts_with(own)) {
+            return true;
+        }
         let is_directory = found.attributes.kind == EntryKind::Directory;
         let is_protected = self.scope.protects(&self.dir, path, is_directory, is_inner).inspect_err(|e| {
             (self.report)(Change::Error(format!(

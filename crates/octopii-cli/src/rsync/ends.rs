@@ -226,32 +226,44 @@ impl Sender {
             if options.delete_before || needs_names {
                 removals = first_pass(options.delete_before).await?.filter(|_| options.delete_before);
             }
-            let outcome = copy().await;
+            let mut outcome = copy().await;
+            // On one disk, the moved sources make room for the others.
+            while outcome.is_ok() && lacks_space(&outcome) && options.may_move_in_rounds() {
+                let moved = Arc::clone(&source);
+                if !executor.blocking(move || moved.remove_stored()).await {
+                    break;
+                }
+                sent_before += sent_bytes(&outcome);
+                outcome = copy().await;
+            }
             // rsync removes as it goes, and so needs less space.
             if lacks_space(&outcome) && options.may_remove_first() && !options.delete_before {
                 removals = first_pass(true).await?;
                 if removals.as_ref().is_some_and(|it| it.removed > 0) {
-                    sent_before = outcome.ok().flatten().map_or(0, |report| report.sent_bytes);
+                    sent_before = sent_bytes(&outcome);
                     return copy().await;
                 }
             }
             outcome
         };
         let outcome = Box::pin(sending).await;
-        let concluding = move || match outcome {
+        executor.blocking(move || sent_before + sender.conclude(&source, outcome, removals.as_deref())).await
+    }
+
+    /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent. Blocks.
+    fn conclude(&self, source: &Source, outcome: Outcome, removals: Option<&TreeReport>) -> u64 {
+        match &outcome {
             Ok(Some(report)) => {
-                sender.report_failures(&report, removals.as_deref());
+                self.report_failures(report, removals);
                 source.remove_stored();
-                sent_before + report.sent_bytes
             }
-            Ok(None) => 0,
+            Ok(None) => {}
             Err(error) => {
-                let Error { code, message } = explain(&error);
-                (sender.events)(Event::Failed(code, message));
-                0
+                let Error { code, message } = explain(error);
+                (self.events)(Event::Failed(code, message));
             }
-        };
-        executor.blocking(concluding).await
+        }
+        sent_bytes(&outcome)
     }
 
     /// Reports each entry that has failed, in the copy or in the pass with the `removals`. Blocks.
@@ -259,7 +271,7 @@ impl Sender {
         let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
         let earlier = removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
         earlier.chain(&report.failures).for_each(|failure| (self.events)(explain_entry(failure)));
-        if let unlisted @ 1.. = report.failed.saturating_sub(report.failures.len() as u64) {
+        if let unlisted @ 1.. = report.failed.saturating_sub(report.errors().count() as u64) {
             let code = if report.failed == report.omitted { ExitCode::VANISHED } else { ExitCode::PARTIAL };
             (self.events)(Event::Failed(code, format!("{unlisted} more entries were not copied")));
         }
@@ -286,6 +298,7 @@ impl Sender {
         plan.set_name(Some("rsync".to_owned()))
             .set_archive(true)
             .set_links(true)
+            .set_allow_changing(true)
             .set_checksum(options.checksum)
             .set_dry_run(options.dry_run)
             .set_delete((options.delete || options.force) && !source.is_empty())
@@ -327,6 +340,10 @@ impl Sender {
     }
 }
 
+fn sent_bytes(outcome: &Outcome) -> u64 {
+    outcome.iter().flatten().map(|report| report.sent_bytes).sum()
+}
+
 fn lacks_space(outcome: &Outcome) -> bool {
     match outcome {
         Ok(report) => {
@@ -345,7 +362,8 @@ fn explain_entry(failure: &FailedEntry) -> Event {
     let is_root = failure.path == Path::new("");
     let path = if is_root { Path::new(".") } else { &failure.path };
     let path = display_path(path);
-    let why = &failure.error.message;
+    // The advice of `send` names an option that is always on here.
+    let why = failure.error.message.split(": `--allow-changing`").next().unwrap_or_default();
     match failure.error.reason {
         FailureReason::Vanished => {
             Event::Failed(ExitCode::VANISHED, format!("file has vanished: \"{path}\""))

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::error::{Error, ExitCode};
+use super::literals::Literals;
 use super::pattern::Pattern;
 
 /// Maximum number of files that the rules of the command, or of one directory, merge.
@@ -16,6 +17,10 @@ const MAX_RULE: usize = 8192;
 
 /// The long names of the rules.
 const NAMES: &str = "-exclude +include .merge :dir-merge Hhide Sshow Pprotect Rrisk !clear";
+
+/// What `-C` always excludes.
+const CVS_IGNORED: &str = "RCS SCCS CVS CVS.adm RCSLOG cvslog.* tags TAGS .make.state .nse_depinfo *~ #* .#* ,* _$* *$ *.old \
+    *.bak *.BAK *.orig *.rej .del-* *.a *.olb *.o *.obj *.so *.exe *.Z *.elc *.ln core .svn/ .git/ .hg/ .bzr/";
 
 /// Returns the content of a file with rules.
 pub(super) type Read<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
@@ -41,13 +46,23 @@ pub(super) enum Question {
 
 #[derive(Debug, Clone)]
 enum Rule {
-    Match(Arc<Match>),
+    Matches(Arc<Matches>),
     /// The name and the modifiers of a `dir-merge`, and the rules that it has read, the newest first.
     PerDirectory(Arc<(PathBuf, Vec<u8>)>, Vec<Rule>),
 }
 
+/// Consecutive rules with a pattern. Either all or none of them are [common](Filter::common).
+#[derive(Debug)]
+struct Matches {
+    list: Vec<Match>,
+    literals: Literals,
+}
+
 #[derive(Debug)]
 struct Match {
+    /// See [`Literals::text`].
+    literal: Option<Vec<u8>>,
+    is_common: bool,
     pattern: Pattern,
     /// The `DIR` of `DIR/***`.
     directory: Option<Pattern>,
@@ -62,7 +77,7 @@ struct Match {
     answers: [bool; 3],
 }
 
-/// Parses rules. The modifier `o` is ours: it marks the patterns of `--exclude` and `--include`.
+/// Parses rules. Two modifiers are ours: `o` marks the patterns of `--exclude` and `--include`, and `h` those of this machine.
 pub(super) struct Parser<'a> {
     filter: Filter,
     read: Read<'a>,
@@ -70,6 +85,8 @@ pub(super) struct Parser<'a> {
     dir: &'a Path,
     merged: usize,
     rules: Vec<Rule>,
+    /// The rules with a pattern that follow `rules`.
+    matches: Vec<Match>,
     is_cleared: bool,
     has_changed: bool,
 }
@@ -85,7 +102,8 @@ impl<'a> Parser<'a> {
         Filter { from0, delete_excluded, ..Filter::default() }.parser(Path::new(""), read)
     }
 
-    pub(super) fn finish(self) -> Filter {
+    pub(super) fn finish(mut self) -> Filter {
+        self.end_matches();
         Filter { rules: Arc::new(self.rules), ..self.filter }
     }
 
@@ -157,13 +175,14 @@ impl<'a> Parser<'a> {
             b'.' | b':' => (b"/psrx+-Cenw", b""),
             b'!' if own.is_empty() && text.is_none() => {
                 self.rules = Vec::new();
+                self.matches = Vec::new();
                 self.is_cleared = true;
                 return Ok(());
             }
             _ => return wrong(ExitCode::USAGE, "is unknown: see FILTER RULES in `man rsync`"),
         };
         let is_merge = matches!(kind, b'.' | b':');
-        let passed_on = inherited.iter().filter(|letter| b"/psr".contains(letter));
+        let passed_on = inherited.iter().filter(|letter| b"/psrh".contains(letter));
         let modifiers: Vec<_> = own.iter().chain(side).chain(passed_on).copied().collect();
         let has = |letter| modifiers.contains(&letter);
         if !own.iter().all(|letter| allowed.contains(letter))
@@ -171,17 +190,23 @@ impl<'a> Parser<'a> {
             || has_any(inherited, b"sr") && (has_any(own, b"sr") || !side.is_empty())
         {
             return wrong(ExitCode::USAGE, "has an invalid modifier: see FILTER RULES in `man rsync`");
-        } else if has(b'x') || has(b'C') && !is_merge {
+        } else if has(b'x') {
             return wrong(
                 ExitCode::UNSUPPORTED,
-                "of --filter has the modifier x or C, which Octopii does not support",
+                "of --filter has the modifier x, which Octopii does not support",
             );
+        } else if has(b'C') && !is_merge {
+            return if text.is_none() {
+                self.add_cvs_lists(&modifiers)
+            } else {
+                wrong(ExitCode::USAGE, "takes no pattern")
+            };
         }
         let Some(text) = text.filter(|text| !text.is_empty()).or(has(b'C').then_some(b".cvsignore")) else {
             return wrong(ExitCode::USAGE, "lacks its pattern");
         };
         if !is_merge {
-            self.rules.push(Rule::Match(Arc::new(self.compile(text, b"-HP".contains(&kind), &modifiers))));
+            self.add_match(self.compile(text, b"-HP".contains(&kind), &modifiers));
             return Ok(());
         }
         let name = Path::new(OsStr::from_bytes(text));
@@ -191,7 +216,38 @@ impl<'a> Parser<'a> {
         if kind == b'.' {
             return self.add_file(name, &modifiers);
         }
+        self.end_matches();
         self.rules.push(Rule::PerDirectory(Arc::new((name.to_owned(), modifiers)), Vec::new()));
+        Ok(())
+    }
+
+    fn add_match(&mut self, rule: Match) {
+        if self.matches.last().is_some_and(|last| last.is_common != rule.is_common) {
+            self.end_matches();
+        }
+        self.matches.push(rule);
+    }
+
+    fn end_matches(&mut self) {
+        let mut list = std::mem::take(&mut self.matches);
+        if !list.is_empty() {
+            let literals = Literals::new(list.iter_mut().map(|rule| rule.literal.take()));
+            self.rules.push(Rule::Matches(Arc::new(Matches { list, literals })));
+        }
+    }
+
+    /// Adds the rules of `-C`. As in rsync, each end reads its own home and environment.
+    fn add_cvs_lists(&mut self, modifiers: &[u8]) -> Result<(), Error> {
+        // A `!` in these lists clears only them.
+        let mut own = self.filter.parser(self.dir, self.read);
+        let modifiers = [modifiers, b"h"].concat();
+        own.add_all(CVS_IGNORED.as_bytes(), &[&modifiers[..], b"p"].concat())?;
+        let file = std::env::home_dir().map(|home| home.join(".cvsignore"));
+        if let Some(file) = file.filter(|file| file.is_file()) {
+            own.add_content(&file, std::fs::read(&file), &modifiers)?;
+        }
+        own.add_all(std::env::var_os("CVSIGNORE").unwrap_or_default().as_bytes(), &modifiers)?;
+        own.matches.into_iter().for_each(|rule| self.add_match(rule));
         Ok(())
     }
 
@@ -203,6 +259,8 @@ impl<'a> Parser<'a> {
         let protects = has(b'r') || !has(b's') && !self.filter.delete_excluded;
         let is_local = is_anchored && self.dir.has_root();
         Match {
+            literal: Literals::text(text).filter(|_| !has(b'!')),
+            is_common: !is_local && !has_any(modifiers, b"/h"),
             pattern: Pattern::new(text),
             directory: text.strip_suffix(b"/***").map(Pattern::new),
             start: if has(b'/') { Some(0) } else { is_local.then(|| prefix_len(self.dir)) },
@@ -241,6 +299,7 @@ impl<'a> Parser<'a> {
                         content => self.add_content(&file, content, modifiers)?,
                     }
                     self.has_changed |= has_any(modifiers, b"nC") && !inherited.is_empty();
+                    self.end_matches();
                     let mut own = std::mem::take(&mut self.rules);
                     if !std::mem::take(&mut self.is_cleared) && !has_any(modifiers, b"nC") {
                         own.extend_from_slice(inherited);
@@ -263,8 +322,10 @@ impl Filter {
 
     /// Returns the rules before the first one that depends on where the transfer is, or on the files there.
     pub(super) fn common(&self) -> Self {
-        let rules =
-            self.rules.iter().take_while(|rule| matches!(rule, Rule::Match(rule) if rule.start.is_none()));
+        let rules = self
+            .rules
+            .iter()
+            .take_while(|rule| matches!(rule, Rule::Matches(rules) if rules.list[0].is_common));
         Self { rules: Arc::new(rules.cloned().collect()), ..self.clone() }
     }
 
@@ -300,7 +361,7 @@ impl Filter {
             let subject = absolute.get(rule.start.unwrap_or(root.len())..).unwrap_or_default();
             rule.answers[question as usize] && rule.matches(subject, is_dir) != rule.is_negated
         };
-        decide(&self.rules, &is_match) == Some(true)
+        decide(&self.rules, &absolute, &is_match) == Some(true)
     }
 
     fn merge(&self, dir: &Path, is_due: &dyn Fn(&Path) -> bool, read: Read<'_>) -> Result<Self, Error> {
@@ -320,6 +381,7 @@ impl Filter {
             dir,
             merged: 0,
             rules: Vec::new(),
+            matches: Vec::new(),
             is_cleared: false,
             has_changed: false,
         }
@@ -344,10 +406,12 @@ impl Match {
     }
 }
 
-fn decide(rules: &[Rule], is_match: &dyn Fn(&Match) -> bool) -> Option<bool> {
+fn decide(rules: &[Rule], path: &[u8], is_match: &dyn Fn(&Match) -> bool) -> Option<bool> {
     rules.iter().find_map(|rule| match rule {
-        Rule::Match(rule) => is_match(rule).then_some(rule.is_exclude),
-        Rule::PerDirectory(_, rules) => decide(rules, is_match),
+        Rule::Matches(rules) => {
+            rules.literals.first(path, |at| is_match(&rules.list[at])).map(|at| rules.list[at].is_exclude)
+        }
+        Rule::PerDirectory(_, rules) => decide(rules, path, is_match),
     })
 }
 

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
@@ -101,8 +102,11 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error
     let Job { words, lists, mut sources, destination, is_pull, file_name } =
         Bincode::decode(job).map_err(unknown)?;
     let paths = sources.iter().chain([&destination]).cloned().collect();
-    let options =
+    let mut options =
         Options { paths, lists: Arc::new(Mutex::new(lists)), is_remote: true, ..Options::parse(&words)? };
+    for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir).filter(|_| !is_pull) {
+        *dir = expand_home(dir)?;
+    }
     let options = Arc::new(options);
     let mut receiver = None;
     if is_pull {
@@ -148,6 +152,16 @@ fn take(queue: &Queue, number: u64) -> Vec<Event> {
         }
     }
     answer.clone()
+}
+
+/// Expands a leading `~` or `~USER` in the value of an option.
+fn expand_home(typed: &OsStr) -> Result<OsString, Error> {
+    let mut names = Path::new(typed).iter();
+    let Some(first) = names.next().filter(|first| first.as_bytes().starts_with(b"~")) else {
+        return Ok(typed.to_owned());
+    };
+    let home = expand(first)?.pop().unwrap_or_else(|| first.to_owned());
+    Ok(Path::new(&home).join(names).into())
 }
 
 /// Lets the shell expand wildcards and a leading `~`, as it does for rsync. All other characters are quoted.

@@ -1,10 +1,13 @@
-//! What the destination keeps: backups, its old versions until the end, and its links to directories.
+//! What the destination keeps: backups, its old versions until the end, its inodes, its space for zeroes, and its links to directories.
 //!
 //! Each is a layer over the open destination, so the receiver renames and removes as always.
 
 mod backups;
+mod changed_pieces;
 mod delayed;
+pub(super) mod in_place;
 mod place;
+mod sparse;
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +18,9 @@ use octopii_vfs::DirHandle;
 
 use self::backups::Backups;
 use self::delayed::Delayed;
+use self::in_place::InPlace;
 use self::place::Place;
+use self::sparse::Sparse;
 use super::options::Options;
 
 /// Start of the names that are neither sent, backed up nor removed.
@@ -27,6 +32,7 @@ pub(super) struct Keep {
     place: Option<Arc<Place>>,
     backups: Option<Arc<Backups>>,
     delayed: Option<Arc<Delayed>>,
+    pub(super) in_place: Option<Arc<InPlace>>,
 }
 
 impl Keep {
@@ -44,6 +50,13 @@ impl Keep {
         }
         if options.delay_updates && !options.dry_run {
             view = Arc::clone(keep.delayed.insert(Arc::new(Delayed::new(view)))) as _;
+        }
+        if options.inplace && !options.dry_run {
+            let layer = InPlace::new(view, keep.backups.clone(), options.sparse);
+            view = Arc::clone(keep.in_place.insert(Arc::new(layer))) as _;
+        }
+        if options.sparse {
+            view = Arc::new(Sparse(view));
         }
         Ok((keep, view))
     }

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::fs::OFlags;
 
 use super::error::{Error, ExitCode};
+use super::links;
 
 /// Maximum size of all lists and rule files of a run, in bytes.
 pub(super) const MAX_LISTS: usize = 128 << 20;
@@ -49,6 +51,7 @@ options! {
         delete_before "delete-before"  delete_excluded "delete-excluded"  force "force"  ignore_errors "ignore-errors"
         prune_empty_dirs "prune-empty-dirs m"  from0 "from0 0"  ignore_missing_args "ignore-missing-args"
         backup "backup b"  delay_updates "delay-updates"  remove_source_files "remove-source-files"
+        inplace "inplace"  sparse "sparse S"  cvs_exclude "cvs-exclude C"  insecure_links "insecure-links"
         dry_run "dry-run n"  mkpath "mkpath"  compress "compress z"  list_only "list-only"
         quiet "quiet q"  stats "stats"  progress "progress"  eight_bit_output "8-bit-output 8"
         msgs2stderr "msgs2stderr"  help "help"  version "version V"  ipv4 "ipv4 4"  ipv6 "ipv6 6"
@@ -111,7 +114,7 @@ pub(super) enum Rule {
 }
 
 /// Options that change nothing here, because the result is the same or safer.
-const ACCEPTED: &str = "sparse S whole-file W secluded-args protect-args s partial fsync preallocate fuzzy y \
+const ACCEPTED: &str = "whole-file W secluded-args protect-args s partial fsync preallocate fuzzy y \
     inc-recursive i-r blocking-io motd old-compress new-compress";
 const ACCEPTED_WITH_VALUE: &str = "temp-dir T compress-threads zt skip-compress checksum-choice cc \
     checksum-seed block-size B outbuf max-alloc";
@@ -215,13 +218,31 @@ impl Options {
         Ok(options)
     }
 
+    /// Returns what the report of a wrong command line needs.
+    pub(super) fn of_log(words: &[OsString]) -> Self {
+        let mut options = Self::default();
+        let mut words = words.iter().take_while(|word| *word != "--");
+        while let Some(word) = words.next() {
+            options.insecure_links |= word == "--insecure-links";
+            if word == "--log-file" {
+                options.log_file = words.next().cloned();
+            } else if let Some(path) = word.as_bytes().strip_prefix(b"--log-file=") {
+                options.log_file = Some(OsStr::from_bytes(path).to_owned());
+            }
+        }
+        options
+    }
+
     /// Returns the content of a list or rule file on the machine of the command. `-` is standard input. The command
     /// reads each file once, before the login, and the host gets the same content.
     pub(super) fn read(&self, name: &OsStr) -> io::Result<Vec<u8>> {
         let mut lists = self.lists.lock();
         if !lists.contains_key(name) && !self.is_remote {
-            let file: Box<dyn Read> =
-                if name == "-" { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(name)?) };
+            let file: Box<dyn Read> = if name == "-" {
+                Box::new(io::stdin())
+            } else {
+                Box::new(links::open_file(self, name.as_ref(), OFlags::RDONLY)?)
+            };
             let mut content = Vec::new();
             let room = MAX_LISTS - lists.values().map(Vec::len).sum::<usize>();
             if file.take(room as u64 + 1).read_to_end(&mut content)? > room {
@@ -253,6 +274,12 @@ impl Options {
         let can_repeat = self.times && !self.ignore_times && !self.delay_updates;
         self.delete_before
             || self.delete && can_repeat && !(self.delete_delay || self.delete_after || self.backup)
+    }
+
+    /// Returns whether a further round can follow the removal of the moved sources. It would remove their copies with `--delete`, and
+    /// could replace a backup.
+    pub(super) fn may_move_in_rounds(&self) -> bool {
+        self.remove_source_files && !(self.delete || self.backup || self.delay_updates)
     }
 
     pub(super) fn time_limit(&self) -> Option<Duration> {
@@ -378,6 +405,9 @@ impl Options {
             () if self.delete && !self.dirs => "--delete needs -r or -d",
             () if self.backup_dir.is_none() && self.suffix.is_empty() => {
                 "an empty --suffix needs --backup-dir"
+            }
+            () if self.inplace && (self.delay_updates || self.partial_dir.is_some()) => {
+                "--inplace cannot be used with --delay-updates or --partial-dir"
             }
             () if self.link_dest.len() > 20 => "--link-dest can be given at most 20 times",
             () if self.files_from.is_some() && self.paths.len() != 2 => {

@@ -1,21 +1,21 @@
 //! Everything that a run prints, in rsync's form, and its exit code.
 
 mod format;
+pub(super) mod messages;
 
-use std::fs::File;
-use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use self::format::{Format, escape, now};
+use self::format::{Format, escape};
+use self::messages::Messages;
+use super::change::NOT_COPIED;
 use super::change::{Change, Counts, Item, Progress, Totals};
 use super::ends::Event;
 use super::error::{Error, ExitCode};
 use super::flags::{Class, Flags};
 use super::options::Options;
 use super::paths::Paths;
-use crate::exit::one_line;
 use crate::output::log::{LAST_WAIT, STDERR};
 use crate::output::{write, write_error};
 
@@ -23,7 +23,7 @@ pub(super) struct Printer {
     options: Arc<Options>,
     format: Format,
     destination: Vec<u8>,
-    log: Option<File>,
+    messages: Messages,
     /// See [`Event::Renamed`].
     source_name: Option<Vec<u8>>,
     totals: Totals,
@@ -32,32 +32,24 @@ pub(super) struct Printer {
     progress: Progress,
     transferred: u64,
     shows_progress: bool,
-    code: Option<ExitCode>,
 }
 
 impl Printer {
     pub(super) fn new(options: &Arc<Options>, paths: &Paths) -> Result<Self, Error> {
-        let open = |path: &std::ffi::OsString| {
-            let log = File::options().append(true).create(true).open(path);
-            log.map_err(|e| {
-                Error::new(ExitCode::FILE_IO, format!("cannot open the log {}: {e}", path.display()))
-            })
-        };
         let destination = paths.destination.as_bytes();
         let mut printer = Self {
             options: Arc::clone(options),
             format: Format::new(options, paths)?,
             destination: escape(destination.strip_suffix(b"/").unwrap_or(destination), options),
-            log: options.log_file.as_ref().map(open).transpose()?,
+            messages: Messages::open(options)?,
             source_name: None,
             totals: Totals::default(),
             started: Instant::now(),
             progress: Progress::default(),
             transferred: 0,
             shows_progress: false,
-            code: None,
         };
-        printer.log(if paths.is_pull { b"receiving file list" } else { b"building file list" });
+        printer.messages.log(if paths.is_pull { b"receiving file list" } else { b"building file list" });
         if options.level("flist") > 0 && options.dirs && (options.recursive || !options.list_only) {
             // These options make rsync read the whole list first.
             let Options { delete_before, delete_after, delay_updates, prune_empty_dirs, .. } = **options;
@@ -86,10 +78,17 @@ impl Printer {
                 let path = escape(path.strip_prefix(b"./").unwrap_or(path), &self.options);
                 self.created(&[format!("created {count} director{end} for ").as_bytes(), &path].concat());
             }
-            Event::Change(Change::Warning(why)) => self.warn(&format!("octopii rsync: {}", one_line(&why))),
+            Event::Change(Change::Warning(why)) => {
+                self.end_progress();
+                self.messages.warn(&why);
+            }
             Event::Change(Change::Notice(text)) => {
-                let line = escape(text.as_bytes(), &self.options);
-                self.log(&line);
+                let line = match self.source_name.as_ref().filter(|_| text.starts_with(NOT_COPIED)) {
+                    Some(name) => [NOT_COPIED.as_bytes(), b" \"", name, b"\""].concat(),
+                    None => text.into_bytes(),
+                };
+                let line = escape(&line, &self.options);
+                self.messages.log(&line);
                 self.line(&line);
             }
             Event::Change(Change::Error(why)) => self.fail(ExitCode::PARTIAL, &why),
@@ -107,25 +106,13 @@ impl Printer {
         }
     }
 
-    /// Prints an error.
     pub(super) fn fail(&mut self, code: ExitCode, why: &str) {
-        // The code can come from the host.
-        let code = if code == ExitCode::SUCCESS { ExitCode::PROTOCOL } else { code };
-        self.code = self.code.into_iter().chain([code]).min_by_key(ExitCode::rank);
-        // Tools recognize the line of a vanished file by its beginning.
-        let prefix = if code == ExitCode::VANISHED { "" } else { "octopii rsync: " };
-        self.warn(&format!("{prefix}{}", one_line(why)));
-    }
-
-    fn warn(&mut self, line: &str) {
         self.end_progress();
-        STDERR.line(line);
-        STDERR.drain(LAST_WAIT);
-        self.log(line.as_bytes());
+        self.messages.fail(code, why);
     }
 
     fn created(&mut self, line: &[u8]) {
-        self.log(line);
+        self.messages.log(line);
         if self.options.level("name") > 0 || self.format.is_itemizing {
             self.line(line);
         }
@@ -134,7 +121,7 @@ impl Printer {
     /// Returns the exit code.
     pub(super) fn finish(&mut self) -> u8 {
         write_error().inspect(|failure| self.fail(ExitCode::DIAGNOSTICS, &failure.to_string()));
-        self.code.unwrap_or(ExitCode::SUCCESS).0
+        self.messages.finish()
     }
 
     fn item(&mut self, mut item: Item) {
@@ -144,8 +131,10 @@ impl Printer {
             item.path = [if name.is_empty() { b"." } else { &name[..] }, slash].concat();
         }
         self.transferred += u64::from(item.flags.is_transfer());
-        if let Some(line) = self.log.as_ref().and_then(|_| self.format.logged(&item)) {
-            self.log(&line);
+        if self.options.log_file.is_some()
+            && let Some(line) = self.format.logged(&item)
+        {
+            self.messages.log(&line);
         }
         if let Some(line) = self.format.printed(&item) {
             self.line(&line);
@@ -155,7 +144,7 @@ impl Printer {
     fn show_progress(&mut self, is_last: bool) {
         let Progress { done_bytes: done, found_bytes: all, done_entries: settled, found_entries: found } =
             self.progress;
-        let done = if is_last && self.code.is_none() { all } else { done };
+        let done = if is_last && !self.messages.has_failed() { all } else { done };
         let elapsed = self.started.elapsed();
         let rate = done as f64 / elapsed.as_secs_f64();
         let left = if is_last {
@@ -245,9 +234,9 @@ impl Printer {
         );
         if self.options.level("stats") > 0 {
             self.line(text.as_bytes());
-            text.lines().filter(|line| !line.is_empty()).for_each(|line| self.log(line.as_bytes()));
+            text.lines().filter(|line| !line.is_empty()).for_each(|line| self.messages.log(line.as_bytes()));
         } else {
-            self.log(
+            self.messages.log(
                 format!("sent {sent} bytes  received {received} bytes  total size {listed_bytes}").as_bytes(),
             );
         }
@@ -260,15 +249,6 @@ impl Printer {
         } else if !self.options.quiet {
             self.end_progress();
             write(&[line, b"\n"].concat());
-        }
-    }
-
-    fn log(&mut self, line: &[u8]) {
-        let Some(log) = &mut self.log else { return };
-        let start = format!("{} [{}] ", now(), std::process::id());
-        if let Err(e) = log.write_all(&[start.as_bytes(), line, b"\n"].concat()) {
-            self.log = None;
-            self.fail(ExitCode::DIAGNOSTICS, &format!("cannot write to the log: {e}"));
         }
     }
 }

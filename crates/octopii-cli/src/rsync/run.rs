@@ -84,6 +84,7 @@ pub(super) async fn run(
         launch: paths::launch(&options)?,
         program: paths::login_program(&options),
         may_upload: true,
+        time_limit: options.time_limit(),
         transport: transport()?,
         retries,
     };

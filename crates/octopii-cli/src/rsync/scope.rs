@@ -76,6 +76,10 @@ pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
     if options.backup && options.backup_dir.is_none() && options.delete && !options.delete_excluded {
         parser.add(&[b"P *", options.suffix.as_bytes()].concat(), b"")?;
     }
+    if options.cvs_exclude {
+        parser.add(b":C", b"")?;
+        parser.add(b"-C", b"")?;
+    }
     Ok(parser.finish())
 }
 

@@ -89,9 +89,9 @@ impl Source {
     }
 
     /// Removes the sources that have a copy. Call it only when all copies have their final names, and no further
-    /// attempt follows: with `--delete`, it would remove the copies too.
-    pub(super) fn remove_stored(&self) {
-        self.removal.run(&|why| self.tree.errors.once(why));
+    /// attempt with `--delete` follows, which would remove the copies too. Returns whether it has removed any.
+    pub(super) fn remove_stored(&self) -> bool {
+        self.removal.run(&|why| self.tree.errors.once(why))
     }
 
     fn is_moving(&self) -> bool {
@@ -145,7 +145,13 @@ impl VfsDir for Source {
         if path == Path::new("") && self.tree.options.delay_updates {
             self.removal.forget();
         }
-        let found = self.find(path).inspect_err(|e| self.tree.errors.note(e))?;
+        let found = match self.find(path) {
+            // An argument that an earlier round has moved.
+            Err(e) if e.kind() == io::ErrorKind::NotFound && self.removal.has_removed() => {
+                return Err(io::Error::other(ViewError::Hidden));
+            }
+            found => found.inspect_err(|e| self.tree.errors.note(e))?,
+        };
         if self.shows_only_hard_links.load(Ordering::Relaxed) && !found.is_dir() && found.status.links == 1 {
             return Err(io::Error::other(ViewError::Hidden));
         }
@@ -153,6 +159,11 @@ impl VfsDir for Source {
             self.removal.note_listed(path, found.real(self.in_tree(path)), &found.unfollowed);
         }
         let mut status = found.status;
+        if found.is_dir()
+            && let Some(earlier) = self.removal.earlier_time(&status.attributes)
+        {
+            status.attributes.modified = earlier;
+        }
         if !self.tree.options.hard_links {
             status.links = 1;
         }

@@ -67,6 +67,9 @@ const SCRIPT: &str = r#"
 /// Variable with the home directory of the login, where the remote side runs as another user.
 pub(crate) const LOGIN_HOME: &str = "OCTOPII_LOGIN_HOME";
 
+/// See [`as_words`].
+pub(super) const JOINED: i32 = 113;
+
 /// How the login shell starts the remote side.
 #[derive(Clone)]
 pub(crate) enum Launch {
@@ -87,6 +90,14 @@ pub(super) fn command(launch: &Launch, task: Task, transport: Transport) -> Stri
         }
         Launch::Program(line) => format!("{line} remote {protocol}"),
     }
+}
+
+/// Returns the same command for a program that starts its arguments without a shell, as `docker exec` does.
+///
+/// A program that joins the words for a shell, as ssh does, would run a garbled line. That ends with [`JOINED`] first.
+pub(super) fn as_words(command: &str) -> [String; 4] {
+    let line = format!(r#": ; [ "$0" = octopii ] || exit {JOINED}; {command}"#);
+    ["/bin/sh", "-c", &line, "octopii"].map(str::to_owned)
 }
 
 fn script(transport: Transport, protocol: u32) -> String {

@@ -15,9 +15,11 @@ use super::address::{HostPath, names_file};
 use super::bootstrap::{self, Dialogue, Launch, Step, open_own_binary};
 use super::channel::{Channel, unexpected};
 use super::message::{Message, Request, Started, Task};
+use super::process::Ending;
 use super::process::{Process, Program};
 use crate::args::Transport;
 use crate::exit::Failure;
+use crate::exit::Kind;
 use crate::files::{Measured, measure};
 use crate::output::{Output, bytes};
 use crate::released_text::is_missing_path;
@@ -55,6 +57,8 @@ pub(crate) struct Hosts {
     /// The command that logs in, as a line of the shell.
     pub(crate) program: OsString,
     pub(crate) may_upload: bool,
+    /// Longest silence of a host during its login, if the user has set one.
+    pub(crate) time_limit: Option<Duration>,
     pub(crate) transport: Transport,
     /// Maximum number of consecutive logins that fail after a lost connection.
     pub(crate) retries: u32,
@@ -67,6 +71,7 @@ pub(super) struct Logins {
     /// The command for the login shell.
     command: String,
     may_upload: bool,
+    time_limit: Option<Duration>,
     output: Output,
     executor: Executor,
     in_progress: Semaphore,
@@ -80,6 +85,13 @@ pub(super) struct Login {
     pub(super) process: Process,
     pub(super) channel: Channel<BufReader<ChildStdout>, ChildStdin>,
     pub(super) started: Started,
+}
+
+/// A login that has not reached the script.
+struct FailedLogin {
+    failure: Failure,
+    /// `None` unless the program has run and failed.
+    ending: Option<Ending>,
 }
 
 /// Why the dialogue after a login has failed.
@@ -106,6 +118,7 @@ impl Logins {
             transport: hosts.transport,
             command: bootstrap::command(&hosts.launch, hosts.task, hosts.transport),
             may_upload: hosts.may_upload,
+            time_limit: hosts.time_limit,
             output,
             executor,
             in_progress: Semaphore::new(MAX_LOGINS),
@@ -146,7 +159,7 @@ impl Logins {
             Ok(()) => {
                 let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
                 let sent = channel.send(&Message::Start(request)).await;
-                match sent.and(channel.receive(ANSWER_TIMEOUT).await) {
+                match sent.and(channel.receive(self.answer_timeout()).await) {
                     Ok(Message::Started(started)) => return Ok(Login { process, channel, started }),
                     Ok(Message::Failed(reason)) => {
                         drop(channel);
@@ -158,6 +171,9 @@ impl Logins {
                 }
             }
         };
+        if let Obstacle::Io(error) | Obstacle::Upload(error) = &obstacle {
+            self.check_time(&login, error)?;
+        }
         let ending = process.end().await;
         let why = match obstacle {
             Obstacle::Io(e) => {
@@ -179,47 +195,63 @@ impl Logins {
     async fn log_in(&self, login: &str) -> Result<(Process, Dialogue, Step), Failure> {
         let _permit = self.in_progress.acquire().await.map_err(Failure::failed)?;
         // Several hosts log in at once, without questions. Those that need an answer then take turns.
-        let mut outcome = self.attempt(login, self.terminal.is_none()).await;
-        if let (Err((_, true)), Some(terminal)) = (&outcome, &self.terminal) {
-            let _turn = terminal.lock().await;
-            outcome = self.attempt(login, true).await;
-        }
-        outcome.map_err(|(failure, _)| failure)
+        let line = std::slice::from_ref(&self.command);
+        let FailedLogin { failure, ending } = match self.attempt(login, line, self.terminal.is_none()).await {
+            Ok(started) => return Ok(started),
+            Err(failed) => failed,
+        };
+        let second = match (ending, &self.terminal) {
+            (Some(ending), Some(terminal)) if ending.needs_answer() => {
+                let _turn = terminal.lock().await;
+                self.attempt(login, line, true).await
+            }
+            (Some(ending), _) if !self.program.is_openssh() && ending.may_lack_shell() => {
+                self.attempt(login, &bootstrap::as_words(&self.command), true).await
+            }
+            _ => return Err(failure),
+        };
+        second.map_err(|second| match second.ending.as_ref().and_then(Ending::code) {
+            Some(bootstrap::JOINED) => failure,
+            _ => second.failure,
+        })
     }
 
-    /// After a failure, also returns whether an answer of the user can avoid it.
     async fn attempt(
         &self,
         login: &str,
+        words: &[String],
         may_ask: bool,
-    ) -> Result<(Process, Dialogue, Step), (Failure, bool)> {
+    ) -> Result<(Process, Dialogue, Step), FailedLogin> {
         let program = self.program.clone();
         let name = login.to_owned();
         let persists = self.executor.blocking(move || program.setting(&name, "controlpersist"));
         let persists =
             timeout(ANSWER_TIMEOUT, persists).await.ok().flatten().is_some_and(|time| time != "no");
-        let spawned = self.program.spawn(login, &self.command, may_ask, persists);
-        let (process, stdout, stdin) =
-            spawned.map_err(|e| (Failure::failed(format!("cannot run ssh: {e}")), false))?;
+        let spawned = self.program.spawn(login, words, may_ask, persists);
+        let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
+            failure: Failure::failed(format!("cannot run ssh: {e}")),
+            ending: None,
+        })?;
         let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
         let showing = async {
             tokio::time::sleep(SHOW_MESSAGES).await;
             process.show_messages(self.output.interactive());
-            tokio::time::sleep(LOGIN_TIMEOUT).await;
+            tokio::time::sleep(self.time_limit.unwrap_or(LOGIN_TIMEOUT)).await;
         };
         let first = tokio::select! {
             first = dialogue.next() => first,
-            () = showing => Err(io::Error::other(format!("no answer for {LOGIN_TIMEOUT:?}"))),
+            () = showing => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {LOGIN_TIMEOUT:?}"))),
         };
         process.show_messages(false);
         let error = match first {
             Ok(step) => return Ok((process, dialogue, step)),
             Err(error) => error,
         };
+        self.check_time(login, &error).map_err(|failure| FailedLogin { failure, ending: None })?;
         drop(dialogue);
         let ending = process.end().await;
         let reason = ending.reason(&error);
-        let failure = match ending.status.and_then(|status| status.code()) {
+        let failure = match ending.code() {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Failure::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
@@ -230,7 +262,21 @@ impl Logins {
                 self.program.0.display()
             )),
         };
-        Err((failure, ending.needs_answer()))
+        Err(FailedLogin { failure, ending: Some(ending) })
+    }
+
+    fn answer_timeout(&self) -> Duration {
+        self.time_limit.map_or(ANSWER_TIMEOUT, |limit| limit + SHOW_MESSAGES)
+    }
+
+    fn check_time(&self, login: &str, error: &io::Error) -> Result<(), Failure> {
+        if self.time_limit.is_some() && error.kind() == io::ErrorKind::TimedOut {
+            return Err(Failure::new(
+                Kind::Unknown,
+                format!("{login} has not answered within the --timeout"),
+            ));
+        }
+        Ok(())
     }
 
     /// Answers the script until the remote side runs.
@@ -242,11 +288,12 @@ impl Logins {
             self.binary.get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?))).await;
         let binary = *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
         dialogue.name(binary).await?;
-        let system = match timeout(ANSWER_TIMEOUT, dialogue.next()).await.map_err(io::Error::from)?? {
-            Step::Ready => return Ok(()),
-            Step::Absent(system) => system,
-            Step::Which => return Err(unexpected().into()),
-        };
+        let system =
+            match timeout(self.answer_timeout(), dialogue.next()).await.map_err(io::Error::from)?? {
+                Step::Ready => return Ok(()),
+                Step::Absent(system) => system,
+                Step::Which => return Err(unexpected().into()),
+            };
         if system != bootstrap::own_system() {
             return Err(Obstacle::Missing(format!("this program does not run on {system}")));
         }

@@ -84,5 +84,7 @@ pub(crate) fn private_dir() -> io::Result<TempDir> {
     // A starting node syncs several files. In memory, that takes no time, and works beside a full disk.
     let others =
         [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()].into_iter().chain(std::env::home_dir());
+    // A bare chroot has none of these.
+    let others = others.chain(["/".into()]);
     others.fold(create("/dev/shm".as_ref()), |created, base| created.or_else(|_| create(&base)))
 }

@@ -31,6 +31,9 @@ const OPENSSH_OPTIONS: [&str; 5] =
 const NEEDS_ANSWER: [&str; 3] =
     ["Permission denied", "Host key verification failed", "authentication failures"];
 
+/// Messages of programs that have taken a whole line for the name of a program. Not all of them exit as a shell does.
+const NOT_STARTED: [&str; 3] = ["executable file", "no such file or directory", "name too long"];
+
 /// Maximum number and length of the kept lines of standard error.
 const MAX_LINES: usize = 40;
 const MAX_LINE: u64 = 1024;
@@ -85,12 +88,12 @@ impl Program {
             .is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
     }
 
-    /// Runs `script` on a host. Without `may_ask`, OpenSSH fails instead of asking a question. `persists` is
+    /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question. `persists` is
     /// whether a connection that it opens for sharing continues in the background.
     pub(super) fn spawn(
         &self,
         login: &str,
-        script: &str,
+        words: &[String],
         may_ask: bool,
         persists: bool,
     ) -> io::Result<(Process, ChildStdout, ChildStdin)> {
@@ -109,7 +112,7 @@ impl Program {
                     .env("SSH_ASKPASS", "false");
             }
         }
-        command.args([login, script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.arg(login).args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
         let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
@@ -198,6 +201,16 @@ impl Ending {
     /// Returns whether the login could succeed if it may ask the user.
     pub(super) fn needs_answer(&self) -> bool {
         NEEDS_ANSWER.iter().any(|words| self.messages.contains(words))
+    }
+
+    pub(super) fn code(&self) -> Option<i32> {
+        self.status?.code()
+    }
+
+    /// Returns whether the program may have failed because it has no shell for the line.
+    pub(super) fn may_lack_shell(&self) -> bool {
+        let messages = self.messages.to_lowercase();
+        matches!(self.code(), Some(126 | 127)) || NOT_STARTED.iter().any(|words| messages.contains(words))
     }
 
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.

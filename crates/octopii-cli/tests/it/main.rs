@@ -184,7 +184,7 @@ fn failed(output: &Output, code: i32, expected: &str) {
     let all = stderr(output);
     assert_eq!(output.status.code(), Some(code), "{all}");
     // Ignore warnings about a busy machine, the events of a node, and the parts that the error sums up.
-    let asides = ["WARN", "octopii: warning: ", " event=", "octopii: failed: "];
+    let asides = ["WARN", "octopii: warning: ", " event=", "octopii: failed: ", "rsync error: "];
     let mut lines = all.lines().filter(|line| !asides.iter().any(|aside| line.contains(aside)));
     let line = lines.next().unwrap_or_default();
     assert!(line.contains(expected), "{expected:?} is not in {line:?}: {all}");

@@ -1,6 +1,7 @@
 //! `send`, `get` and `ls` with hosts. A script stands for ssh; `tests/files/ssh` tests the real one.
 
 mod as_typed;
+mod backups;
 mod overlap;
 mod rsync;
 mod telling;

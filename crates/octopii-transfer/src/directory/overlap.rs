@@ -3,7 +3,8 @@
 //!
 //! Paths prove nothing, because links, mounts and containers give a directory many of them. The sender therefore
 //! states *marks* of its directory and of those above it, and the receiver compares them with its own. It answers with
-//! the mark of the destination, which the sender looks for among the directories that it lists.
+//! the mark of the destination, which the sender looks for among the directories that it lists. Unless the transfer removes
+//! entries, that directory is only left out.
 //!
 //! The receiver does the check, so that one check serves every route.
 
@@ -21,6 +22,18 @@ use crate::{Digest, Exclude, FailureCode, TransferError, TransferPlan, display_p
 pub(crate) const UNKNOWN: u64 = 0;
 
 const IN_DESTINATION: &str = "the source is the destination, or lies inside it: choose another destination";
+
+/// What the sender knows about the destination, to leave it out of its own copy.
+#[derive(Debug)]
+pub(crate) enum OwnCopy {
+    /// Its mark takes a round trip. Only a directory with this name is worth the wait.
+    Named(Vec<u8>),
+    Marked(u64),
+}
+
+pub(crate) fn advise_of_own_copy(path: &Path) {
+    tracing::warn!(target: "octopii::advice", "{} is the destination, and is left out of its own copy", display_path(path));
+}
 
 /// What the receiver knows about the place of the source.
 #[derive(Debug, Default)]
@@ -108,7 +121,7 @@ pub(crate) fn greet(
     // A mark that appears twice would tell the caller of a fetch that it has guessed a name above the share.
     let further = namesakes.iter().filter(|dir| !source.starts_with(dir)).filter_map(|dir| mark_at(vfs, dir));
     let marks: Vec<_> = own.into_iter().chain(further).take(MAX_MARKS).collect();
-    let whole = whole.take(MAX_MARKS - marks.len()).collect();
+    let whole = whole.filter(|_| plan.delete).take(MAX_MARKS - marks.len()).collect();
     let sends_digests = plan.exclude.protected().is_ok();
     (Greeting { reports_corrections: plan.on_corrected.is_some(), sends_digests, marks, whole }, if_earlier)
 }

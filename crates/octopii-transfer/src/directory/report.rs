@@ -1,8 +1,12 @@
 //! Counts of the outcomes of entries.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
+use crate::sender::changing::MIXED;
 use crate::{Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, TransferId, TreeReport};
 
 /// Numbers of entries by outcome.
@@ -34,6 +38,26 @@ impl PreviousAttempts {
         self.bytes += ledger.tally.stored_bytes;
         self.sent_bytes += ledger.sent_bytes;
         self.removed += ledger.tally.removed;
+    }
+}
+
+/// The files that were sent although they changed meanwhile, in all attempts.
+#[derive(Debug, Default)]
+pub(crate) struct MixedFiles(Mutex<BTreeSet<PathBuf>>);
+
+impl MixedFiles {
+    pub(crate) fn add(&self, path: &std::path::Path) {
+        let mut paths = self.0.lock();
+        if paths.len() < TreeReport::MAX_LISTED {
+            paths.insert(path.to_owned());
+        }
+    }
+
+    pub(crate) fn take_warnings(&self) -> impl Iterator<Item = FailedEntry> {
+        let paths = std::mem::take(&mut *self.0.lock());
+        paths
+            .into_iter()
+            .map(|path| FailedEntry { path, error: EntryError::new(FailureReason::Attributes, MIXED) })
     }
 }
 

@@ -52,6 +52,8 @@ pub(crate) async fn dispatch(
     outcomes: mpsc::Sender<(usize, SendOutcome)>,
 ) {
     let in_a_chain = match plan.topology {
+        // A peer that is bypassed gets its blocks from a second read.
+        _ if plan.takes_changing() => false,
         Topology::Direct => false,
         Topology::Chain => true,
         Topology::Auto if plan.node_id.is_some() => false,

@@ -19,6 +19,7 @@ use crate::receiver::status::status_registry::Registration;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::destination::{OpenDestination, Opened};
 use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
+use crate::receiver::write::layout::Layout;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{Announced, Resources};
@@ -169,7 +170,7 @@ async fn prepare(
     body: &OfferBody,
     about: Option<JournalHeader>,
     warnings: &Arc<Warnings>,
-    resources: Arc<Resources>,
+    mut resources: Arc<Resources>,
 ) -> Result<(Content, Acceptance, Option<Arc<RelayOffer>>), Refusal> {
     let refuse = |e: TransferError| {
         tracing::debug!(id = %offer.id, "cannot receive: {e}");
@@ -183,6 +184,9 @@ async fn prepare(
     let mut older = None;
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
+        if let Some(parents) = shared.parents(offer) {
+            Arc::make_mut(&mut resources).layout = parents.layout(offer, name);
+        }
         let name = decode_name(name);
         let vfs = &shared.resources.vfs;
         if let Some((size, extension)) = body.size.zip(body.extension)
@@ -340,7 +344,8 @@ async fn open(
 ) -> Result<Box<OpenDestination>, TransferError> {
     let announced = Announced {
         size: body.size,
-        stored: body.stored,
+        // With any other layout, only the content shows how much space it needs.
+        stored: if matches!(resources.layout, Layout::OfSource) { body.stored } else { Some(0) },
         block_size: body.block_size,
         attributes: body.extension.and_then(|extension| extension.attributes),
     };

@@ -13,6 +13,7 @@ use crate::receiver::relay::store::RelayStore;
 use crate::receiver::status::finished::FinishedFile;
 use crate::receiver::status::status_registry::Registry;
 use crate::receiver::write::existing_file::FailedSyncs;
+use crate::receiver::write::layout::Layout;
 use crate::receiver::write::memory_budget::MemoryBudget;
 use crate::receiver::write::storage::Resources;
 use crate::shared::Shared;
@@ -52,6 +53,9 @@ pub(crate) trait Parents: Send + Sync {
 
     /// Returns the disk space that the other running chunks of the same transfer can still take, in bytes.
     fn promised_space(&self, offer: &Offer) -> u64;
+
+    /// Returns the layout of the file that the policy has given this hidden name.
+    fn layout(&self, offer: &Offer, name: &str) -> Layout;
 
     /// Returns whether other files of the same transfer take disk space that can become free soon.
     fn may_free_space(&self, offer: &Offer) -> bool;
@@ -97,6 +101,7 @@ impl ReceiverState {
                 min_free_space: options.min_free_space,
                 promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
+                layout: Layout::OfSource,
             },
             registry,
             claims: Arc::default(),

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::changing::Tolerance;
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE};
@@ -99,9 +100,13 @@ impl StoredSource {
         let TransferPlan { resume, retries, digest, archive, .. } = *plan;
         let purpose = plan.purpose.clone();
         let name = plan.name.clone().unwrap_or_default();
+        let tolerance = plan.takes_changing().then(|| Tolerance::new(plan.on_mixed.clone()));
         let opening = move || {
             let source = source.open(&vfs)?;
-            let source = if archive { source.with_inode()? } else { source };
+            let mut source = if archive { source.with_inode()? } else { source };
+            if let Some(tolerance) = tolerance {
+                source.tolerate(tolerance);
+            }
             // Smaller content cannot be resumed. Content in memory can be resumed only by
             // retries of the same call.
             let resumes = resume && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);

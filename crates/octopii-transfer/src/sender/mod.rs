@@ -1,6 +1,7 @@
 //! Sending one chunk to one peer.
 
 pub(crate) mod block_source;
+pub(crate) mod changing;
 pub(crate) mod checkpoints;
 pub(crate) mod content;
 pub(crate) mod difference;

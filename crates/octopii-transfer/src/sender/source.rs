@@ -11,6 +11,7 @@ use bytes::Bytes;
 use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
 
+use super::changing::{MARGIN, OnChange, Tolerance, backdated};
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::zero_pages::zeroes;
@@ -76,6 +77,7 @@ pub(crate) struct DirFile {
     pub(crate) is_listed: bool,
     /// The file, if it is open already. Another one can have its name by now.
     pub(crate) opened: Option<FileHandle>,
+    pub(crate) on_change: OnChange,
 }
 
 /// An opened source. It can be read at any offset and any number of times. All functions block the thread.
@@ -91,6 +93,8 @@ pub(crate) struct OpenSource {
     sample: Option<Digest>,
     /// Whether a change can leave the time of the file as it is.
     has_coarse_time: bool,
+    fails_early: bool,
+    tolerance: Option<Tolerance>,
     buffers: Arc<Buffers>,
 }
 
@@ -136,7 +140,17 @@ impl OpenSource {
             modified.nanoseconds == 0 && age(modified) <= COARSE_TIME
         });
         let extension = Extension::default();
-        Self { content, size, extension, inode: None, sample: None, has_coarse_time, buffers: Arc::default() }
+        Self {
+            content,
+            size,
+            extension,
+            inode: None,
+            sample: None,
+            has_coarse_time,
+            fails_early: false,
+            tolerance: None,
+            buffers: Arc::default(),
+        }
     }
 
     /// Adds mode, time and sample for the offer.
@@ -165,6 +179,29 @@ impl OpenSource {
         Ok(self)
     }
 
+    /// Lets the file change while it is read.
+    pub(crate) fn tolerate(&mut self, tolerance: Tolerance) {
+        self.tolerance = Some(tolerance);
+        let plain = self.extension.attributes.as_mut().map(|(_, modified)| modified);
+        let archived = self.inode.as_mut().map(|inode| &mut inode.modified);
+        for modified in plain.into_iter().chain(archived).filter(|modified| age(**modified) < MARGIN) {
+            *modified = backdated(*modified);
+        }
+    }
+
+    /// Reports a change, or fails. A file that has become shorter lacks content that the receiver expects.
+    fn accept_change(&self) -> Result<(), TransferError> {
+        let (Some(tolerance), SourceContent::File { path, file, .. }) = (&self.tolerance, &self.content)
+        else {
+            return Err(self.changed());
+        };
+        if file.len().map_err(|error| unreadable(path, error))? < self.size {
+            return Err(self.changed());
+        }
+        tolerance.report(path);
+        Ok(())
+    }
+
     fn read_sample(&self) -> Result<Digest, TransferError> {
         sample(self.size, |offset, len| self.content_at(offset, len))
     }
@@ -175,13 +212,22 @@ impl OpenSource {
         let unreadable = |error| unreadable(&path, error);
         let open = || source.root.open(&source.path, OpenMode::Read).map_err(unreadable);
         let file = source.opened.clone().map_or_else(open, Ok)?;
-        let version = file.version().map_err(unreadable)?;
+        let mut version = file.version().map_err(unreadable)?;
+        let continues = source.on_change == OnChange::Continue { inode: version.inode };
+        if continues {
+            // A change since the announcement counts too.
+            version.modified_ns = source.modified_ns;
+        }
         let size = if source.is_listed { source.len } else { version.len };
         let stored = stored(&*file, size).map_err(unreadable)?;
         let content = SourceContent::File { target: path.clone(), path, file, version, stored };
-        let mut opened = Self { sample: source.sample, ..Self::new(content, size) };
+        let fails_early = source.on_change == OnChange::FailEarly;
+        let mut opened = Self { sample: source.sample, fails_early, ..Self::new(content, size) };
         if !source.is_listed {
             return Ok(opened.describe()?);
+        }
+        if continues {
+            return Ok(opened);
         }
         let is_same = (version.len, version.modified_ns) == (source.len, source.modified_ns);
         if is_same && size > SAMPLED && opened.sample.is_none() {
@@ -231,7 +277,7 @@ impl OpenSource {
             && now != *version
             && now.len <= self.size
         {
-            return Err(TransferError::SourceChanged(path.clone()));
+            self.accept_change()?;
         }
         Ok(content)
     }
@@ -452,10 +498,23 @@ impl BlockReader {
         Ok(Some(Block::new(offset, content, self.hasher.prefix())))
     }
 
-    /// Checks that the content is not a mix of two versions. The check is complete at the end of the content.
     fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
+        if self.source.tolerance.as_ref().is_some_and(Tolerance::is_mixed) {
+            return self.source.accept_change();
+        }
+        match self.check_one_version(block_size) {
+            Err(TransferError::SourceChanged(_)) => self.source.accept_change(),
+            checked => checked,
+        }
+    }
+
+    /// Checks that the content is not a mix of two versions. The check is complete at the end of the content.
+    fn check_one_version(&mut self, block_size: u32) -> Result<(), TransferError> {
         let source = &*self.source;
         let rest = self.source.size - self.offset;
+        if source.fails_early {
+            source.needs_second_read()?;
+        }
         if !source.is_in_last_part(self.offset) {
             return Ok(());
         }

@@ -9,6 +9,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use octopii_rpc::{Code, Status};
+use octopii_transfer::internal::MIXED;
 use octopii_transfer::{
     Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan, TreeReport,
 };
@@ -20,6 +21,9 @@ use super::message::{FetchProgress, FetchRequest, PURPOSE, Requested};
 
 /// Method that sends content to its caller, with the options of a transfer.
 pub(crate) const PULL: &str = "octopii.pull";
+/// The same, with [`TransferPlan::allow_changing`].
+pub(crate) const PULL_CHANGING: &str = "octopii.pull_changing";
+
 /// Method that reports changes in a shared directory.
 pub(crate) const WATCH: &str = "octopii.watch_shared";
 
@@ -42,8 +46,7 @@ pub(crate) struct PullRequest {
 
 /// The options of a plan that the sharing node acts on. The default is the behaviour of `octopii.fetch`.
 ///
-/// The encoding is released. Further options go behind it, and only if one of them is set: every release refuses a
-/// request with bytes left over, and so never ignores an option.
+/// The encoding is released. A further option needs a method of its own, so that no release ignores it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PullOptions {
     pub(crate) no_resume: bool,
@@ -207,6 +210,15 @@ impl Summary {
         Self { sent_bytes, resumed_bytes, failed, omitted, failures: failures.collect() }
     }
 
+    /// Adds the warning about a single file that has changed while it was read.
+    pub(super) fn set_mixed(&mut self) {
+        self.failures.push((ByteBuf::new(), FailureReason::Attributes.to_u16(), MIXED.to_owned()));
+    }
+
+    pub(super) fn is_mixed(&self) -> bool {
+        self.failures.iter().any(|(.., message)| message == MIXED)
+    }
+
     /// Completes the report of the receiver. Without a summary, it has only the entries of the manifest,
     /// and all stored bytes count as sent.
     pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport) {
@@ -232,6 +244,8 @@ impl Summary {
                 listed.iter_mut().find(|own| own.error.reason == error.reason && own.path == path)
             {
                 own.error = error;
+            } else if error.message == MIXED {
+                listed.push(FailedEntry { path, error });
             } else if unlisted > 0 && listed.len() < TreeReport::MAX_LISTED {
                 unlisted -= 1;
                 let at = listed.iter().take_while(|own| own.path < path).count();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
+use octopii_transfer::internal::MIXED;
 use octopii_transfer::internal::Retry;
 use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
 use octopii_transport::{Address, Executor};
@@ -16,7 +17,7 @@ use super::arrivals::{ArrivalState, Arrived, History};
 use super::error::FetchError;
 use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
 use super::peers::Peers;
-use super::pull::{PULL, PullEvent, PullRequest, Selected, Summary};
+use super::pull::{PULL, PULL_CHANGING, PullEvent, PullRequest, Selected, Summary};
 use super::request::{Fetch, Fetched};
 use super::turns::Claim;
 
@@ -213,6 +214,8 @@ impl Fetch {
         };
         if let Some(report) = &mut tree {
             Summary::complete(reports.summary.take(), report);
+        } else if reports.summary.as_ref().is_some_and(Summary::is_mixed) {
+            tracing::warn!(target: "octopii::advice", "{}: {MIXED}", octopii_transfer::display_path(&path));
         }
         let resumed = reports.latest.resumed;
         if resumed == bytes {
@@ -229,12 +232,15 @@ impl Fetch {
         reports: &mut Reports,
     ) -> Result<(), FetchError> {
         let rpc = &self.node.rpc;
-        let events = rpc.server_stream(peer, PULL, &request, LONGEST).await;
+        let method = if self.plan.allow_changing() { PULL_CHANGING } else { PULL };
+        let events = rpc.server_stream(peer, method, &request, LONGEST).await;
         let ended = match self.read(peer, events, |event| event, reports).await {
             Err(status) if status.code == Code::Unimplemented => {
                 // Only the options of the caller count.
                 request.options.no_resume = !self.plan.resume();
-                if let Some(option) = request.options.first_set() {
+                if let Some(option) =
+                    self.plan.allow_changing().then_some("allow-changing").or(request.options.first_set())
+                {
                     return Err(FetchError::unsupported(peer, option));
                 }
                 // Version 0.1.0 knows only fixed levels.

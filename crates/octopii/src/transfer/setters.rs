@@ -82,6 +82,9 @@ macro_rules! shared_setters {
             /// In a fetch, the peer must [allow it](super::SharedPath::archive). The peer can then create set-id
             /// programs and links to any path in the destination.
             archive() => set_archive(true);
+            /// Takes a file that a program keeps rewriting as it is read, with a warning. See
+            /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing). A fetch needs a peer of version 0.1.3.
+            allow_changing() => set_allow_changing(true);
             /// Removes everything from the receiver's directory that the source does not have. The receiver removes
             /// files last, and keeps its version of omitted and failed entries. Only for directories.
             ///

@@ -1,5 +1,9 @@
 //! The decision about one entry. It changes no file: the receiver carries its action out.
 
+use std::sync::Arc;
+
+use octopii::internal::RELEASE_MARKER;
+use octopii::internal::rules::Layout;
 use octopii::internal::rules::{Action, Basis, Decision, EntryFailure, Metadata};
 use octopii::transfer::FailureReason;
 
@@ -12,6 +16,7 @@ use super::survey::Survey;
 use super::{Destination, Pass, State, Waiting};
 use crate::rsync::change::Change;
 use crate::rsync::flags::{Class, Update};
+use crate::rsync::keep::in_place::InPlace;
 use crate::rsync::source::is_same_file;
 
 /// The decision about an entry that is neither a directory nor a further name. It is recorded only after the receiver has
@@ -22,6 +27,8 @@ pub(super) struct ContentDecision<'a> {
     key: Option<LinkKey>,
     /// Number of choices that have not worked.
     refused: usize,
+    /// Set if new content goes into the existing file.
+    in_place: Option<Arc<InPlace>>,
 }
 
 pub(super) enum Decided<'a> {
@@ -73,7 +80,24 @@ impl Destination {
             Name::First(key) => Some(key),
             Name::Only => None,
         };
-        Ok(Decided::Tentative(Box::new(ContentDecision { survey, key, refused: 0 })))
+        let in_place = self.in_place(state, &entry);
+        Ok(Decided::Tentative(Box::new(ContentDecision { survey, key, refused: 0, in_place })))
+    }
+
+    /// A write reaches all names of a file. One of them can be in a snapshot or a release, or be the only copy of a moved source.
+    fn in_place(&self, state: &State, entry: &Entry<'_>) -> Option<Arc<InPlace>> {
+        let options = &self.rules.options;
+        let keep = self.keep.lock();
+        let layer = keep.in_place.clone().filter(|_| entry.class == Class::File)?;
+        if entry.occupant_of_its_class()?.links <= 1 {
+            return Some(layer);
+        }
+        if !options.link_dest.is_empty() || options.remove_source_files {
+            return None;
+        }
+        let real = keep.behind_link(entry.path).unwrap_or_else(|| state.real_dir.join(entry.path));
+        let is_released = real.ancestors().any(|dir| dir.join(RELEASE_MARKER).exists());
+        (!is_released).then_some(layer)
     }
 
     /// In a pull, the host chooses the entries.
@@ -215,7 +239,8 @@ impl Decision for ContentDecision<'_> {
         let Survey { destination, entry, .. } = &self.survey;
         let state = &mut *destination.state.lock();
         if let Some(key) = self.key.take() {
-            let file = self.facts().file_after(self.choice());
+            let rewritten = self.in_place.as_ref().and(entry.occupant).map(|found| found.attributes.id);
+            let file = self.facts().file_after(self.choice()).or(rewritten);
             let first =
                 FirstName { entry: entry.number, path: entry.path.to_owned(), file, donor: self.donor() };
             state.hard_links.note_first(key, first);
@@ -258,8 +283,23 @@ impl ContentDecision<'_> {
     fn store(&self) -> Action {
         match self.survey.entry.node() {
             Some(node) => Action::Create { node, metadata: Some(self.metadata()) },
-            None => Action::Request { metadata: self.metadata(), basis: self.basis() },
+            None => self.request(),
         }
+    }
+
+    fn request(&self) -> Action {
+        let Survey { destination, entry, lookup, .. } = &self.survey;
+        let basis = self.basis();
+        let mut layout = if destination.rules.options.sparse { Layout::Sparse } else { Layout::OfSource };
+        let Some(in_place) = &self.in_place else {
+            return Action::Request { metadata: self.metadata(), basis, layout };
+        };
+        let rewrite = in_place.expect(entry.number, entry.path, self.survey.setter());
+        // The update of another name would change the pieces that this one relies on.
+        if entry.occupant.is_some_and(|found| found.links <= 1) {
+            layout = Layout::Behind(Arc::clone(&rewrite) as _);
+        }
+        Action::Request { metadata: lookup.metadata(entry.inode, rewrite), basis, layout }
     }
 
     /// Returns an older version under another path, so that only the differences from it travel.

@@ -7,6 +7,7 @@ use octopii::transfer::display_path;
 
 use super::entry::Entry;
 use super::metadata::MetadataRules;
+use crate::rsync::change::NOT_COPIED;
 use crate::rsync::flags::Class;
 use crate::rsync::options::Options;
 use crate::rsync::source::is_unsafe;
@@ -91,7 +92,7 @@ impl Skip {
             Self::New if entry.is_directory() => format!("not creating new directory \"{path}\""),
             Self::New => format!("not creating new file \"{path}\""),
             Self::Exists => format!("{path} exists"),
-            Self::NotCopied => format!("skipping non-regular file \"{path}\""),
+            Self::NotCopied => format!("{NOT_COPIED} \"{path}\""),
             Self::UnsafeLink => {
                 let target = display_path(OsStr::from_bytes(entry.target).as_ref());
                 format!("ignoring unsafe symlink \"{path}\" -> \"{target}\"")

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::place::Place;
 use super::{HIDDEN, is_hidden};
+use crate::rsync::links;
 use crate::rsync::names::is_acl;
 use crate::rsync::options::Options;
 
@@ -29,6 +30,12 @@ pub(super) struct Backups {
     /// Hashes of the real paths that look like backups and must stay: the copies of source files, and the backups of
     /// this run.
     taken: Mutex<BTreeSet<u64>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Way {
+    FurtherName,
+    Copy,
 }
 
 /// What the options of the run keep.
@@ -45,6 +52,14 @@ impl Backups {
     pub(super) fn new(place: Arc<Place>, options: &Options) -> io::Result<Self> {
         let resolve = |dir: &OsString| place.resolve(place.dir.clone(), dir.as_ref(), &mut Vec::new());
         let dir = options.backup_dir.as_ref().map(resolve).transpose()?;
+        if let Some((typed, dir)) = options.backup_dir.as_ref().zip(dir.as_ref()) {
+            let top = Path::new("/");
+            if links::resolve(options, &top.join(&place.dir).join(typed))?
+                .is_some_and(|allowed| allowed != top.join(dir))
+            {
+                return Err(links::replaced());
+            }
+        }
         let suffix = options.suffix.clone();
         let kept = KeptMetadata {
             user: options.owner,
@@ -76,8 +91,18 @@ impl Backups {
             || self.taken.lock().contains(&self.place.hasher.hash_one(real))
     }
 
+    /// Makes the backup of a file that keeps its inode.
+    pub(super) fn copy_before_write(&self, path: &Path) -> io::Result<()> {
+        self.with_backup(path, Way::Copy, |_| Ok(()))
+    }
+
     /// Makes the backup of `path`, and then calls `change` with whether the backup has taken the entry away.
-    fn with_backup(&self, path: &Path, change: impl FnOnce(bool) -> io::Result<()>) -> io::Result<()> {
+    fn with_backup(
+        &self,
+        path: &Path,
+        way: Way,
+        change: impl FnOnce(bool) -> io::Result<()>,
+    ) -> io::Result<()> {
         let top = &self.place.top;
         let real = self.place.real(path);
         let found = match top.status(&real) {
@@ -94,14 +119,14 @@ impl Backups {
         }
         // Not the kind of the cause: the receiver takes `NotFound` for a successful removal.
         let failed = |e| io::Error::other(format!("cannot make its backup: {e}"));
-        let is_moved = self.store(&real, &found, &backup).map_err(failed)?;
+        let is_moved = self.store(&real, &found, &backup, way).map_err(failed)?;
         taken.extend(backup.starts_with(&self.place.dir).then(|| self.place.hasher.hash_one(&backup)));
         change(is_moved)
             .or_else(|e| if is_moved { top.rename(&backup, &real, false).and(Err(e)) } else { Err(e) })
     }
 
     /// Returns whether the entry has lost its name, because it can have no second one.
-    fn store(&self, real: &Path, found: &Status, backup: &Path) -> io::Result<bool> {
+    fn store(&self, real: &Path, found: &Status, backup: &Path, way: Way) -> io::Result<bool> {
         let top = &self.place.top;
         let parent = backup.parent().unwrap_or(backup);
         let at = parent.join(format!("{HIDDEN}{:x}.new", self.place.hasher.hash_one(backup)));
@@ -110,8 +135,9 @@ impl Backups {
         self.place.distrust(real)?;
         // Only an empty directory gives way. Any other one fails the rename.
         let _ = top.remove_dir(backup);
-        let linked = top.create_hard_link(&at, real);
-        let is_copied = linked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices);
+        let linked = if way == Way::Copy { Ok(()) } else { top.create_hard_link(&at, real) };
+        let is_copied =
+            way == Way::Copy || linked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices);
         let is_moved = linked.is_err() && !is_copied;
         let copied = if is_copied { self.copy(real, found, &at) } else { Ok(()) };
         let stored = copied.and_then(|()| top.rename(if is_moved { real } else { &at }, backup, true));
@@ -200,7 +226,7 @@ impl vfs::DirLayer for Backups {
     }
 
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
-        self.with_backup(to, |_| self.inner().rename(from, to, replace))
+        self.with_backup(to, Way::FurtherName, |_| self.inner().rename(from, to, replace))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -208,6 +234,8 @@ impl vfs::DirLayer for Backups {
         if self.dir.is_none() && self.is_backup(path) {
             return self.inner().remove_file(path);
         }
-        self.with_backup(path, |is_free| if is_free { Ok(()) } else { self.inner().remove_file(path) })
+        self.with_backup(path, Way::FurtherName, |is_free| {
+            if is_free { Ok(()) } else { self.inner().remove_file(path) }
+        })
     }
 }

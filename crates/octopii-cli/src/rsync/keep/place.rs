@@ -10,8 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, RealVfs, Vfs, VfsDir};
 use parking_lot::{Mutex, RwLock};
 
-/// Maximum number of symbolic links in one lookup, as in Linux.
-const MAX_LINKS: usize = 40;
+use crate::rsync::links::MAX_LINKS;
 
 /// Ids of the symbolic links that this process has created or moved, in all its attempts. A host could lead anywhere
 /// with them, so nothing follows them.

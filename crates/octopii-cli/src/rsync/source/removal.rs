@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use octopii_vfs::Timestamp;
 use octopii_vfs::{Attributes, ExtendedAttributes, RealVfs, Vfs, VfsDir};
 use parking_lot::Mutex;
 use tempfile::SpooledTempFile;
@@ -29,6 +30,8 @@ pub(super) struct Removal {
     /// Records without an acknowledgement, the newer ones first. A skipped entry never gets one.
     listed: Mutex<[BTreeMap<OsString, Vec<u8>>; 2]>,
     acknowledged: Mutex<Option<io::Result<SpooledTempFile>>>,
+    /// The times of up to [`RECENT`] directories before their first removal, by device and inode.
+    times: Mutex<BTreeMap<(u64, u64), Timestamp>>,
 }
 
 impl Removal {
@@ -57,42 +60,66 @@ impl Removal {
         *self.acknowledged.lock() = None;
     }
 
-    /// Removes the acknowledged sources, and reports those that stay.
-    pub(super) fn run(&self, report: &dyn Fn(String)) {
-        let records = self.acknowledged.lock().take();
-        if let Some(Err(e)) = records.map(|records| remove_all(BufReader::new(records?), report)) {
+    pub(super) fn has_removed(&self) -> bool {
+        !self.times.lock().is_empty()
+    }
+
+    /// Returns the time that a directory had before this run removed from it.
+    pub(super) fn earlier_time(&self, dir: &Attributes) -> Option<Timestamp> {
+        self.times.lock().get(&dir.id).copied()
+    }
+
+    /// Removes the acknowledged sources, and reports those that stay. Returns whether it has removed any.
+    pub(super) fn run(&self, report: &dyn Fn(String)) -> bool {
+        let Some(records) = self.acknowledged.lock().take() else { return false };
+        let removed = records.and_then(|records| self.remove_all(BufReader::new(records), report));
+        removed.unwrap_or_else(|e| {
             report(format!(
                 "the sources stay, because their list in the temporary directory has failed: {e}"
             ));
-        }
+            false
+        })
     }
-}
 
-fn remove_all(mut records: BufReader<SpooledTempFile>, report: &dyn Fn(String)) -> io::Result<()> {
-    records.rewind()?;
-    while !records.fill_buf()?.is_empty() {
-        let mut listed = [[0; 8]; 2];
-        let mut path = Vec::new();
-        records.read_exact(listed.as_flattened_mut())?;
-        records.read_until(0, &mut path)?;
-        let path = Path::new(OsStr::from_bytes(path.strip_suffix(b"\0").ok_or(ErrorKind::UnexpectedEof)?));
-        match remove(path, listed) {
-            // Two arguments or attempts can have the same file.
-            Err(e) if e.kind() != ErrorKind::NotFound => report(format!("the source {path:?} stays: {e}")),
-            _ => {}
+    fn remove_all(
+        &self,
+        mut records: BufReader<SpooledTempFile>,
+        report: &dyn Fn(String),
+    ) -> io::Result<bool> {
+        records.rewind()?;
+        let mut has_removed = false;
+        while !records.fill_buf()?.is_empty() {
+            let mut listed = [[0; 8]; 2];
+            let mut path = Vec::new();
+            records.read_exact(listed.as_flattened_mut())?;
+            records.read_until(0, &mut path)?;
+            let path =
+                Path::new(OsStr::from_bytes(path.strip_suffix(b"\0").ok_or(ErrorKind::UnexpectedEof)?));
+            match self.remove(path, listed) {
+                // Two arguments or attempts can have the same file.
+                Err(e) if e.kind() != ErrorKind::NotFound => {
+                    report(format!("the source {path:?} stays: {e}"));
+                }
+                removed => has_removed |= removed.is_ok(),
+            }
         }
+        Ok(has_removed)
     }
-    Ok(())
-}
 
-fn remove(path: &Path, [listed, listed_change]: [[u8; 8]; 2]) -> io::Result<()> {
-    let dir = RealVfs.open_dir(path.parent().unwrap_or(path))?;
-    let name = Path::new(path.file_name().unwrap_or_default());
-    let [now, change] = version(path, &dir.attributes(name)?);
-    if now != listed || change != listed_change && ![change, listed_change].contains(&[0; 8]) {
-        return Err(io::Error::other("it has changed during the transfer: run the command again"));
+    fn remove(&self, path: &Path, [listed, listed_change]: [[u8; 8]; 2]) -> io::Result<()> {
+        let dir = RealVfs.open_dir(path.parent().unwrap_or(path))?;
+        let name = Path::new(path.file_name().unwrap_or_default());
+        let [now, change] = version(path, &dir.attributes(name)?);
+        if now != listed || change != listed_change && ![change, listed_change].contains(&[0; 8]) {
+            return Err(io::Error::other("it has changed during the transfer: run the command again"));
+        }
+        let before = dir.attributes(Path::new(""))?;
+        let mut times = self.times.lock();
+        if times.len() < RECENT {
+            times.entry(before.id).or_insert(before.modified);
+        }
+        dir.remove_file(name)
     }
-    dir.remove_file(name)
 }
 
 /// Returns a hash of the attributes, and the time of the last change, which also shows a write that hides its time.

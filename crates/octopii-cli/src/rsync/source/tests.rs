@@ -151,9 +151,9 @@ fn directories_add_their_own_rules() {
 fn unsupported_and_wrong_rules_are_refused() {
     let home = Home::new("s/ sided=H_a");
     fs::write(home.path("self"), format!(". {}", home.path("self").display())).unwrap();
-    let codes = ["-x_a", "-C", "a", "-", "!a", "Hr_a", ":!_a", ".s_@sided", "._@self", "._@missing"]
+    let codes = ["-x_a", "-C_a", "a", "-", "!a", "Hr_a", ":!_a", ".s_@sided", "._@self", "._@missing"]
         .map(|rule| home.scope(&format!("-r -f{rule} @s/")).unwrap_err().code.0);
-    assert_eq!(codes, [4, 4, 1, 1, 1, 1, 1, 1, 1, 11]);
+    assert_eq!(codes, [4, 1, 1, 1, 1, 1, 1, 1, 1, 11]);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 
 use super::errors::{Errors, is_left_out};
 use crate::rsync::filter::{Filter, Question};
+use crate::rsync::links;
 use crate::rsync::options::Options;
 use crate::rsync::scope::{Role, read_rules};
 
@@ -205,7 +206,7 @@ impl Tree {
         let (above, name) =
             if place.role == Role::Named { split(path) } else { (path.as_os_str(), OsStr::new("")) };
         // With the dot, a base that cannot be searched fails here.
-        let dir = RealVfs.open_dir(&place.base.join(".").join(above))?;
+        let dir = links::open_dir(&self.options, &place.base.join(".").join(above))?;
         let found = self.look(&dir, name.into(), place, &place.filter, path)?;
         let is_entered = place.role == Role::Content || place.role == Role::Named && self.options.recursive;
         Ok(Found { has_content: found.is_dir() && is_entered, ..found })

@@ -6,7 +6,7 @@ use super::*;
 fn a_missing_destination_in_the_source_is_refused_and_not_left() {
     let scene = Scene::new(&["web1"]);
     for flag in ["-n", "-r"] {
-        let output = scene.run(&["send", flag, "site", "web1:../../site/new/dir"]);
+        let output = scene.run(&["send", "--delete", flag, "site", "web1:../../site/new/dir"]);
         failed(&output, 1, "the destination is new/dir/site inside the source");
         assert!(!scene.path("site/new").exists());
     }
@@ -30,4 +30,26 @@ fn no_source_is_removed_with_the_copy_of_another_one() {
     }
     succeeded(&scene.run(&["send", "site/css", "srv", "web1:../../srv/copies", "--exclude", "copies/"]));
     assert_eq!(scene.text("srv/copies/css/main.css"), "css");
+}
+
+#[test]
+fn without_removals_the_destination_is_left_out_of_its_copy() {
+    for line in [
+        "send site web1:../../site/old",
+        "get --existing replace web1:../../site site/old/",
+        "rsync -a site site/old/",
+        "rsync -a site bin/ web1:../../site/old/",
+    ] {
+        let scene = Scene::new(&["web1"]);
+        scene.put("site/css/site/namesake", "kept");
+        scene.put("site/old/other", "");
+        for _ in 0..2 {
+            let output = scene.run(&Vec::from_iter(line.split(' ')));
+            succeeded(&output);
+            assert!(stderr(&output).contains("is left out of its own copy"), "{line}: {}", stderr(&output));
+            assert_eq!(scene.text("site/old/site/css/site/namesake"), "kept");
+            assert_eq!(scene.text("site/old/site/index.html"), "index");
+            assert!(!scene.path("site/old/site/old/site").exists(), "{line}");
+        }
+    }
 }

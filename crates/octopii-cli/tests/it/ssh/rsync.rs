@@ -3,13 +3,13 @@
 use super::*;
 
 /// The prefixes of source and destination in a local copy, a push and a pull. `web1` has the home `hosts/web1`.
-const WAYS: [(&str, &str); 3] = [("", ""), ("", "web1:../../"), ("web1:../../", "")];
+pub(super) const WAYS: [(&str, &str); 3] = [("", ""), ("", "web1:../../"), ("web1:../../", "")];
 
 fn scene() -> Scene {
     Scene::new(&["web1"])
 }
 
-fn rsync(scene: &Scene, line: &str) -> Output {
+pub(super) fn rsync(scene: &Scene, line: &str) -> Output {
     scene.run(&["rsync"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
@@ -72,7 +72,7 @@ fn exit_codes_are_those_of_rsync() {
 fn other_options_are_refused_before_a_login() {
     let scene = scene();
     for (words, code, named) in [
-        ("--inplace", 4, "--inplace"),
+        ("--fake-super", 4, "--fake-super"),
         ("-avUz", 4, " -U"),
         ("--write-batch=x", 4, "--write-batch"),
         ("--no-such", 4, "--no-such"),

@@ -241,6 +241,7 @@ mod tests {
             owner: None,
             sample: None,
             is_announced: false,
+            on_change: crate::sender::changing::OnChange::Fail,
         }
     }
 

@@ -34,6 +34,7 @@ use crate::directory::overlap::Overlap;
 use crate::directory::protocol::{Open, Verdict};
 use crate::receiver::partial::sweep::if_present;
 use crate::receiver::state::ReceiverState;
+use crate::receiver::write::layout::Layout;
 
 /// The changes of one transfer to its directory.
 pub(crate) struct Applier {
@@ -76,7 +77,7 @@ impl Applier {
     ) -> Self {
         Self {
             vfs: Arc::clone(&service.vfs),
-            requests: Requests::new(Arc::clone(service), to.limits.bytes, open.dry_run),
+            requests: Requests::new(Arc::clone(service), to.limits.bytes, &open),
             overlap: Arc::new(Overlap::of_origin(open.origin)),
             open,
             to,
@@ -145,8 +146,8 @@ impl Applier {
                 self.link_at_once(place, &original)?;
                 Verdict::Unchanged
             }
-            Action::Request { metadata, basis } => {
-                self.request(place, metadata, basis)?;
+            Action::Request { metadata, basis, layout } => {
+                self.request(place, metadata, basis, layout)?;
                 Verdict::Wanted
             }
             Action::Create { .. } | Action::LinkToEarlier { .. } | Action::LinkToExisting { .. }
@@ -219,6 +220,7 @@ impl Applier {
         place: &Place<'_>,
         metadata: Metadata,
         basis: Option<Basis>,
+        layout: Layout,
     ) -> Result<(), EntryFailure> {
         if self.open.dry_run && !self.conventions.predicts_space {
             return Ok(());
@@ -234,6 +236,7 @@ impl Applier {
             digest: listed.digest(),
             metadata,
             has_grown: false,
+            layout,
             basis,
         };
         self.requests.request(place.root, listed.number, file, freed)

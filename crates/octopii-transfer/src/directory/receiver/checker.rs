@@ -20,6 +20,7 @@ use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
 use super::rules::{Place, RuleSet, Rules, release};
 use super::target_dir::Root;
+use crate::directory::overlap::advise_of_own_copy;
 use crate::directory::path::check_entry_name;
 use crate::directory::protocol::{Entry, Open, Verdict};
 use crate::protocol::framing::Malformed;
@@ -225,8 +226,12 @@ impl Checker {
             let message = "an unchanged directory is missing at the receiver: send all directories";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
         }
-        // A new destination inside the source is no part of it.
-        Ok(root.fresh && self.is_shared_root_itself(root, listed))
+        // A new destination inside the source is no part of it. An older one can hold what a removal would lose.
+        let is_own_copy = (root.fresh || !self.open.delete) && self.is_shared_root_itself(root, listed);
+        if is_own_copy && !root.fresh {
+            advise_of_own_copy(&listed.path);
+        }
+        Ok(is_own_copy)
     }
 
     /// Fails an entry that no rules may see.

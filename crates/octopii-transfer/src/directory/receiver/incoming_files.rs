@@ -16,6 +16,7 @@ use super::policy::{TreeOffer, TreePolicy};
 use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta};
 use crate::receiver::state::Parents;
+use crate::receiver::write::layout::Layout;
 use crate::{
     Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
     TransferError, TransferId,
@@ -181,6 +182,11 @@ impl Parents for Sessions {
     fn promised_space(&self, offer: &Offer) -> u64 {
         let found = self.find(offer).filter(|_| offer.purpose != PACKS);
         found.map_or(0, |(session, entry)| session.awaited.offered_beside(entry))
+    }
+
+    fn layout(&self, offer: &Offer, name: &str) -> Layout {
+        let wanted = self.find(offer).and_then(|(session, entry)| session.awaited.get(entry));
+        wanted.filter(|wanted| wanted.hidden_name() == name).map(|wanted| wanted.layout).unwrap_or_default()
     }
 
     fn may_free_space(&self, offer: &Offer) -> bool {

@@ -1,7 +1,7 @@
 //! Finds wanted files that the receiver has under another name, and clones or copies them.
 //!
 //! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender for the digest, and
-//! verifies its copy. It makes no hard link, because a limit or an interruption can still keep the old name.
+//! verifies its copy. A hard link is the last resort on a full disk, because a limit or an interruption can still keep the old name.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -10,6 +10,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_vfs::Status;
 use octopii_vfs::internal::{clone_content, copy_content};
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp};
 
@@ -35,6 +36,9 @@ const BYTES_PER_LOOK: u64 = 512;
 /// pays for `LOOKS_PER_CHANGE` entries.
 const MANY_CHANGES: usize = 32;
 const LOOKS_PER_CHANGE: u64 = 16;
+/// Space that copies leave for new directories, if a link can take their place, in bytes.
+const RESERVE: u64 = 1 << 20;
+
 /// Maximum number of open files that wait for their copy. Small ones can take half.
 const MAX_HELD: usize = 32;
 /// Maximum memory for the paths of files, and as much again for those of directories, in bytes.
@@ -310,17 +314,25 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     let older = basis.fallback.as_deref().or(basis.older_version()).cloned();
     requests.awaited.set_basis(entry, older.map(|older| Basis::new(older.dir, older.path, false)));
     // The ordinary way can wait for space, and names the cause if there is none.
-    let room =
-        requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;
+    let room = requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok()?;
+    let is_scarce = room < requests.awaited.missing_bytes().saturating_add(RESERVE);
+    let may_link = is_scarce && checker.open.delete && Arc::ptr_eq(&basis.dir, &root.base);
+    let mut is_linked = false;
     let at = root.staging.beside(&wanted.path);
     let advance = || checker.pulse.work();
-    let copied = || -> io::Result<bool> {
+    let mut copied = || -> io::Result<bool> {
         let held = basis.held.as_ref().map(|(held, _)| Ok(Arc::clone(held)));
         let from = held.unwrap_or_else(|| basis.dir.open(&basis.path, OpenMode::Read))?;
         let to = root.base.open(&at, OpenMode::CreateNew)?;
-        match clone_content(&*from, &*to) {
+        let is_cloned = room > 0 && clone_content(&*from, &*to);
+        is_linked = !is_cloned
+            && may_link
+            && link_instead(root, &wanted, &basis.path, &at).is_ok_and(|is_linked| is_linked);
+        match is_cloned {
             // The digest covers only this length, and the basis can have grown.
             true => to.set_len(wanted.size)?,
+            false if is_linked && root.syncs_each() => root.base.sync_entry(&at)?,
+            false if is_linked => {}
             false if room > wanted.size => copy_content(&*from, &*to, wanted.size, &advance)?,
             false => return Ok(false),
         }
@@ -335,5 +347,33 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
         return None;
     }
     let RequestedFile { path, size, metadata, .. } = wanted;
-    Some(Staged { metadata: Some(metadata), ..Staged::new(entry, at, path, size) })
+    Some(Staged { metadata: (!is_linked).then_some(metadata), ..Staged::new(entry, at, path, size) })
+}
+
+/// Gives `old` the hidden name `at`, if it has the length and all the metadata that its copy would get.
+fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> io::Result<bool> {
+    let base = &root.base;
+    let trial = root.staging.beside(&wanted.path);
+    let describe = || -> io::Result<_> {
+        let Status { attributes, owner, .. } = base.status(&trial)?;
+        Ok((attributes.kind, attributes.mode, attributes.modified, owner, base.extended_attributes(&trial)?))
+    };
+    let link = || {
+        wanted.metadata.set_on_file(
+            &*base.open(&trial, OpenMode::CreateNew)?,
+            &wanted.path,
+            &root.warnings,
+        )?;
+        let of_copy = describe()?;
+        base.remove_file(&trial)?;
+        base.create_hard_link(&trial, old)?;
+        if describe()? != of_copy || base.attributes(&trial)?.len != wanted.size {
+            return Ok(false);
+        }
+        base.remove_file(at)?;
+        base.create_hard_link(at, &trial).map(|()| true)
+    };
+    let linked = link();
+    discard(base, &trial);
+    linked
 }

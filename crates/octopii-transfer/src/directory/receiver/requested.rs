@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use super::metadata::Metadata;
 use crate::Digest;
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
+use crate::receiver::write::layout::Layout;
 
 /// A requested file.
 #[derive(Debug, Clone)]
@@ -24,6 +25,7 @@ pub(crate) struct RequestedFile {
     pub(crate) digest: Option<Digest>,
     /// Whether `size` is a new length. A file gets only one, because each can leave a hidden file.
     pub(crate) has_grown: bool,
+    pub(crate) layout: Layout,
     pub(crate) basis: Option<Basis>,
 }
 
@@ -67,6 +69,7 @@ impl RequestedFile {
             &nanoseconds.to_le_bytes(),
             &self.digest.map_or([0; 32], |digest| digest.0),
             self.path.as_os_str().as_bytes(),
+            self.layout.key(),
         ]
         .concat();
         format!("l{}", &Digest::of(&version).to_string()[..32])
@@ -80,6 +83,8 @@ pub(crate) struct RequestedFiles {
     files: Mutex<BTreeMap<u64, RequestedFile>>,
     /// Total size of the small ones among these files, in bytes.
     pub(crate) requested_bytes: AtomicU64,
+    /// That of all these files.
+    missing_bytes: AtomicU64,
     /// Sizes of the large ones that the sender has offered.
     offered: Mutex<BTreeMap<u64, u64>>,
     /// Entries of the files that have arrived.
@@ -93,6 +98,7 @@ impl RequestedFiles {
         Self {
             files: Mutex::default(),
             requested_bytes: AtomicU64::default(),
+            missing_bytes: AtomicU64::default(),
             offered: Mutex::default(),
             arrived: Mutex::default(),
             places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
@@ -129,6 +135,7 @@ impl RequestedFiles {
     /// Takes a file that has arrived. It is in progress until [`settle`](Self::settle) or [`add`](Self::add).
     pub(crate) fn take(&self, entry: u64) -> Option<RequestedFile> {
         let wanted = self.files.lock().remove(&entry)?;
+        self.missing_bytes.fetch_sub(wanted.size, Ordering::Relaxed);
         self.requested_bytes
             .fetch_sub(if is_small(wanted.size) { wanted.size } else { 0 }, Ordering::Relaxed);
         self.offered.lock().remove(&entry);
@@ -151,10 +158,15 @@ impl RequestedFiles {
         self.files.lock().is_empty()
     }
 
+    pub(crate) fn missing_bytes(&self) -> u64 {
+        self.missing_bytes.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn add(&self, entry: u64, wanted: RequestedFile) {
         self.settle(entry);
         self.requested_bytes
             .fetch_add(if is_small(wanted.size) { wanted.size } else { 0 }, Ordering::Relaxed);
+        self.missing_bytes.fetch_add(wanted.size, Ordering::Relaxed);
         self.files.lock().insert(entry, wanted);
     }
 }

@@ -24,6 +24,7 @@ use crate::directory::hash::hash_file;
 use crate::protocol::inode::Inode;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::write::archived::ArchiveRules;
+use crate::receiver::write::layout::Layout;
 
 /// The rules that a policy chooses for a transfer.
 #[derive(Debug, Clone, Default)]
@@ -152,7 +153,7 @@ pub enum Action {
     /// Keeps the existing entry, with a `correction` of its metadata.
     Keep { correction: Option<Metadata> },
     /// Requests the content of a file. A `basis` can supply it, or parts of it.
-    Request { metadata: Metadata, basis: Option<Basis> },
+    Request { metadata: Metadata, basis: Option<Basis>, layout: Layout },
     /// Creates an entry without content.
     Create { node: Node, metadata: Option<Metadata> },
     /// Makes the entry a further name of the earlier entry `first`, as soon as that has arrived at `first_path`.

@@ -28,6 +28,7 @@ use self::source_dir::SourceDir;
 use self::source_id::SourceId;
 use super::path::MAX_NAME;
 use super::report::PreviousAttempts;
+use crate::directory::report::MixedFiles;
 use crate::plan::progress::Meter;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::session::retry::{Retry, is_busy, within};
@@ -54,6 +55,7 @@ struct TreeSender {
     /// Bytes of all files with an outcome, as of the latest report.
     settled: AtomicU64,
     tracked: Tracked,
+    mixed: Arc<MixedFiles>,
     /// Signals changes of `state`.
     changed: Notify,
     // Each attempt begins with new values in the remaining fields.
@@ -98,6 +100,7 @@ pub(crate) async fn send(
         connected: AtomicBool::new(false),
         settled: AtomicU64::new(0),
         changed: Notify::new(),
+        mixed: Arc::default(),
         state: Mutex::new(SenderState::new(plan.dry_run)),
         pulse: Arc::default(),
         large: Arc::default(),
@@ -122,10 +125,11 @@ impl TreeSender {
             let plan = Arc::clone(&self.plan);
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let outcome = self.run(walk).await.inspect(|_| self.report_progress());
-            let ledger = std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
+            let mut ledger = std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
             let error = match outcome {
                 Ok((name, manifest)) => {
                     self.tracked.end(true);
+                    ledger.warnings.extend(self.mixed.take_warnings());
                     return Ok(ledger.report(self.id, name, manifest, started.elapsed(), earlier));
                 }
                 Err(error) => error,

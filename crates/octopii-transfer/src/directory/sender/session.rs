@@ -28,6 +28,7 @@ use super::visited::Visited;
 use super::walk::{ListedEntry, Walk};
 use crate::directory::messages::{Message, enqueue, read_message, read_messages, write_messages};
 use crate::directory::overlap::greet;
+use crate::directory::overlap::{OwnCopy, UNKNOWN};
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW,
 };
@@ -116,6 +117,9 @@ impl TreeSender {
         let Ready { decompresses, has_directories_last, name } = self.read_ready(answer)?;
         walk.has_directories_last = has_directories_last;
         self.state.lock().has_directories_last = has_directories_last;
+        if !self.plan.delete && !has_directories_last && open.origin.is_some() {
+            walk.own_copy = OwnCopy::Named(name.clone());
+        }
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = self.plan.compress.filter(|_| decompresses);
         send.limit_backlog();
@@ -287,6 +291,21 @@ impl TreeSender {
         is_current() || (timeout(wait, changed).await.is_ok() && is_current())
     }
 
+    /// Tells the walk which directory is the destination. A receiver before version 0.1.2 never says that.
+    async fn update_own_copy(&self, walk: &mut Walk) {
+        if self.plan.delete {
+            return;
+        }
+        // The receiver cannot find itself in a view of several directories.
+        let has_no_place = walk.is_view && self.source.path.as_os_str().is_empty();
+        if (walk.is_paused() || has_no_place) && !self.is_receiver_current(OVERLAP_WAIT).await {
+            walk.own_copy = OwnCopy::Marked(UNKNOWN);
+        }
+        if let Some(mark) = self.state.lock().destination {
+            walk.own_copy = OwnCopy::Marked(mark);
+        }
+    }
+
     /// Sends the manifest.
     async fn send_manifest(
         &self,
@@ -299,6 +318,7 @@ impl TreeSender {
             is_partial && self.plan.exclude.has_search() && self.is_receiver_current(VERSION_WAIT).await;
         let mut manifest = Sha256::new();
         loop {
+            self.update_own_copy(&mut walk).await;
             loop {
                 let changed = self.changed.notified();
                 {
@@ -320,6 +340,9 @@ impl TreeSender {
                 .await?;
             walk = rest;
             self.settle_unlisted(walk.take_unlisted());
+            if steps.is_empty() && walk.is_paused() {
+                continue;
+            }
             if steps.is_empty() {
                 let manifest = Digest(manifest.finalize().into());
                 let (entries, is_complete) = {

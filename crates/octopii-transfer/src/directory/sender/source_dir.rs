@@ -9,6 +9,7 @@ use octopii_vfs::{Attributes, DirHandle, RealVfs, Vfs};
 
 use super::source_id::typed_path;
 use super::walk::{Walk, nanoseconds};
+use crate::sender::changing::OnChange;
 use crate::sender::source::DirFile;
 use crate::{SourceError, TransferPlan};
 
@@ -72,6 +73,7 @@ impl SourceDir {
             sample: None,
             is_listed: false,
             opened: None,
+            on_change: OnChange::Fail,
         }
     }
 

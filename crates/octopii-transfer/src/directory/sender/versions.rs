@@ -18,12 +18,14 @@ use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode, Timestamp};
 
 use super::walk::{changed, nanoseconds, unreadable, vanished};
+use crate::TransferPlan;
 use crate::directory::hash::hash_file;
 use crate::directory::protocol::Saved;
 use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
+use crate::sender::changing::{OnChange, backdated};
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
 use crate::{Digest, EntryError};
@@ -48,6 +50,7 @@ pub(crate) struct FileRequest {
     pub(crate) sample: Option<Digest>,
     /// Whether this version has replaced that of the manifest.
     pub(crate) is_announced: bool,
+    pub(crate) on_change: OnChange,
 }
 
 /// A version of a file that differs from the manifest.
@@ -77,6 +80,26 @@ impl Current {
         self.saved.content = Some((read_checked(&source, &mut content)?, content.into()));
         Some(self)
     }
+
+    /// Takes the file although it may change again. A small one is read now, as far as it goes. Blocks.
+    fn take_changing(mut self) -> io::Result<Self> {
+        self.request.on_change = OnChange::Continue { inode: self.file.version()?.inode };
+        self.saved.modified = self.saved.modified.min(backdated(self.request.modified));
+        if let Some(inode) = &mut self.saved.inode {
+            inode.modified = self.saved.modified;
+        }
+        if is_small(self.request.size) {
+            let mut content = vec![0; self.request.size as usize];
+            let mut len = 0;
+            while let read @ 1.. = self.file.read_at(&mut content[len..], len as u64)? {
+                len += read;
+            }
+            content.truncate(len);
+            self.request.size = len as u64;
+            self.saved.content = Some((Digest::of(&content), content.into()));
+        }
+        Ok(self)
+    }
 }
 
 impl FileRequest {
@@ -91,17 +114,34 @@ impl FileRequest {
             sample: self.sample,
             is_listed: true,
             opened: None,
+            on_change: self.on_change,
         }
     }
 
-    /// Returns the version that has replaced the listed one. Returns `None` if the file is unreadable, or if a program
-    /// keeps rewriting it.
+    /// Returns the version for the second and last attempt.
     pub(super) async fn current(
         &self,
         executor: &Executor,
         root: &DirHandle,
-        archive: bool,
+        plan: &TransferPlan,
     ) -> Option<Current> {
+        let archive = plan.archive;
+        let saved = self.saved_version(executor, root, archive).await;
+        let is_read = saved.as_ref().is_some_and(|saved| is_small(saved.request.size));
+        if is_read || !plan.takes_changing() {
+            return saved;
+        }
+        let listed = self.clone();
+        let root = Arc::clone(root);
+        executor
+            .blocking(move || saved.map_or_else(|| listed.reopen(&root, archive), Ok)?.take_changing())
+            .await
+            .ok()
+    }
+
+    /// Returns the version that has replaced the listed one. Returns `None` if the file is unreadable, or if a program
+    /// keeps rewriting it.
+    async fn saved_version(&self, executor: &Executor, root: &DirHandle, archive: bool) -> Option<Current> {
         for _ in 0..LOOKS {
             let listed = self.clone();
             let dir = Arc::clone(root);
@@ -218,6 +258,7 @@ mod tests {
             owner: None,
             sample: None,
             is_announced: false,
+            on_change: OnChange::Fail,
         };
         fs::write(&path, "one").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();

@@ -20,6 +20,7 @@ use self::hard_links::FirstNames;
 use super::view_error::ViewError;
 use super::visited::Visited;
 use crate::directory::hash::hash_file;
+use crate::directory::overlap::{OwnCopy, advise_of_own_copy};
 use crate::directory::overlap::{UNKNOWN, mark};
 use crate::directory::path::{
     EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
@@ -78,6 +79,9 @@ pub(crate) struct Walk {
     pub(crate) warnings: Warnings,
     /// Empty unless the receiver removes entries.
     pub(super) visited: Arc<Visited>,
+    pub(super) own_copy: OwnCopy,
+    /// The name at which the walk has paused, until it knows the mark of its copy.
+    paused_at: Option<OsString>,
 }
 
 #[derive(Debug)]
@@ -119,6 +123,8 @@ impl Walk {
             optional: None,
             warnings: Warnings::default(),
             visited: Arc::new(Visited::new()),
+            own_copy: OwnCopy::Marked(UNKNOWN),
+            paused_at: None,
         };
         walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
         Ok(walk)
@@ -137,17 +143,22 @@ impl Walk {
         self.levels.last().map(|level| level.attributes.id.0)
     }
 
+    /// Returns whether the walk needs [`OwnCopy::Marked`] to go on.
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused_at.is_some()
+    }
+
     /// Returns failures since the last call that have no entry in the manifest. The name was too long, or the
     /// directory was replaced during the walk.
     pub(crate) fn take_unlisted(&mut self) -> Vec<(PathBuf, EntryError)> {
         std::mem::take(&mut self.unlisted)
     }
 
-    /// Returns the next entry, or `None` after the end of the root. Calls `advance` for each step, and fails
+    /// Returns the next entry, or `None` at a [pause](Self::is_paused) and after the end of the root. Calls `advance` for each step, and fails
     /// if it returns false.
     pub(crate) fn next(&mut self, advance: &dyn Fn() -> bool) -> Result<Option<ListedEntry>, TransferError> {
         let entry = self.find_next(advance)?;
-        self.next += 1;
+        self.next += u64::from(entry.is_some());
         Ok(entry)
     }
 
@@ -159,7 +170,7 @@ impl Walk {
                 let entry = Entry::Begin { name: Vec::new(), inode: inode.clone() };
                 return Ok(Some(ListedEntry { entry, path: PathBuf::new(), left_out: None, mark: UNKNOWN }));
             }
-            let first = level.names.next();
+            let first = self.paused_at.take().or_else(|| level.names.next());
             let may_wait = self.has_directories_last && first.is_some();
             let later =
                 || level.later.pop_first().map(|name| OsString::from_vec(name[..name.len() - 1].to_vec()));
@@ -183,6 +194,10 @@ impl Walk {
                     return Ok(Some(left_out(name, path, vanished())));
                 }
                 Err(WalkError::Excluded) => {}
+                Err(WalkError::Paused(name)) => {
+                    self.paused_at = Some(OsString::from_vec(name));
+                    return Ok(None);
+                }
                 Err(WalkError::Unreadable(_, error)) if self.plan.strict => {
                     let path = self.at.join(&path);
                     return Err(SourceError::Unreadable { path, error: Arc::new(error) }.into());
@@ -303,6 +318,16 @@ impl Walk {
             return Err(WalkError::Excluded);
         }
         let is_directory = status.as_ref().is_ok_and(|found| found.attributes.kind == EntryKind::Directory);
+        if is_directory && let Ok(found) = &status {
+            match &self.own_copy {
+                OwnCopy::Named(copy) if *copy == name => return Err(WalkError::Paused(name)),
+                OwnCopy::Marked(copy) if *copy != UNKNOWN && *copy == mark(&found.attributes) => {
+                    advise_of_own_copy(path);
+                    return Err(WalkError::Excluded);
+                }
+                _ => {}
+            }
+        }
         if let Some(level) = self.levels.last_mut().filter(|_| may_wait && is_directory) {
             level.later.insert([&name[..], b"/"].concat());
             return Err(WalkError::Excluded);
@@ -428,6 +453,7 @@ enum WalkError {
     /// Removed after its directory was listed.
     Vanished(Vec<u8>),
     Excluded,
+    Paused(Vec<u8>),
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),
 }
@@ -472,7 +498,10 @@ pub(crate) fn unreadable(error: &io::Error) -> EntryError {
 
 /// Failure of a file that differs from the manifest.
 pub(crate) fn changed() -> EntryError {
-    EntryError::new(FailureReason::Changed, "changed while the directory was being sent")
+    EntryError::new(
+        FailureReason::Changed,
+        "changed while the directory was being sent: `--allow-changing` takes a file in use, unless it keeps shrinking",
+    )
 }
 
 #[cfg(test)]

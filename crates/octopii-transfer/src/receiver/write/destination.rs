@@ -12,6 +12,7 @@ use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs;
 use crate::receiver::pipe::{OpenPipe, Pipe};
 use crate::receiver::write::archived::Archived;
+use crate::receiver::write::layout::Layout;
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::{
     Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
@@ -73,9 +74,10 @@ impl OpenDestination {
         let mut have = ResumePoint::nothing();
         let target = match to {
             Destination::File { dir, name, existing } => {
-                let mut temporary = match resume {
-                    None => PartialFile::create(&with.vfs, dir)?,
-                    Some(about) => {
+                let mut temporary = match (&with.layout, resume) {
+                    (Layout::Behind(overlay), _) => PartialFile::create(&with.vfs, dir)?.behind(&**overlay),
+                    (_, None) => PartialFile::create(&with.vfs, dir)?,
+                    (_, Some(about)) => {
                         let Some((temporary, its_journal, content)) =
                             PartialFile::open_resumable(&with.vfs, dir, about)?
                         else {
@@ -98,7 +100,10 @@ impl OpenDestination {
                     .copied()
                     .filter(|_| is_small && have.bytes == 0 && level == AckLevel::Durable);
                 temporary.group = sender.and_then(|sender| with.sync_groups.join(&*with.vfs, sender, dir));
-                let sparse_len = announced.stored.map(|_| have.bytes);
+                let sparse_len = announced
+                    .stored
+                    .filter(|_| !matches!(with.layout, Layout::Behind(_)))
+                    .map(|_| have.bytes);
                 if let Some(end) = sparse_len {
                     // Holes are not written, so the file must not contain older content there.
                     temporary.cut(end)?;

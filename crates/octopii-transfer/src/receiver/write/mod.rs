@@ -6,6 +6,7 @@ pub(crate) mod destination;
 pub(crate) mod earlier_content;
 pub(crate) mod existing_file;
 pub(crate) mod inode;
+pub(crate) mod layout;
 pub(crate) mod memory_budget;
 pub(crate) mod metadata;
 pub(crate) mod older_version;

@@ -19,6 +19,7 @@ use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs::SyncGroups;
 use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
+use crate::receiver::write::layout::Layout;
 use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
@@ -94,6 +95,7 @@ pub(crate) struct Resources {
     pub(crate) promised_space: u64,
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
     pub(crate) max_sparse_size: u64,
+    pub(crate) layout: Layout,
 }
 
 /// Storage of one chunk.
@@ -183,8 +185,13 @@ impl ChunkStorage {
                 if let Some(min_free_space) = *min_free_space
                     && temporary.free_space()? < min_free_space.saturating_add(needed)
                 {
+                    let reserve = if min_free_space > 0 {
+                        format!(", because {min_free_space} bytes must stay free")
+                    } else {
+                        String::new()
+                    };
                     return Err(TransferError::StorageFull(format!(
-                        "only {offset} bytes fit, because {min_free_space} bytes must stay free at the receiver: free some space there"
+                        "only {offset} bytes fit{reserve} at the receiver: free some space there"
                     )));
                 }
                 self.written += needed;

@@ -3,12 +3,14 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_rpc::{Code, Context, Status};
+use octopii_transfer::TransferPlan;
 use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError, encode_name,
 };
@@ -24,7 +26,9 @@ use super::shares::{Opened, Share, Shares, io_status, nothing_shared, source_sta
 use crate::fetch::message::{
     FETCH, FetchProgress, FetchRequest, LIST, Requested, SharedFile, SharedKind, refusal_status,
 };
-use crate::fetch::pull::{Changes, PULL, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest};
+use crate::fetch::pull::{
+    Changes, PULL, PULL_CHANGING, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest,
+};
 use crate::service::builtins::Builtins;
 use crate::service::slots::Slots;
 
@@ -79,23 +83,35 @@ pub(crate) fn register(
         lists: Slots::new(endpoint.monitor()),
         watches: Slots::new(endpoint.monitor()),
     });
-    let [fetching, pulling, watching, listing] = [(); 4].map(|()| Arc::clone(&server));
+    let [fetching, watching, listing] = [(); 3].map(|()| Arc::clone(&server));
     router.require(FETCH, Right::FetchFiles).register_server_stream(
         FETCH,
         move |context: Context, fetch: FetchRequest| {
-            let events =
-                Arc::clone(&fetching).pull(context, PullRequest { fetch, options: PullOptions::default() });
+            let events = Arc::clone(&fetching).pull(
+                FETCH,
+                context,
+                PullRequest { fetch, options: PullOptions::default() },
+            );
             ready(Ok(events.try_filter_map(|event| match event {
                 PullEvent::Progress(progress) => ready(Ok(Some(progress))),
                 PullEvent::Sent(_) | PullEvent::WouldSend(..) => ready(Ok(None)),
             })))
         },
     );
-    router
-        .require(PULL, Right::FetchFiles)
-        .register_server_stream(PULL, move |context: Context, request: PullRequest| {
-            ready(Ok(Arc::clone(&pulling).pull(context, request)))
-        });
+    for (method, purpose) in [
+        (PULL, "Sends shared content, with options."),
+        (PULL_CHANGING, "Sends shared content, also files in use."),
+    ] {
+        let pulling = Arc::clone(&server);
+        router
+            .require(method, Right::FetchFiles)
+            .register_server_stream(method, move |context: Context, request: PullRequest| {
+                ready(Ok(Arc::clone(&pulling).pull(method, context, request)))
+            })
+            .describe(method, "(PullRequest) -> stream PullEvent", purpose, false)
+            .describe_response::<PullEvent>(method)
+            .allow_any_deadline(method);
+    }
     router.require(WATCH, Right::FetchFiles).register_server_stream(
         WATCH,
         move |context: Context, request: WatchRequest| {
@@ -122,9 +138,6 @@ pub(crate) fn register(
         )
         .describe_response::<FetchProgress>(FETCH)
         .allow_any_deadline(FETCH)
-        .describe(PULL, "(PullRequest) -> stream PullEvent", "Sends shared content, with options.", false)
-        .describe_response::<PullEvent>(PULL)
-        .allow_any_deadline(PULL)
         .describe(WATCH, "(WatchRequest) -> stream Changes", "Reports changes in a shared directory.", true)
         .describe_response::<Changes>(WATCH)
         .allow_any_deadline(WATCH)
@@ -158,16 +171,18 @@ fn reports_until(
 impl ShareServer {
     fn pull(
         self: Arc<Self>,
+        method: &'static str,
         context: Context,
         request: PullRequest,
     ) -> impl Stream<Item = Result<PullEvent, Status>> + Send + 'static {
         let (progress, reports) = watch::channel(FetchProgress::default());
-        reports_until(Box::pin(self.send(context, request, progress)), reports)
+        reports_until(Box::pin(self.send(method, context, request, progress)), reports)
     }
 
     /// Sends the requested content to the caller, over the connection that the caller has opened.
     async fn send(
         self: Arc<Self>,
+        method: &'static str,
         context: Context,
         pull: PullRequest,
         progress: watch::Sender<FetchProgress>,
@@ -224,20 +239,36 @@ impl ShareServer {
         plan.set_node_id(Some(context.peer.node_id))
             .set_retries(RETRIES)
             .set_digest(digest)
+            .set_allow_changing(method == PULL_CHANGING)
             .set_all_sources(all_sources);
         plan.set_compress(request.compress.map(|level| level.min(MAX_LEVEL)));
         // The caller chooses the name. This one also stands for `/`, and hides the target of a link.
         plan.set_name(is_whole_share.then(|| NAME.to_owned()));
         plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
-        self.await_connection(context.remote_addr).await;
+        let sent = self.execute(opened, context.remote_addr, plan).await;
+        sent.map(PullEvent::Sent).map_err(|error| transfer_status(error, &request.content))
+    }
+
+    async fn execute(
+        &self,
+        opened: Opened,
+        caller: SocketAddr,
+        mut plan: TransferPlan,
+    ) -> Result<Summary, TransferError> {
+        self.await_connection(caller).await;
         let source = match opened {
             Opened::Directory(dir, path) => Source::shared(dir, path),
             Opened::File(path) => ChunkSource::File(path).into(),
         };
-        let sent = self.transfer.execute(source, vec![context.remote_addr], plan).await.pop();
-        let sent = sent.unwrap_or(Err(TransferError::ShuttingDown));
-        sent.map(|receipt| PullEvent::Sent(Summary::of(&receipt)))
-            .map_err(|error| transfer_status(error, &request.content))
+        let is_mixed = Arc::new(AtomicBool::new(false));
+        let noted = Arc::clone(&is_mixed);
+        plan.on_mixed(Arc::new(move || noted.store(true, Ordering::Relaxed)));
+        let sent = self.transfer.execute(source, vec![caller], plan).await.pop();
+        let mut summary = Summary::of(&sent.ok_or(TransferError::ShuttingDown)??);
+        if is_mixed.load(Ordering::Relaxed) {
+            summary.set_mixed();
+        }
+        Ok(summary)
     }
 
     /// Waits until this node can open streams on the connection of the caller. That can take a moment longer than
@@ -398,6 +429,10 @@ fn shared_file(name: String, found: &Attributes) -> SharedFile {
 fn transfer_status(error: TransferError, requested: &Requested) -> Status {
     match (error, requested) {
         (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),
+        (TransferError::SourceChanged(_), Requested::Path(_)) => Status::new(
+            Code::Aborted,
+            "the file changed while it was being sent: fetch it again, or take it as it is read with `--allow-changing`",
+        ),
         (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {
             Status::new(Code::Aborted, "the file changed while it was being sent: fetch it again")
         }

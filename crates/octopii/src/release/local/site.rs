@@ -16,7 +16,7 @@ use super::repository::{FILES, INCOMING, Repository, VERSIONS, installed, unless
 use crate::certificates::now;
 
 /// Names the release. Octopii removes versions only from a directory with this file.
-pub(super) const MARKER: &str = "octopii-release";
+pub const MARKER: &str = "octopii-release";
 const STATE: &str = "state";
 const CURRENT: &str = "current";
 const NEXT: &str = ".octopii-current";

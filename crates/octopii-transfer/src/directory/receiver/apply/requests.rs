@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::Digest;
 use crate::FailureReason;
+use crate::directory::protocol::Open;
 use crate::directory::protocol::Packed;
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::receiver::failure::{EntryFailure, failed};
@@ -25,6 +26,8 @@ pub(crate) struct Requests {
     /// Limit of the policy for `wanted_bytes`.
     max_bytes: u64,
     is_dry_run: bool,
+    /// Whether a moved file can take no space, because the transfer removes its old name.
+    may_link: bool,
     wanted_bytes: u64,
     /// For each mount, the bytes that remain when all requested files have replaced their older versions.
     rooms: BTreeMap<Option<PathBuf>, u64>,
@@ -47,11 +50,12 @@ impl From<Packed> for Unpacked {
 }
 
 impl Requests {
-    pub(super) fn new(service: Arc<ReceiverState>, max_bytes: u64, is_dry_run: bool) -> Self {
+    pub(super) fn new(service: Arc<ReceiverState>, max_bytes: u64, open: &Open) -> Self {
         Self {
             service,
             max_bytes,
-            is_dry_run,
+            is_dry_run: open.dry_run,
+            may_link: open.delete && !open.dry_run,
             wanted_bytes: 0,
             rooms: BTreeMap::new(),
             awaited: Arc::new(RequestedFiles::new()),
@@ -88,7 +92,7 @@ impl Requests {
         // A large file can have holes, or a partial file. Its offer shows how much space it needs.
         if is_small(wanted.size) || self.is_dry_run || wanted.size > self.service.options.max_sparse_size {
             let mount = root.staging.mount_of(&wanted.path);
-            let may_free = self.awaited.are_in_progress();
+            let may_free = self.may_link || self.awaited.are_in_progress();
             let mut room = self.rooms.get(&mount).copied().unwrap_or(0);
             if wanted.size > room {
                 // With several file systems, the requested files can be for another one.

@@ -71,7 +71,21 @@ impl Probe {
         if similar.in_case && folds_case() {
             return true;
         }
-        (similar.in_form || (similar.in_both && folds_case())) && self.folds_form(path)
+        (similar.in_form || (similar.in_both && folds_case()))
+            && self.unnoticed(path, || self.folds_form(path))
+    }
+
+    /// Runs a probe, and gives the directory its time back. A later comparison would take the new one for a change.
+    fn unnoticed<T>(&self, beside: &Path, probe: impl FnOnce() -> T) -> T {
+        let dir = beside.parent().unwrap_or(beside);
+        let before = self.base.attributes(dir);
+        let found = probe();
+        if !self.is_dry_run
+            && let Err(e) = before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified))
+        {
+            tracing::debug!("a probe has changed the time of a directory: {e}");
+        }
+        found
     }
 
     /// Returns whether the file system ignores Unicode normalization, as APFS does.
@@ -93,8 +107,10 @@ impl Probe {
         if let Some(found) = known.get(&mount) {
             return *found;
         }
-        let found =
-            self.measure(path).inspect_err(|e| tracing::debug!("cannot probe the file system: {e}")).ok();
+        let found = self
+            .unnoticed(path, || self.measure(path))
+            .inspect_err(|e| tracing::debug!("cannot probe the file system: {e}"))
+            .ok();
         // The probe can have failed only in this directory. In a dry run, it always fails.
         if found.is_some() || self.is_dry_run {
             known.insert(mount, found);

@@ -20,6 +20,7 @@ use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::hard_link::Originals;
 use crate::directory::receiver::manifest::{Content, Listed};
 use crate::directory::receiver::metadata::{Metadata, Stated};
+use crate::receiver::write::layout::Layout;
 
 #[derive(Debug)]
 pub(crate) struct Mirror {
@@ -137,7 +138,11 @@ impl Mirror {
             {
                 return link;
             }
-            Action::Request { metadata: metadata.clone(), basis: search.basis.take() }
+            Action::Request {
+                metadata: metadata.clone(),
+                basis: search.basis.take(),
+                layout: Layout::OfSource,
+            }
         };
         Ok(Box::new(KeepOrReplace::new(kept, replace)))
     }

@@ -21,6 +21,7 @@ use crate::directory::sender::walk::changed;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
+use crate::sender::changing::OnChange;
 use crate::sender::session::rate_limit::RateLimiter;
 use crate::{EntryError, FailureReason, TransferError, TransferPlan};
 
@@ -232,12 +233,10 @@ impl<'a> FileSender<'a> {
         let accepts_versions = destination.is_some();
         let _working = sending.pulse.working();
         let current = match accepts_growth && !listed.is_announced {
-            true => {
-                listed.current(&sending.shared.executor, &sending.source.root, sending.plan.archive).await
-            }
+            true => listed.current(&sending.shared.executor, &sending.source.root, &sending.plan).await,
             false => None,
         };
-        let Some(Current { request, file, saved }) =
+        let Some(Current { mut request, file, saved }) =
             current.filter(|current| accepts_versions || current.has_only_grown(&listed))
         else {
             return self.give_up(entry, &changed()).await;
@@ -245,6 +244,13 @@ impl<'a> FileSender<'a> {
         let size = request.size;
         let saved = accepts_versions.then_some(saved);
         let is_sent = saved.is_some() && is_small(size);
+        if !accepts_versions {
+            // This receiver would give a mixed copy the listed time.
+            request.on_change = OnChange::Fail;
+        }
+        if is_sent && request.on_change != OnChange::Fail {
+            sending.mixed.add(&request.path);
+        }
         if is_sent {
             self.pace.take(size as usize).await;
             sending.state.lock().ledger.sent_bytes += size;
@@ -324,6 +330,13 @@ impl<'a> FileSender<'a> {
         plan.on_progress(Arc::new(move |now| large.note(entry, &now)));
         let mut source = file.source(&sending.source.root, &sending.source.path);
         source.opened = self.opened.remove(&file.entry);
+        if let OnChange::Continue { .. } = file.on_change {
+            let mixed = Arc::clone(&sending.mixed);
+            let path = file.path.clone();
+            plan.set_allow_changing(true).on_mixed(Arc::new(move || mixed.add(&path)));
+        } else if sending.plan.takes_changing() {
+            source.on_change = OnChange::FailEarly;
+        }
         let sent = send_large(Arc::clone(&sending.shared), sending.addr, source, plan);
         // The chunk has an idle timeout of its own.
         let working = sending.pulse.working();

@@ -10,6 +10,7 @@ use crate::directory::report::OutcomeLog;
 use crate::directory::sender::pack::{FileRequest, RECORD_COST};
 use crate::directory::sender::walk::ListedEntry;
 use crate::plan::progress::TreeProgress;
+use crate::sender::changing::OnChange;
 use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
 
 /// Total size of the files in one message of digests, in bytes. The receiver copies them before it syncs.
@@ -137,6 +138,7 @@ impl SenderState {
                         owner,
                         sample: None,
                         is_announced: false,
+                        on_change: OnChange::Fail,
                     })
                 }
                 Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,

@@ -1,0 +1,213 @@
+//! `--inplace`: a new version arrives and is verified as always. In place of its rename, it is written into the old file.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii::internal::rules::{Inode, Overlay, SetMetadata};
+use octopii_vfs::Timestamp;
+use octopii_vfs::{self as vfs, DirHandle, FileHandle, OpenMode, VfsDir, VfsFile, VfsInode};
+use parking_lot::Mutex;
+use rustix::io::Errno;
+
+use super::backups::Backups;
+use super::changed_pieces::{ChangedPieces, PIECE};
+use super::sparse::write_with_holes;
+
+#[derive(Debug)]
+pub(in crate::rsync) struct InPlace {
+    dir: DirHandle,
+    backups: Option<Arc<Backups>>,
+    is_sparse: bool,
+    expected: Mutex<Expected>,
+}
+
+/// The updates of the entries without an outcome.
+#[derive(Debug, Default)]
+struct Expected {
+    by_path: BTreeMap<PathBuf, Arc<Rewrite>>,
+    paths: BTreeMap<u64, PathBuf>,
+}
+
+/// One file that keeps its inode.
+#[derive(Debug)]
+pub(in crate::rsync) struct Rewrite {
+    dir: DirHandle,
+    path: PathBuf,
+    key: [u8; 8],
+    setter: Arc<dyn SetMetadata>,
+    /// The metadata of the version that has arrived.
+    source: Mutex<Option<Inode>>,
+    /// One for each offer of a large file.
+    offers: Mutex<Vec<Arc<ChangedPieces>>>,
+}
+
+impl InPlace {
+    pub(super) fn new(dir: DirHandle, backups: Option<Arc<Backups>>, is_sparse: bool) -> Self {
+        Self { dir, backups, is_sparse, expected: Mutex::default() }
+    }
+
+    /// Lets the file at `path` keep its inode. The result must take the place of `setter` in the request.
+    pub(in crate::rsync) fn expect(
+        &self,
+        entry: u64,
+        path: &Path,
+        setter: Arc<dyn SetMetadata>,
+    ) -> Arc<Rewrite> {
+        let rewrite = Arc::new(Rewrite {
+            dir: Arc::clone(&self.dir),
+            path: path.to_owned(),
+            key: RandomState::new().hash_one(entry).to_le_bytes(),
+            setter,
+            source: Mutex::default(),
+            offers: Mutex::default(),
+        });
+        let mut expected = self.expected.lock();
+        expected.paths.insert(entry, path.to_owned());
+        expected.by_path.insert(path.to_owned(), Arc::clone(&rewrite));
+        rewrite
+    }
+
+    pub(in crate::rsync) fn settle(&self, entry: u64) {
+        let mut expected = self.expected.lock();
+        if let Some(path) = expected.paths.remove(&entry) {
+            expected.by_path.remove(&path);
+        }
+    }
+
+    fn write(&self, hidden: &Path, rewrite: &Rewrite) -> io::Result<()> {
+        let source = rewrite.source.lock().take().ok_or(io::ErrorKind::InvalidData)?;
+        let new = self.dir.open(hidden, OpenMode::Read)?;
+        let pieces = rewrite.pieces_in(&*new)?;
+        let old = self.open_writable(&rewrite.path)?;
+        if let Some(pieces) = &pieces
+            && !pieces.fits(&*old)?
+        {
+            // Another program has written to the file.
+            return Err(Errno::BUSY.into());
+        }
+        if let Some(backups) = &self.backups {
+            backups.copy_before_write(&rewrite.path)?;
+        }
+        let before = old.version()?;
+        let len = new.len()?;
+        let copy = |range| self.copy_differences(&*new, pieces.as_deref(), &*old, range);
+        // The new end comes first, so that a full disk leaves the old version whole.
+        if len > before.len
+            && let Err(e) = old.set_len(len).and_then(|()| copy(before.len..len))
+        {
+            old.set_len(before.len)?;
+            old.inode()?.set_modified(Timestamp::from_nanos(before.modified_ns))?;
+            return Err(e);
+        }
+        copy(0..len.min(before.len))?;
+        old.set_len(len)?;
+        // The time tells the next run that the file is complete.
+        old.sync_data()?;
+        rewrite.setter.set(old.inode(), &source);
+        // The file can be mounted from another file system, which no sync of the receiver covers.
+        old.sync_all()?;
+        self.dir.remove_file(hidden)
+    }
+
+    /// The owner of a read-only file can replace it without the option, so that must work here too.
+    fn open_writable(&self, path: &Path) -> io::Result<FileHandle> {
+        match self.dir.open(path, OpenMode::ReadWrite) {
+            Err(denied) if denied.kind() == io::ErrorKind::PermissionDenied => {
+                let inode = self.dir.open_inode(path)?;
+                let mode = inode.status()?.attributes.mode;
+                inode.set_mode(mode | 0o600).map_err(|_| denied)?;
+                let opened = self.dir.open(path, OpenMode::ReadWrite);
+                inode.set_mode(mode).and(opened)
+            }
+            opened => opened,
+        }
+    }
+
+    /// Writes only what differs, so that the snapshots of a file system keep sharing the rest.
+    fn copy_differences(
+        &self,
+        new: &dyn VfsFile,
+        pieces: Option<&ChangedPieces>,
+        old: &dyn VfsFile,
+        range: Range<u64>,
+    ) -> io::Result<()> {
+        let mut wanted = vec![0; PIECE];
+        let mut found = vec![0; PIECE];
+        for offset in range
+            .clone()
+            .step_by(PIECE)
+            .filter(|offset| !pieces.is_some_and(|pieces| pieces.is_kept(*offset)))
+        {
+            let len = (range.end - offset).min(PIECE as u64) as usize;
+            new.read_exact_at(&mut wanted[..len], offset)?;
+            if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len] {
+                continue;
+            }
+            if self.is_sparse {
+                write_with_holes(old, &wanted[..len], offset)?;
+            } else {
+                old.write_all_at(&wanted[..len], offset)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl vfs::DirLayer for InPlace {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.dir
+    }
+
+    fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
+        let rewrite = self.expected.lock().by_path.get(to).cloned();
+        match rewrite {
+            Some(rewrite) => self.write(from, &rewrite),
+            None => self.dir.rename(from, to, replace),
+        }
+    }
+}
+
+impl Rewrite {
+    /// Returns `None` if the hidden file has the whole content.
+    fn pieces_in(&self, hidden: &dyn VfsFile) -> io::Result<Option<Arc<ChangedPieces>>> {
+        let offers = std::mem::take(&mut *self.offers.lock());
+        if offers.is_empty() {
+            return Ok(None);
+        }
+        let inode = hidden.version()?.inode;
+        let own =
+            offers.into_iter().find(|pieces| pieces.version().is_ok_and(|version| version.inode == inode));
+        own.map(Some).ok_or(Errno::STALE.into())
+    }
+}
+
+impl Overlay for Rewrite {
+    fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    fn cover(&self, hidden: FileHandle) -> FileHandle {
+        // The later opening of a read-only file would look like a change. Such a file gets a whole hidden copy.
+        let old = self.dir.open(&self.path, OpenMode::ReadWrite);
+        let Ok(pieces) = old.and_then(|old| ChangedPieces::new(Arc::clone(&hidden), old)).map(Arc::new)
+        else {
+            return hidden;
+        };
+        self.offers.lock().push(Arc::clone(&pieces));
+        pieces
+    }
+}
+
+impl SetMetadata for Rewrite {
+    fn set(&self, _hidden: io::Result<Box<dyn VfsInode>>, source: &Inode) {
+        *self.source.lock() = Some(source.clone());
+    }
+
+    fn prepare_directory(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode) {
+        self.setter.prepare_directory(target, source);
+    }
+}

@@ -1,0 +1,114 @@
+//! Errors, warnings and the log. Backup tools judge a run by the form of these lines, and some ignore its exit code.
+//!
+//! - An error begins with `rsync: ` and ends with a number in brackets. No warning contains `rsync:`.
+//! - `No space left on device (28)` lets a tool remove old backups, and try again.
+//! - The last line of a failed run begins with `rsync error: `.
+
+use std::fs::File;
+use std::io::Write;
+
+use octopii::internal::MIXED;
+use rustix::fs::OFlags;
+
+use super::format::now;
+use crate::exit::one_line;
+use crate::output::log::{LAST_WAIT, STDERR};
+use crate::rsync::error::{Error, ExitCode};
+use crate::rsync::links;
+use crate::rsync::options::Options;
+
+#[derive(Default)]
+pub(in crate::rsync) struct Messages {
+    log: Option<File>,
+    code: Option<ExitCode>,
+}
+
+impl Messages {
+    pub(in crate::rsync) fn open(options: &Options) -> Result<Self, Error> {
+        let Some(path) = &options.log_file else { return Ok(Self::default()) };
+        let log = links::open_file(options, path.as_ref(), OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE);
+        let log = log.map_err(|e| {
+            Error::new(ExitCode::FILE_IO, format!("cannot open the log {}: {e}", path.display()))
+        })?;
+        Ok(Self { log: Some(log), code: None })
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.code.is_some()
+    }
+
+    pub(in crate::rsync) fn fail(&mut self, code: ExitCode, why: &str) {
+        // The code can come from the host.
+        let code = if code == ExitCode::SUCCESS { ExitCode::PROTOCOL } else { code };
+        self.code = self.code.into_iter().chain([code]).min_by_key(ExitCode::rank);
+        if code == ExitCode::VANISHED {
+            self.print(&one_line(why));
+        } else if why.ends_with(MIXED) {
+            // A tool must not discard the backup that has this file.
+            self.warn(why);
+        } else {
+            self.print(&error_line(code, &one_line(why)));
+        }
+    }
+
+    pub(super) fn warn(&mut self, why: &str) {
+        self.print(&format!("octopii: warning: {}", one_line(why)));
+    }
+
+    /// Prints the summary of a failed run, and returns the exit code.
+    pub(in crate::rsync) fn finish(&mut self) -> u8 {
+        let Some(code) = self.code else { return ExitCode::SUCCESS.0 };
+        let weight = if code == ExitCode::VANISHED { "warning" } else { "error" };
+        self.print(&format!("rsync {weight}: {} (code {}) [octopii]", summary(code), code.0));
+        code.0
+    }
+
+    fn print(&mut self, line: &str) {
+        STDERR.line(line);
+        STDERR.drain(LAST_WAIT);
+        self.log(line.as_bytes());
+    }
+
+    pub(super) fn log(&mut self, line: &[u8]) {
+        let Some(log) = &mut self.log else { return };
+        let start = format!("{} [{}] ", now(), std::process::id());
+        if let Err(e) = log.write_all(&[start.as_bytes(), line, b"\n"].concat()) {
+            self.log = None;
+            self.fail(ExitCode::DIAGNOSTICS, &format!("cannot write to the log: {e}"));
+        }
+    }
+}
+
+/// Hosts of all versions send their errors as text, so only that has the number of the system.
+fn error_line(code: ExitCode, why: &str) -> String {
+    let mut line = match why.rsplit_once("(os error ") {
+        Some((cause, rest)) => format!("rsync: {cause}({rest}"),
+        // The receiver has foreseen the error of the system.
+        None if code == ExitCode::FILE_IO && why.contains("free some space") => {
+            format!("rsync: No space left on device (28): {why}")
+        }
+        None => format!("rsync: {why}"),
+    };
+    if !line.ends_with(')') {
+        line += &format!(" (code {})", code.0);
+    }
+    line
+}
+
+/// Returns rsync's words for an exit code.
+fn summary(code: ExitCode) -> &'static str {
+    match code {
+        ExitCode::USAGE => "syntax or usage error",
+        ExitCode::SELECTION => "errors selecting input/output files, dirs",
+        ExitCode::UNSUPPORTED => "requested action not supported",
+        ExitCode::FILE_IO => "error in file IO",
+        ExitCode::PROTOCOL => "error in rsync protocol data stream",
+        ExitCode::DIAGNOSTICS => "errors with program diagnostics",
+        ExitCode::INTERRUPTED => "received SIGINT, SIGTERM, or SIGHUP",
+        ExitCode::PARTIAL => "some files/attrs were not transferred (see previous errors)",
+        ExitCode::VANISHED => "some files vanished before they could be transferred",
+        ExitCode::DELETE_LIMIT => "the --max-delete limit stopped deletions",
+        ExitCode::TIMEOUT => "timeout in data send/receive",
+        _ => "unexplained error",
+    }
+}

@@ -1,0 +1,222 @@
+//! What backup tools need: files in use, errors that they can read, and the options of their scripts.
+//! `tests/rsync/surroundings` has the cases that need root.
+
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::rsync::{WAYS, rsync};
+use super::*;
+
+fn status(scene: &Scene, path: &str) -> fs::Metadata {
+    scene.path(path).metadata().unwrap()
+}
+
+/// Runs a command while the first byte of `vm/disk` keeps changing.
+fn beside_writer(scene: &Scene, line: &str) -> Output {
+    let file = fs::File::options().write(true).open(scene.path("vm/disk")).unwrap();
+    let has_ended = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for byte in (0..=u8::MAX).cycle().take_while(|_| !has_ended.load(Ordering::Relaxed)) {
+                file.write_all_at(&[byte], 0).unwrap();
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        });
+        let output = scene.run(&Vec::from_iter(line.split(' ')));
+        has_ended.store(true, Ordering::Relaxed);
+        output
+    })
+}
+
+#[test]
+fn a_file_in_use_arrives_with_a_warning_and_another_time() {
+    let content = noise(24 << 20);
+    for (line, code) in [
+        ("rsync -a --bwlimit=20m --remove-source-files vm copy/", 23),
+        ("rsync -a --bwlimit=20m web1:../../vm copy/", 23),
+        ("send --limit-rate 20M --allow-changing vm web1:../../copy", 0),
+        ("send --limit-rate 20M --allow-changing vm/disk web1:../../copy/vm/", 0),
+        ("get --limit-rate 20M --allow-changing web1:../../vm copy/", 0),
+        ("get --limit-rate 20M --allow-changing web1:../../vm/disk copy/vm/", 0),
+    ] {
+        let scene = Scene::new(&["web1"]);
+        scene.put("vm/disk", &content);
+        let began = status(&scene, "vm/disk").mtime();
+        let output = beside_writer(&scene, line);
+        let printed = stdout(&output) + &stderr(&output);
+        assert_eq!(output.status.code(), Some(code), "{line}: {printed}");
+        assert!(
+            printed.lines().any(|line| line.contains("disk") && line.contains("can mix versions")),
+            "{line}: {printed}"
+        );
+        assert!(fs::read(scene.path("copy/vm/disk")).unwrap()[1..] == content[1..]);
+        let time = status(&scene, "copy/vm/disk").mtime();
+        assert!((began - 5..=status(&scene, "vm/disk").mtime() - 5).contains(&time), "{line}");
+    }
+}
+
+#[test]
+fn by_default_send_and_get_store_no_mix_and_name_the_option() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("vm/disk", noise(24 << 20));
+    for line in
+        ["send vm web1:../../copy", "send vm/disk web1:../../copy/vm/", "get web1:../../vm/disk copy/vm/"]
+    {
+        let output = beside_writer(&scene, &format!("{line} --limit-rate 20M"));
+        assert!(
+            output.status.code() == Some(1) && stderr(&output).contains("--allow-changing"),
+            "{line}: {}",
+            stderr(&output)
+        );
+        assert!(!scene.path("copy/vm/disk").exists());
+    }
+}
+
+#[test]
+fn errors_have_the_form_that_tools_read_and_warnings_do_not() {
+    let scene = Scene::new(&[]);
+    for (words, first, last) in [
+        ("missing", "(2)", "(see previous errors) (code 23)"),
+        ("--fake-super site", "(code 4)", "not supported (code 4)"),
+    ] {
+        let printed = stderr(&rsync(&scene, &format!("-a {words} --log-file log copy")));
+        let [error, summary] = Vec::from_iter(printed.lines())[..] else { panic!("{printed}") };
+        assert!(error.starts_with("rsync: ") && error.ends_with(first), "{error}");
+        assert!(summary.starts_with("rsync error: ") && summary.contains(last), "{summary}");
+        assert!(scene.text("log").contains(error) && scene.text("log").contains(summary));
+    }
+    succeeded(&rsync(&scene, "-a --link-dest=none --log-file=second site copy"));
+    assert!(scene.text("second").contains("warning") && !scene.text("second").contains("rsync:"));
+    let version = succeeded(&rsync(&scene, "--version"));
+    assert!(version.split_once("\n\n").unwrap().0.contains(" ACLs, xattrs,"));
+}
+
+#[test]
+fn a_login_without_a_shell_gets_words_and_one_with_a_shell_runs_no_garbled_line() {
+    let scene = Scene::new(&["web1"]);
+    scene.put_program("plain", r#"shift; PATH=$PWD/bin:$PATH; exec "$@""#);
+    succeeded(&rsync(&scene, "-a -e./plain site web1:copy"));
+    assert_eq!(scene.text("copy/site/index.html"), "index");
+    scene.put_program("joining", r#"shift; exec sh -c "$*""#);
+    let output = scene.run(&[
+        "rsync",
+        "-a",
+        "-e./joining",
+        "--rsync-path=cd hosts && touch ran && none/octopii",
+        "site",
+        "web1:",
+    ]);
+    failed(&output, 12, "none/octopii");
+    assert!(scene.path("hosts/ran").exists() && !scene.path("ran").exists());
+}
+
+#[test]
+fn the_timeout_covers_the_login() {
+    let scene = Scene::new(&[]);
+    scene.put_program("silent", "exec sleep 600");
+    failed(&rsync(&scene, "-a --timeout=1 -e./silent site web1:"), 30, "--timeout");
+}
+
+#[test]
+fn the_host_expands_its_home_and_spares_its_own_files() {
+    let scene = Scene::new(&["web1"]);
+    let own = ["hosts/web1/.cache/octopii/upload", "hosts/web1/.local/state/octopii/identity"];
+    own.iter().chain(&["hosts/web1/.cache/other"]).for_each(|path| scene.put(path, "old"));
+    let printed = succeeded(&rsync(&scene, "-ai --delete site/ web1:"));
+    assert_eq!(
+        Vec::from_iter(printed.lines().filter(|line| line.starts_with('*'))),
+        ["*deleting   .cache/other"]
+    );
+    assert_eq!(own.map(|path| scene.text(path)), ["old"; 2]);
+    scene.put("hosts/web1/www/stale", "old");
+    succeeded(&rsync(&scene, "-a --delete --link-dest=~ --backup-dir=~/old site/ web1:www"));
+    assert_eq!(scene.text("hosts/web1/old/stale"), "old");
+    assert_eq!(status(&scene, "hosts/web1/www/index.html").nlink(), 2);
+}
+
+#[test]
+fn inplace_keeps_the_inode_and_a_separate_backup() {
+    for (from, to) in WAYS {
+        let scene = Scene::new(&["web1"]);
+        let mut old = b"old".to_vec();
+        scene.put("copy/f", &old);
+        let held = fs::File::open(scene.path("copy/f")).unwrap();
+        for len in [3_000_001, 5 << 20, 2 << 20, 70_000, 0] {
+            let mut new = noise(len);
+            new[len / 3..len / 2].fill(0);
+            scene.put("vm/f", &new);
+            succeeded(&rsync(&scene, &format!("-ab --inplace {from}vm/ {to}copy/")));
+            assert!(
+                fs::read(scene.path("copy/f")).unwrap() == new
+                    && fs::read(scene.path("copy/f~")).unwrap() == old,
+                "{len}"
+            );
+            assert_eq!(status(&scene, "copy/f").ino(), held.metadata().unwrap().ino());
+            assert_eq!(
+                status(&scene, "copy/f").modified().unwrap(),
+                status(&scene, "vm/f").modified().unwrap()
+            );
+            assert_eq!(fs::read_dir(scene.path("copy")).unwrap().count(), 2);
+            old = new;
+        }
+    }
+}
+
+#[test]
+fn inplace_reaches_other_names_but_no_snapshot_or_release() {
+    for (option, marker, expected) in [
+        ("-H", "none", "index"),
+        ("--link-dest=../old", "none", "v1"),
+        ("--remove-source-files", "none", "v1"),
+        ("-H", "octopii-release", "v1"),
+    ] {
+        let scene = Scene::new(&[]);
+        scene.put(marker, "");
+        scene.put("old/index.html", "v1");
+        fs::create_dir(scene.path("new")).unwrap();
+        fs::hard_link(scene.path("old/index.html"), scene.path("new/index.html")).unwrap();
+        succeeded(&rsync(&scene, &format!("-a --inplace {option} site/ new/")));
+        assert_eq!(
+            [scene.text("new/index.html"), scene.text("old/index.html")],
+            ["index", expected],
+            "{option} {marker}"
+        );
+    }
+}
+
+#[test]
+fn sparse_turns_zeroes_into_holes() {
+    let scene = Scene::new(&[]);
+    for len in [900_000, 9_000_000] {
+        let mut content = vec![0; len];
+        content[5000] = 1;
+        scene.put("vm/f", &content);
+        succeeded(&rsync(&scene, "-aS vm/ copy/"));
+        assert!(fs::read(scene.path("copy/f")).unwrap() == content);
+        assert!(status(&scene, "copy/f").blocks() < 512);
+    }
+}
+
+#[test]
+fn cvs_rules_come_last_and_literal_rules_keep_their_place() {
+    let scene = Scene::new(&[]);
+    for path in ["a.o", "b.o", ".git/HEAD", "d/own", "own", "env", "d/x", "d/y", "e/d/x", "ed/x"] {
+        scene.put(format!("s/{path}"), "");
+    }
+    scene.put("s/d/.cvsignore", "own .cvsignore");
+    let line = "rsync -rnC --out-format=%n -f+_a.o -f+_/d/x -f-_d/x -f+_x -f-_d/? -f+_y -f-_own/ s/ copy/";
+    let output = scene.command(&Vec::from_iter(line.split(' '))).env("CVSIGNORE", "env").output().unwrap();
+    assert_eq!(
+        Vec::from_iter(succeeded(&output).lines().filter(|line| !line.ends_with('/'))),
+        ["a.o", "own", "d/x", "ed/x"]
+    );
+}
+
+#[test]
+fn names_that_differ_in_case_leave_the_time_of_their_directory() {
+    let scene = Scene::new(&[]);
+    ["s/Pod/a", "s/pod/b"].iter().for_each(|path| scene.put(path, ""));
+    fs::File::open(scene.path("s")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    succeeded(&rsync(&scene, "-aH s/ copy/"));
+    assert_eq!(succeeded(&rsync(&scene, "-aHi s/ copy/")), "");
+}
