@@ -182,7 +182,7 @@ impl Layout {
     pub(crate) fn reads(&self, writer: &Self, may_skip: bool) -> Result<bool, TypeMismatch> {
         let mut growth = Growth::new(Types(&self.types), Types(&writer.types), may_skip);
         growth.compare(At::Type(self.root), At::Type(writer.root), "the response", 0)?;
-        Ok(growth.has_new_fields)
+        Ok(growth.narrows())
     }
 
     /// Returns a self-describing value without the fields that this type lacks.

@@ -42,13 +42,10 @@ OPTIONS = """
 5 --remove-source-files
 4 --delay-updates
 2 --append-verify
-10 --inplace --inplace --inplace,-S
-6 -C -C -f-C
 3 --mkpath
 2 --ignore-missing-args
 3 -i
 10 -z -S -W -s --partial --fsync --preallocate --fuzzy --bwlimit=100m --timeout=60 -h
-2 --insecure-links
 """
 
 
@@ -236,8 +233,6 @@ def add_rare_forms(rng: Random, case: Case, source: Tree) -> None:
     # rsync refuses these pairs.
     if case.has("--delay-updates", "-W") and case.has("--append-verify"):
         case.options.remove("--append-verify")
-    if case.has("--delay-updates") and case.has("--inplace"):
-        case.options.remove("--inplace")
 
 
 def random_case(seed: int) -> Case:

@@ -238,7 +238,7 @@ impl Progress {
         } else if status.code.is_retryable() || status.is_declined() {
             if !self.unknown.load(Ordering::Relaxed) {
                 self.not_sent();
-            } else if status.code.is_retryable() {
+            } else {
                 status.code = Code::Unknown;
             }
         }

@@ -18,13 +18,27 @@ pub(super) struct Growth<'a> {
     /// Whether the reader may skip a field that always has a value.
     may_skip: bool,
     /// Whether the writer has a field that the reader lacks.
-    pub(super) has_new_fields: bool,
+    has_new_fields: bool,
+    /// Whether only the reader has the names of some part, so that a renamed field there would pass for a new one.
+    has_unchecked_names: bool,
     seen: BTreeSet<(u32, u32)>,
 }
 
 impl<'a> Growth<'a> {
     pub(super) fn new(reader: Types<'a>, writer: Types<'a>, may_skip: bool) -> Self {
-        Self { reader, writer, may_skip, has_new_fields: false, seen: BTreeSet::new() }
+        Self {
+            reader,
+            writer,
+            may_skip,
+            has_new_fields: false,
+            has_unchecked_names: false,
+            seen: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether the writer should leave out the fields that the reader lacks.
+    pub(super) fn narrows(&self) -> bool {
+        self.has_new_fields && !(self.may_skip && self.has_unchecked_names)
     }
 
     pub(super) fn compare(&mut self, read: At<'a>, written: At<'a>, place: &str, depth: usize) -> Checked {
@@ -39,7 +53,11 @@ impl<'a> Growth<'a> {
         let depth = depth + 1;
         let is_byte = |at| matches!(at, At::Byte(_));
         match (self.reader.kind(read), self.writer.kind(written)) {
-            (Kind::Unknown, _) | (_, Kind::Unknown) => Ok(()),
+            (Kind::Unknown, _) | (Kind::Plain(_), Kind::Unknown) => Ok(()),
+            (_, Kind::Unknown) => {
+                self.has_unchecked_names = true;
+                Ok(())
+            }
             (Kind::Plain(read), Kind::Plain(written)) if same(read, written) => Ok(()),
             (Kind::Optional(read), Kind::Optional(written))
             | (Kind::Sequence(read), Kind::Sequence(written))
@@ -106,6 +124,7 @@ impl<'a> Growth<'a> {
     ) -> Checked {
         // Reflection has no names for the variants of an enum with aliases.
         if read.iter().chain(written).any(|variant| variant.name.is_empty()) {
+            self.has_unchecked_names |= read.iter().any(|variant| !variant.name.is_empty());
             return Ok(());
         }
         let mut unread = None;

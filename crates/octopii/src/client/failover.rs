@@ -127,7 +127,9 @@ impl Client {
                 else => break,
             }
         }
-        Err(unknown.or(outdated).or(last).unwrap_or_else(|| connections.into_error()))
+        // Any upgraded member takes a typed command, so its passing failure says more than an old member's refusal.
+        let known = if connections.is_for_issuer { outdated.or(last) } else { last.or(outdated) };
+        Err(unknown.or(known).unwrap_or_else(|| connections.into_error()))
     }
 
     /// Calls one node. If TCP has replaced the connection meanwhile, repeats the call there as far as `rule` allows.

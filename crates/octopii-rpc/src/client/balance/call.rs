@@ -228,8 +228,8 @@ impl BalancedCall<'_> {
 
     /// During an upgrade, the only server that knows a method or a field can be the one that restarts.
     async fn wait_for_newer(&mut self, misfit: Status) -> Result<Lease, Status> {
-        let Some(absent) = self.pool.any_other(&self.tried) else { return Err(misfit) };
         let executor = self.attempt.client.endpoint.executor();
+        let Some(absent) = self.pool.any_other(executor.now(), &self.tried) else { return Err(misfit) };
         let patience = RESTART.min(self.attempt.prepared.left(executor) / 2);
         tokio::select! { biased;
             lease = self.wait_for_server() => return lease,

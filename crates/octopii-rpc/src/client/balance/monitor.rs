@@ -117,8 +117,7 @@ impl Monitor {
         let listed =
             BTreeSet::from_iter(addresses.iter().filter_map(Address::ip).chain(named).take(MAX_SERVERS));
         let members = listed.iter().map(|addr| self.member(*addr)).collect();
-        self.pool.state.lock().members = members;
-        self.pool.changed.notify_waiters();
+        self.pool.set_members(members);
         // A killed server leaves the list at once, and its calls still need the verdict of its prober.
         for (_, (_, prober)) in
             self.members.extract_if(.., |addr, (member, _)| !listed.contains(addr) && member.is_unused())

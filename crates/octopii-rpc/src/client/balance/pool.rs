@@ -1,7 +1,9 @@
 //! The servers of one client, and the choice among them.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use octopii_transport::Address;
 use parking_lot::Mutex;
@@ -17,6 +19,8 @@ use crate::status::{Advice, Status};
 /// Number of servers that one choice compares, and that an error names.
 const COMPARED: usize = 8;
 
+const RECENT: Duration = Duration::from_secs(10);
+
 pub(super) struct Pool {
     pub(super) list: watch::Receiver<Vec<Address>>,
     pub(super) state: Mutex<State>,
@@ -27,6 +31,7 @@ pub(super) struct Pool {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) members: Vec<Arc<Member>>,
+    latest_to_leave: Option<(SocketAddr, Instant)>,
     /// `None` while the pool rests.
     pub(super) monitor: Option<AbortHandle>,
     /// Whether the first probes have ended. Before that, a burst of calls would all go to the first server that answers.
@@ -79,8 +84,22 @@ impl Pool {
         self.state.lock().members.iter().any(|member| member.health() == health)
     }
 
-    pub(super) fn any_other(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
-        self.state.lock().members.iter().map(|member| member.addr).find(|addr| !tried.contains(addr))
+    /// Returns a server that is listed, or has just left the list and may be restarting.
+    pub(super) fn any_other(&self, now: Instant, tried: &[SocketAddr]) -> Option<SocketAddr> {
+        let state = self.state.lock();
+        let left = state.latest_to_leave.filter(|(_, at)| now - *at < RECENT).map(|(addr, _)| addr);
+        state.members.iter().map(|member| member.addr).chain(left).find(|addr| !tried.contains(addr))
+    }
+
+    pub(super) fn set_members(&self, members: Vec<Arc<Member>>) {
+        let mut state = self.state.lock();
+        let listed = BTreeSet::from_iter(members.iter().map(|member| member.addr));
+        if let Some(left) = state.members.iter().map(|member| member.addr).find(|addr| !listed.contains(addr))
+        {
+            state.latest_to_leave = Some((left, Instant::now()));
+        }
+        state.members = members;
+        self.changed.notify_waiters();
     }
 
     pub(super) fn set_health(&self, member: &Member, health: Health, cause: Option<Status>) {
