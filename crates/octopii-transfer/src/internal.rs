@@ -1,6 +1,7 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
 
 pub use crate::directory::hash::hash_file;
+pub use crate::directory::overlap::OWN_COPY;
 pub use crate::directory::sender::view_error::ViewError;
 pub use crate::plan::RELEASE;
 pub use crate::sender::changing::MIXED;

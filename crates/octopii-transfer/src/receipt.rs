@@ -4,8 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::directory::overlap::OWN_COPY;
 use crate::protocol::display::display_path;
 use crate::released_text::is_refused_by_disk;
+use crate::sender::changing::MIXED;
 use crate::{AckLevel, Digest, TransferId};
 
 /// Result of a successful transfer of a file, a directory or memory.
@@ -270,8 +272,8 @@ impl EntryError {
 
 impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The formats have only the code of an I/O error for this, which would blame the disk.
-        if is_refused_by_disk(&self.message) {
+        // The formats have only the code of an I/O error for this, which would blame the disk, and only one for warnings.
+        if is_refused_by_disk(&self.message) || [MIXED, OWN_COPY].contains(&&*self.message) {
             return f.write_str(&self.message);
         }
         write!(f, "{} ({})", self.message, self.reason)

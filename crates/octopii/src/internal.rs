@@ -2,7 +2,7 @@
 
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
-pub use octopii_transfer::internal::{MIXED, ViewError, rules};
+pub use octopii_transfer::internal::{MIXED, OWN_COPY, ViewError, rules};
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, MemoryLink, pipe};
 
 pub use crate::client::deny_if_revoked;

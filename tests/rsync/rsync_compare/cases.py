@@ -233,6 +233,10 @@ def add_rare_forms(rng: Random, case: Case, source: Tree) -> None:
     # rsync refuses these pairs.
     if case.has("--delay-updates", "-W") and case.has("--append-verify"):
         case.options.remove("--append-verify")
+    if rng.random() < 0.15 and not case.has("--delay-updates"):
+        case.options += rng.choice([["--inplace"], ["--inplace"], ["--inplace", "-S"]])
+    if rng.random() < 0.1:
+        case.options.append(rng.choice(["-C", "-C", "--filter=-C", "--insecure-links"]))
 
 
 def random_case(seed: int) -> Case:

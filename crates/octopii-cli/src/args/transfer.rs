@@ -134,7 +134,7 @@ pub(crate) struct TransferArgs {
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) strict: bool,
     /// Take a file that a program keeps rewriting as it is read, with a warning. Its copy can mix versions
-    #[arg(long)]
+    #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
     /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer that stalls always
     /// ends

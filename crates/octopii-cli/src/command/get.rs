@@ -329,6 +329,7 @@ async fn wait_for(
 /// Makes the checks for a source that has turned out to be a file.
 fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
     surprises::warn_of_single_file(&plan.options);
+    surprises::warn_of_idle(&["delete"], "on files: fetch their directory");
     if plan.options.dry_run() && !printer::is_unchanged(fetched) {
         check_creatable(&fetched.path).map_err(|e| Failure::at(&fetched.path, e))?;
     }

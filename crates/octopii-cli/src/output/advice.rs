@@ -20,7 +20,9 @@ pub(crate) fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Pa
 /// Warns if the new directory for a single `file` has a name like that of a file.
 pub(crate) fn warn_if_meant_as_name(dir: &Path, file: &OsStr) {
     let name = dir.file_name().unwrap_or_default();
-    if dir.extension().is_some() || name.as_encoded_bytes().starts_with(file.as_encoded_bytes()) {
+    if dir.extension().is_some_and(|own| Some(own) == Path::new(file).extension() || own == "bak")
+        || name.as_encoded_bytes().starts_with(file.as_encoded_bytes())
+    {
         let copy = display_path(&dir.join(file));
         let name = quoted(name);
         tracing::warn!(target: ADVICE, "the destination becomes a directory, so the copy is {copy}; --as {name} renames a file");

@@ -12,6 +12,8 @@ use tracing::field::Field;
 /// Maximum number of different warnings that are counted. Further ones are always printed.
 const MAX_COUNTED: usize = 1024;
 
+const MAX_DETAILS: usize = 20;
+
 /// Time after which a warning is printed again. `recv` and `--watch` can run for months.
 const REMINDER: Duration = Duration::from_secs(60);
 
@@ -27,6 +29,8 @@ pub(crate) struct Warnings {
 struct Repeats {
     printed_at: Instant,
     count: u64,
+    /// The details of the first ones.
+    details: Vec<String>,
 }
 
 impl Warnings {
@@ -51,11 +55,15 @@ impl Warnings {
             && repeats.printed_at.elapsed() < REMINDER
         {
             repeats.count += 1;
+            repeats.details.extend(details);
+            repeats.details.truncate(MAX_DETAILS);
             return None;
         }
         details.extend(self.seen.remove(&text).and_then(|repeats| repeats.describe()));
+        self.seen.retain(|_, repeats| repeats.count > 0 || repeats.printed_at.elapsed() < REMINDER);
         if self.seen.len() < MAX_COUNTED {
-            self.seen.insert(text.clone(), Repeats { printed_at: Instant::now(), count: 0 });
+            self.seen
+                .insert(text.clone(), Repeats { printed_at: Instant::now(), count: 0, details: Vec::new() });
         }
         Some(if details.is_empty() { text } else { format!("{text} ({})", details.join(", ")) })
     }
@@ -69,10 +77,11 @@ impl Warnings {
 
 impl Repeats {
     fn describe(&self) -> Option<String> {
-        match self.count {
-            0 => None,
-            1 => Some("1 more time".to_owned()),
-            count => Some(format!("{count} more times")),
-        }
+        let times = match self.count {
+            0 => return None,
+            1 => "1 more time".to_owned(),
+            count => format!("{count} more times"),
+        };
+        Some(if self.details.is_empty() { times } else { format!("{}: {times}", self.details.join(", ")) })
     }
 }

@@ -62,7 +62,10 @@ impl Patterns {
         for arg in args {
             lines.extend(lines_of(arg)?);
         }
-        mistakes::warn(lines.iter().map(|line| (&*line.origin, &*line.text)));
+        // A `.gitignore` is often the work of others.
+        mistakes::warn(
+            lines.iter().filter(|line| line.base.is_none()).map(|line| (&*line.origin, &*line.text)),
+        );
         let mut patterns = Self::default();
         if lines.iter().any(|line| line.is_include) {
             let is_rest = |line: &mut Line| {
@@ -175,7 +178,7 @@ impl Patterns {
         if whole.file_name().is_none() {
             return;
         }
-        for ((_, pattern), _) in self.lines() {
+        for ((_, pattern), _) in self.lines().filter(|(_, base)| base.is_none()) {
             if let Ok(rest) = Path::new(pattern).strip_prefix(whole)
                 && rest != ""
                 && second_readings(pattern, dir, true).is_empty()

@@ -10,6 +10,7 @@ use octopii::transfer::{
 };
 
 use super::patterns::{Entries, Patterns};
+use super::surprises::has_time_of_day;
 use super::surprises::{looks_remote, warn_of_port};
 use super::{
     Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh, to_peers,
@@ -235,7 +236,7 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
         forbid(last.path.as_os_str().is_empty() || sources.len() > 1, &advice)?;
     }
-    if looks_remote(&destination) {
+    if looks_remote(&destination) && !has_time_of_day(&destination) {
         tracing::warn!(target: ADVICE, "{shown} is not fetched, because {advice}");
     }
     warn_of_port(&destination);

@@ -142,7 +142,7 @@ impl Plan<Push> {
         let items = &self.content.items;
         let is_stream = matches!(items[0].kind, ItemKind::Stream(_));
         if is_stream {
-            warn_of_idle(&["exclude", "include"], "on a stream");
+            warn_of_idle(&["exclude", "include", "exclude-from", "include-from"], "on a stream");
         } else if self.options.archive() || self.options.links() {
             warn_of_followed_links(items.iter().map(|item| &item.path));
         }

@@ -10,7 +10,7 @@ use crate::output::log::ADVICE;
 use crate::ssh::HostPath;
 
 /// Warns of each of the long `options` that the user has typed. `situation` ends the sentence.
-pub(super) fn warn_of_idle(options: &[&str], situation: &str) {
+pub(crate) fn warn_of_idle(options: &[&str], situation: &str) {
     for option in options.iter().filter(|option| was_typed(option)) {
         tracing::warn!(target: ADVICE, "--{option} has no effect {situation}");
     }
@@ -45,4 +45,13 @@ pub(super) fn warn_of_port(destination: &Path) {
 pub(super) fn looks_remote(path: &Path) -> bool {
     !matches!(HostPath::parse(path.as_os_str()), Ok(None))
         || path.to_string_lossy().parse::<Address>().is_ok()
+}
+
+/// Returns whether the first colon of a path stands as in `backup-08:55`.
+pub(super) fn has_time_of_day(path: &Path) -> bool {
+    path.to_string_lossy().split_once(':').is_some_and(|(before, after)| {
+        before.ends_with(char::is_numeric)
+            && after.chars().take_while(char::is_ascii_digit).count() == 2
+            && !before.contains('.')
+    })
 }

@@ -287,6 +287,7 @@ impl Rules for Destination {
             refuses_aliases: false,
             predicts_space: false,
             finds_moved_by_size: false,
+            links_moved: self.rules.options.delete && !self.rules.options.inplace,
             restored_times: if keeps_times { RestoredTimes::Listed } else { RestoredTimes::None },
             not_empty: "a directory with this name is not empty: add `--force` to replace it",
         }

@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use octopii::internal::OWN_COPY;
 use octopii::internal::rules::{RootKind, RuleSet};
 use octopii::transfer::{
     self, EntryOutcome, FailedEntry, FailureCode, FailureReason, INBOX, ReceivedTree, TransferPlan,
@@ -228,7 +229,7 @@ impl Sender {
             }
             let mut outcome = copy().await;
             // On one disk, the moved sources make room for the others.
-            while outcome.is_ok() && lacks_space(&outcome) && options.may_move_in_rounds() {
+            while outcome.is_ok() && lacks_space(&outcome) && source.may_move_in_rounds() {
                 let moved = Arc::clone(&source);
                 if !executor.blocking(move || moved.remove_stored()).await {
                     break;
@@ -367,6 +368,9 @@ fn explain_entry(failure: &FailedEntry) -> Event {
     match failure.error.reason {
         FailureReason::Vanished => {
             Event::Failed(ExitCode::VANISHED, format!("file has vanished: \"{path}\""))
+        }
+        FailureReason::Attributes if why.starts_with(OWN_COPY) => {
+            Event::Change(Change::Warning(format!("{path}: {why}")))
         }
         FailureReason::StorageFull if is_root => Event::Failed(ExitCode::FILE_IO, NO_SPACE.to_owned()),
         FailureReason::StorageFull => Event::Failed(ExitCode::FILE_IO, format!("{path}: {why}")),

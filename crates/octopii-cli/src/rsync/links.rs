@@ -54,7 +54,9 @@ fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> io::Result<Option<
         }
         let target = walk(real.with_file_name(""), &real.read_link()?, links)?;
         let owner = target.as_ref().and_then(|target| owner_of(target));
-        if link.uid() != 0 && owner != Some(link.uid()) {
+        // In a user namespace, `/dev/stdin` belongs to nobody.
+        let is_of_system = link.uid() == 0 || real.parent() == Some(Path::new("/dev"));
+        if !is_of_system && owner != Some(link.uid()) {
             return Err(refusal(&real, link.uid()));
         }
         let again = real.symlink_metadata()?;

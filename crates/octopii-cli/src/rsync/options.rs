@@ -276,12 +276,6 @@ impl Options {
             || self.delete && can_repeat && !(self.delete_delay || self.delete_after || self.backup)
     }
 
-    /// Returns whether a further round can follow the removal of the moved sources. It would remove their copies with `--delete`, and
-    /// could replace a backup.
-    pub(super) fn may_move_in_rounds(&self) -> bool {
-        self.remove_source_files && !(self.delete || self.backup || self.delay_updates)
-    }
-
     pub(super) fn time_limit(&self) -> Option<Duration> {
         (self.timeout > 0).then(|| Duration::from_secs(self.timeout))
     }

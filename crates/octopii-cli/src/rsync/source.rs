@@ -94,6 +94,17 @@ impl Source {
         self.removal.run(&|why| self.tree.errors.once(why))
     }
 
+    /// Returns whether a further round can follow [`remove_stored`](Self::remove_stored).
+    pub(super) fn may_move_in_rounds(&self) -> bool {
+        let options = &self.tree.options;
+        let harms_copies = options.delete || options.backup || options.delay_updates;
+        // A moved entry can have hidden its namesake in another source, have held rules, or have led to other entries.
+        let follows_links = options.copy_links || options.copy_dirlinks || options.copy_unsafe_links;
+        let has_rule_files = !super::scope::filter(options).is_ok_and(|filter| !filter.has_merges());
+        let changes_list = follows_links || has_rule_files || self.tree.common_base().is_none();
+        self.is_moving() && !harms_copies && !changes_list
+    }
+
     fn is_moving(&self) -> bool {
         self.tree.options.remove_source_files && !self.tree.options.dry_run
     }

@@ -31,9 +31,8 @@ pub(crate) enum OwnCopy {
     Marked(u64),
 }
 
-pub(crate) fn advise_of_own_copy(path: &Path) {
-    tracing::warn!(target: "octopii::advice", "{} is the destination, and is left out of its own copy", display_path(path));
-}
+/// The warning about that directory, behind its name.
+pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
 
 /// What the receiver knows about the place of the source.
 #[derive(Debug, Default)]

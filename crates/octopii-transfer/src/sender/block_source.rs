@@ -11,13 +11,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use octopii_transport::{Executor, NodeId};
+use octopii_vfs::Timestamp;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::changing::Tolerance;
+use super::changing::{LOOKS, QUIET, Tolerance};
+use super::source::age;
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE};
@@ -95,6 +97,26 @@ impl StoredSource {
     ) -> Result<Self, TransferError> {
         plan.name = plan.name.take().or_else(|| source.file_name());
         plan.check()?;
+        for _ in 1..LOOKS {
+            let opened = Self::open_now(shared, source.clone(), plan).await?;
+            // A program that has just truncated the file is about to write it, which would pass for growth.
+            let is_truncated = opened
+                .source
+                .file()
+                .is_some_and(|(_, it)| it.len == 0 && age(Timestamp::from_nanos(it.modified_ns)) < QUIET);
+            if !is_truncated {
+                return Ok(opened);
+            }
+            shared.executor.sleep(QUIET).await;
+        }
+        Self::open_now(shared, source, plan).await
+    }
+
+    async fn open_now(
+        shared: &Arc<Shared>,
+        source: SendSource,
+        plan: &TransferPlan,
+    ) -> Result<Self, TransferError> {
         let vfs = Arc::clone(&shared.vfs);
         let state = shared.options.state_dir.clone();
         let TransferPlan { resume, retries, digest, archive, .. } = *plan;

@@ -16,6 +16,11 @@ pub const MIXED: &str = "changed while it was read, so its copy can mix versions
 /// rounds to two, and its users allow two more.
 pub(crate) const MARGIN: Duration = Duration::from_secs(5);
 
+/// A file that has not changed for this time counts as saved. Earlier, a program can have truncated it to write it.
+pub(crate) const QUIET: Duration = Duration::from_millis(25);
+/// Number of times that the sender looks for a saved version.
+pub(crate) const LOOKS: usize = 4;
+
 pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 
 /// What a change other than growth does to the transfer of a listed file.

@@ -14,6 +14,7 @@ use rustix::process::geteuid;
 use super::errno::common_code;
 use super::inode::timestamps;
 use super::system::system;
+use crate::real::inode::fchmod;
 use crate::{FileVersion, Timestamp, VfsFile, VfsInode};
 
 /// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page cache.
@@ -205,7 +206,7 @@ pub(crate) fn set_attributes_of(
     if let Some(modified) = modified {
         rustix::fs::futimens(fd, &timestamps(modified)).map_err(common_code)?;
     }
-    Ok(rustix::fs::fchmod(fd, Mode::from_raw_mode(mode as RawMode)).map_err(common_code)?)
+    Ok(fchmod(fd, Mode::from_raw_mode(mode as RawMode)).map_err(common_code)?)
 }
 
 #[cfg(test)]

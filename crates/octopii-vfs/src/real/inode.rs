@@ -1,9 +1,10 @@
 //! Metadata of inodes on the operating system's file system.
 
 use std::ffi::OsStr;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
-use rustix::fs::{FileType, Gid, RawMode, Stat, Timespec, Timestamps, Uid, major, minor};
+use rustix::fs::{FileType, Gid, Mode, RawMode, Stat, Timespec, Timestamps, Uid, major, minor};
 use rustix::io::Errno;
 
 use super::errno::common_code;
@@ -58,6 +59,12 @@ pub(super) fn owner_ids(user: u32, group: u32) -> Result<(Option<Uid>, Option<Gi
         return Err(Errno::INVAL);
     }
     Ok((Some(Uid::from_raw(user)), Some(Gid::from_raw(group))))
+}
+
+/// Calls the C library, where fakeroot sees it. rustix bypasses that for this call, even with `use-libc`.
+pub(super) fn fchmod(fd: impl AsFd, mode: Mode) -> Result<(), Errno> {
+    let mode = nix::sys::stat::Mode::from_bits_truncate(mode.bits());
+    nix::sys::stat::fchmod(fd, mode).map_err(|e| Errno::from_raw_os_error(e as i32))
 }
 
 pub(super) fn timestamps(modified: Timestamp) -> Timestamps {

@@ -9,7 +9,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::internal::MIXED;
+use octopii_transfer::internal::{MIXED, OWN_COPY};
 use octopii_transfer::{
     Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan, TreeReport,
 };
@@ -244,7 +244,7 @@ impl Summary {
                 listed.iter_mut().find(|own| own.error.reason == error.reason && own.path == path)
             {
                 own.error = error;
-            } else if error.message == MIXED {
+            } else if [MIXED, OWN_COPY].contains(&&*error.message) {
                 listed.push(FailedEntry { path, error });
             } else if unlisted > 0 && listed.len() < TreeReport::MAX_LISTED {
                 unlisted -= 1;

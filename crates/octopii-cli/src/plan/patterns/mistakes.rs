@@ -33,7 +33,7 @@ fn find(pattern: &str) -> Option<&'static str> {
         Some("the white space around the pattern is a part of the name: remove it")
     } else if is_quoted {
         Some("the quotes around the pattern are a part of the name: remove them")
-    } else if pattern.contains(" #") || pattern.contains("\t#") {
+    } else if pattern.contains(" # ") || pattern.contains("  #") || pattern.contains("\t#") {
         Some("a comment after a pattern is a part of the name: give it its own line, or write \\#")
     } else if pattern.starts_with("~/") || has_dots {
         Some("a pattern does not resolve `~`, `.` or `..`: begin it inside the directory")

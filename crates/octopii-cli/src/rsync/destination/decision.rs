@@ -84,7 +84,7 @@ impl Destination {
         Ok(Decided::Tentative(Box::new(ContentDecision { survey, key, refused: 0, in_place })))
     }
 
-    /// A write reaches all names of a file. One of them can be in a snapshot or a release, or be the only copy of a moved source.
+    /// A write reaches all names of a file. One of them can be in a snapshot or a release, still need its backup, or be the only copy of a moved source.
     fn in_place(&self, state: &State, entry: &Entry<'_>) -> Option<Arc<InPlace>> {
         let options = &self.rules.options;
         let keep = self.keep.lock();
@@ -92,7 +92,7 @@ impl Destination {
         if entry.occupant_of_its_class()?.links <= 1 {
             return Some(layer);
         }
-        if !options.link_dest.is_empty() || options.remove_source_files {
+        if !options.link_dest.is_empty() || options.remove_source_files || options.backup {
             return None;
         }
         let real = keep.behind_link(entry.path).unwrap_or_else(|| state.real_dir.join(entry.path));

@@ -80,7 +80,7 @@ impl InPlace {
 
     fn write(&self, hidden: &Path, rewrite: &Rewrite) -> io::Result<()> {
         let source = rewrite.source.lock().take().ok_or(io::ErrorKind::InvalidData)?;
-        let new = self.dir.open(hidden, OpenMode::Read)?;
+        let new = self.dir.open(hidden, OpenMode::ReadWrite)?;
         let pieces = rewrite.pieces_in(&*new)?;
         let old = self.open_writable(&rewrite.path)?;
         if let Some(pieces) = &pieces
@@ -94,16 +94,16 @@ impl InPlace {
         }
         let before = old.version()?;
         let len = new.len()?;
-        let copy = |range| self.copy_differences(&*new, pieces.as_deref(), &*old, range);
+
         // The new end comes first, so that a full disk leaves the old version whole.
         if len > before.len
-            && let Err(e) = old.set_len(len).and_then(|()| copy(before.len..len))
+            && let Err(e) = append(&*new, &*old, before.len..len)
         {
             old.set_len(before.len)?;
             old.inode()?.set_modified(Timestamp::from_nanos(before.modified_ns))?;
             return Err(e);
         }
-        copy(0..len.min(before.len))?;
+        self.copy_differences(&*new, pieces.as_deref(), &*old, 0..len.min(before.len))?;
         old.set_len(len)?;
         // The time tells the next run that the file is complete.
         old.sync_data()?;
@@ -147,6 +147,10 @@ impl InPlace {
             if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len] {
                 continue;
             }
+            if pieces.is_some() {
+                // The write can need this space: for a hole, or on a file system that overwrites no block.
+                new.punch_hole(offset, len as u64)?;
+            }
             if self.is_sparse {
                 write_with_holes(old, &wanted[..len], offset)?;
             } else {
@@ -155,6 +159,17 @@ impl InPlace {
         }
         Ok(())
     }
+}
+
+/// Writes in order, because `--append-verify` takes a file with the full length for complete.
+fn append(new: &dyn VfsFile, old: &dyn VfsFile, range: Range<u64>) -> io::Result<()> {
+    let mut buffer = vec![0; PIECE];
+    for offset in range.clone().step_by(PIECE) {
+        let piece = &mut buffer[..(range.end - offset).min(PIECE as u64) as usize];
+        new.read_exact_at(piece, offset)?;
+        write_with_holes(old, piece, offset)?;
+    }
+    Ok(())
 }
 
 impl vfs::DirLayer for InPlace {

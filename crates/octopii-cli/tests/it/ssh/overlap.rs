@@ -46,7 +46,11 @@ fn without_removals_the_destination_is_left_out_of_its_copy() {
         for _ in 0..2 {
             let output = scene.run(&Vec::from_iter(line.split(' ')));
             succeeded(&output);
-            assert!(stderr(&output).contains("is left out of its own copy"), "{line}: {}", stderr(&output));
+            assert!(
+                (stdout(&output) + &stderr(&output)).contains("is left out of its own copy"),
+                "{line}: {}",
+                stderr(&output)
+            );
             assert_eq!(scene.text("site/old/site/css/site/namesake"), "kept");
             assert_eq!(scene.text("site/old/site/index.html"), "index");
             assert!(!scene.path("site/old/site/old/site").exists(), "{line}");

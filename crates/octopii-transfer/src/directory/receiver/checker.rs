@@ -20,7 +20,7 @@ use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
 use super::rules::{Place, RuleSet, Rules, release};
 use super::target_dir::Root;
-use crate::directory::overlap::advise_of_own_copy;
+use crate::directory::overlap::OWN_COPY;
 use crate::directory::path::check_entry_name;
 use crate::directory::protocol::{Entry, Open, Verdict};
 use crate::protocol::framing::Malformed;
@@ -229,7 +229,7 @@ impl Checker {
         // A new destination inside the source is no part of it. An older one can hold what a removal would lose.
         let is_own_copy = (root.fresh || !self.open.delete) && self.is_shared_root_itself(root, listed);
         if is_own_copy && !root.fresh {
-            advise_of_own_copy(&listed.path);
+            root.warnings.add(&listed.path, OWN_COPY);
         }
         Ok(is_own_copy)
     }

@@ -316,7 +316,7 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     // The ordinary way can wait for space, and names the cause if there is none.
     let room = requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok()?;
     let is_scarce = room < requests.awaited.missing_bytes().saturating_add(RESERVE);
-    let may_link = is_scarce && checker.open.delete && Arc::ptr_eq(&basis.dir, &root.base);
+    let may_link = is_scarce && Arc::ptr_eq(&basis.dir, &root.base) && may_go(checker, &basis.path);
     let mut is_linked = false;
     let at = root.staging.beside(&wanted.path);
     let advance = || checker.pulse.work();
@@ -376,4 +376,10 @@ fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> i
     let linked = link();
     discard(base, &trial);
     linked
+}
+
+/// Returns whether the transfer may remove the `old` name. The names of a file that was only duplicated should stay apart.
+fn may_go(checker: &Checker, old: &Path) -> bool {
+    let removes = checker.open.delete && checker.applier.conventions.links_moved;
+    removes && (!checker.manifest.is_complete() || checker.applier.extras.may_cover(old))
 }

@@ -97,6 +97,8 @@ pub struct Conventions {
     pub predicts_space: bool,
     /// Whether a moved file can have another time.
     pub finds_moved_by_size: bool,
+    /// Whether a transfer that removes entries can link a moved file, if its copy does not fit.
+    pub links_moved: bool,
     /// The directories that get their time back after a removal from them.
     pub restored_times: RestoredTimes,
     /// Message for an entry that has the name of a directory with content.
@@ -236,6 +238,7 @@ impl Default for Conventions {
             refuses_aliases: true,
             predicts_space: true,
             finds_moved_by_size: false,
+            links_moved: true,
             restored_times: RestoredTimes::All,
             not_empty: "a directory with this name exists and is not empty: only the option `--delete` replaces it",
         }

@@ -9,6 +9,8 @@ use crate::{FailureCode, TransferError};
 
 /// Maximum memory for the paths to remove, in bytes.
 const MAX_BYTES: usize = 64 << 20;
+const SEARCHED_BYTES: usize = 16 << 10;
+
 /// Estimated memory for a group beyond its bytes.
 const GROUP_COST: usize = 96;
 
@@ -38,6 +40,17 @@ impl UnlistedPaths {
     /// Returns the number of groups. A path in another directory than the last one begins a new group.
     pub(crate) fn groups(&self) -> usize {
         self.groups.len()
+    }
+
+    /// Returns false if neither `path` nor a directory above it is among these. A large group is not searched.
+    pub(crate) fn may_cover(&self, path: &Path) -> bool {
+        self.groups.iter().any(|group| {
+            let Some(name) = path.strip_prefix(&group.dir).ok().and_then(|below| below.iter().next()) else {
+                return false;
+            };
+            group.names.len() > SEARCHED_BYTES
+                || group.names.split(|byte| *byte == b'/').any(|own| own == name.as_bytes())
+        })
     }
 
     /// Drops the paths in the directories that `stays` selects, except those in the first `earlier` groups.

@@ -12,7 +12,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode, Timestamp};
@@ -25,15 +24,10 @@ use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
-use crate::sender::changing::{OnChange, backdated};
+use crate::sender::changing::{LOOKS, MARGIN, OnChange, QUIET, backdated};
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
 use crate::{Digest, EntryError};
-
-/// A file that has not changed for this time counts as saved. Earlier, a program can have truncated it to write it.
-const QUIET: Duration = Duration::from_millis(25);
-/// Number of times that the sender looks for a saved version.
-const LOOKS: usize = 4;
 
 /// A file that the receiver has requested.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +78,9 @@ impl Current {
     /// Takes the file although it may change again. A small one is read now, as far as it goes. Blocks.
     fn take_changing(mut self) -> io::Result<Self> {
         self.request.on_change = OnChange::Continue { inode: self.file.version()?.inode };
-        self.saved.modified = self.saved.modified.min(backdated(self.request.modified));
+        if is_small(self.request.size) || age(self.request.modified) < MARGIN {
+            self.saved.modified = self.saved.modified.min(backdated(self.request.modified));
+        }
         if let Some(inode) = &mut self.saved.inode {
             inode.modified = self.saved.modified;
         }

@@ -20,7 +20,7 @@ use self::hard_links::FirstNames;
 use super::view_error::ViewError;
 use super::visited::Visited;
 use crate::directory::hash::hash_file;
-use crate::directory::overlap::{OwnCopy, advise_of_own_copy};
+use crate::directory::overlap::{OWN_COPY, OwnCopy};
 use crate::directory::overlap::{UNKNOWN, mark};
 use crate::directory::path::{
     EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
@@ -322,7 +322,7 @@ impl Walk {
             match &self.own_copy {
                 OwnCopy::Named(copy) if *copy == name => return Err(WalkError::Paused(name)),
                 OwnCopy::Marked(copy) if *copy != UNKNOWN && *copy == mark(&found.attributes) => {
-                    advise_of_own_copy(path);
+                    self.warnings.add(path, OWN_COPY);
                     return Err(WalkError::Excluded);
                 }
                 _ => {}

@@ -18,6 +18,7 @@ use rustix::io::{Errno, retry_on_intr};
 
 use super::posix::Posix;
 use super::{Access, MountId, Scope, System, device_of};
+use crate::real::inode::fchmod;
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
 use crate::real::space::free_bytes;
 use crate::real::syncfs;
@@ -241,7 +242,7 @@ impl VfsInode for PathInode {
 
     fn set_mode(&self, mode: u32) -> io::Result<()> {
         let mode = Mode::from_raw_mode(mode as RawMode);
-        self.or_with_path(rustix::fs::fchmod(&self.0, mode), |path| rustix::fs::chmod(path, mode))
+        self.or_with_path(fchmod(&self.0, mode), |path| rustix::fs::chmod(path, mode))
     }
 
     fn set_modified(&self, modified: Timestamp) -> io::Result<()> {

@@ -103,7 +103,7 @@ impl Snapshots {
             let name = display_path(self.dirs[0].file_name().unwrap_or_default().as_ref());
             warnings.advise(format!(
                 "--link-dest links nothing, because no file in {name} has the same path, content and metadata: \
-                 name the older copy itself, not the directory above it"
+                 unless all have changed, name the older copy itself, not the directory above it"
 ));
         }
     }

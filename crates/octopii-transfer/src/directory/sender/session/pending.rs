@@ -373,7 +373,11 @@ impl SenderState {
 
     /// Returns the oldest file whose content is on its way, or else the next one to send.
     pub(super) fn current_file(&self) -> Option<PathBuf> {
-        let sent = self.unsettled.values().find(|entry| entry.stage == Stage::Sent);
+        let sent = self
+            .unsettled
+            .range(..self.answered)
+            .map(|(_, entry)| entry)
+            .find(|entry| entry.stage == Stage::Sent);
         let next = self.large.front().or(self.small.front()).map(|file| &file.path);
         sent.map(|entry| &entry.path).or(next).cloned()
     }

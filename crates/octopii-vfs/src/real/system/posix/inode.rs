@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use super::os;
 use crate::real::errno::common_code;
+use crate::real::inode::fchmod;
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
 use crate::{EntryKind, ExtendedAttributes, Status, Timestamp, VfsInode};
 
@@ -53,11 +54,11 @@ impl VfsInode for OpenInode {
 
     fn set_owner(&self, user: u32, group: u32) -> io::Result<()> {
         let (user, group) = owner_ids(user, group)?;
-        Ok(rustix::fs::fchown(&self.0, user, group)?)
+        std::os::unix::fs::fchown(&self.0, user.map(|id| id.as_raw()), group.map(|id| id.as_raw()))
     }
 
     fn set_mode(&self, mode: u32) -> io::Result<()> {
-        Ok(rustix::fs::fchmod(&self.0, Mode::from_raw_mode(mode as RawMode))?)
+        Ok(fchmod(&self.0, Mode::from_raw_mode(mode as RawMode))?)
     }
 
     fn set_modified(&self, modified: Timestamp) -> io::Result<()> {
