@@ -112,6 +112,21 @@ async fn serve(socket: &OsString, command: &mut Command) -> io::Result<()> {
     send(&mut holder, &report).await
 }
 
+/// The command stays in the process group of the holder, so it can use the terminal. Signals to this group, such as that of
+/// Ctrl-Z, must not reach the guard, so it leaves before the command can start a daemon.
+fn spawn_and_leave_group(command: &mut Command) -> io::Result<Pid> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let group = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(2)?.parse().ok());
+    // A group outside of the namespace has the number 0, and can only be inherited.
+    if let Some(group @ 1..) = group {
+        setpgid(None, None)?;
+        command.process_group(group);
+    }
+    let child = Pid::from_child(&command.spawn()?);
+    setpgid(None, None)?;
+    Ok(child)
+}
+
 /// Runs the command until all its processes have ended, or until they must be killed.
 async fn supervise(
     holder: &mut UnixStream,
@@ -125,10 +140,7 @@ async fn supervise(
         Some(Order::RunUntil(until)) if now() < until => until,
         _ => return Ok(Report::Lost),
     };
-    let child = Pid::from_child(&command.spawn()?);
-    // The command stays in the group of the holder, so it can use the terminal. Signals to this group, such as
-    // that of Ctrl-Z, must not reach the guard.
-    setpgid(None, None)?;
+    let child = spawn_and_leave_group(command)?;
     // If a service manager sends these signals to every process, they must not end the guard.
     let _ignored = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
     let mut status = None;
