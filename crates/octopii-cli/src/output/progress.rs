@@ -104,21 +104,25 @@ impl Bar {
     /// Sets the position and the total. Shows `text` instead of the rate, unless it is empty.
     pub(crate) fn set(&self, position: u64, total: u64, text: impl Into<String>) {
         *self.text.lock() = text.into();
-        self.bar.set_length(total);
-        self.bar.set_position(position);
+        screen::draw(|| {
+            self.bar.set_length(total);
+            self.bar.set_position(position);
+        });
     }
 
     /// Excludes the bytes before `position` from the rate.
     pub(crate) fn start_at(&self, position: u64) {
-        self.bar.set_position(position);
-        // The rate starts at the position of the latest tick.
-        self.bar.tick();
-        self.bar.reset_eta();
+        screen::draw(|| {
+            self.bar.set_position(position);
+            // The rate starts at the position of the latest tick.
+            self.bar.tick();
+            self.bar.reset_eta();
+        });
     }
 
     /// Removes the bar from the screen.
     pub(crate) fn clear(&self) {
-        self.bar.finish_and_clear();
+        screen::draw(|| self.bar.finish_and_clear());
     }
 
     /// Shows the progress of a directory.
@@ -165,7 +169,7 @@ impl Bar {
         }
         let (columns, _) = Terminal::size();
         let room = usize::from(columns).saturating_sub(files.counts.len() + 2);
-        self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room)));
+        screen::draw(|| self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room))));
     }
 }
 

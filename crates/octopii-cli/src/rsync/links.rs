@@ -3,6 +3,8 @@
 //! A user who can write to a directory on the way could lead root anywhere. Root therefore follows the link of another user
 //! only to what that user owns. Each function checks what it has opened, so a link that appears meanwhile does not help.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -10,6 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use octopii::transfer::display_path;
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsDir};
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -77,10 +80,26 @@ fn status_without_links(real: &Path) -> io::Result<octopii_vfs::Status> {
     RealVfs.open_dir("/".as_ref())?.status(&PathBuf::from_iter(real.components().skip(1)))
 }
 
-pub(super) fn open_dir(options: &Options, typed: &Path) -> io::Result<DirHandle> {
-    let dir = RealVfs.open_dir(typed)?;
-    check_dir(options, typed, &*dir)?;
-    Ok(dir)
+/// The latest directories that have passed the check. A long list names each one many times.
+#[derive(Default)]
+pub(super) struct CheckedDirs(Mutex<BTreeMap<OsString, (u64, u64)>>);
+
+impl CheckedDirs {
+    const MAX: usize = 1024;
+
+    pub(super) fn open(&self, options: &Options, typed: &Path) -> io::Result<DirHandle> {
+        let dir = RealVfs.open_dir(typed)?;
+        let id = dir.attributes("".as_ref())?.id;
+        let mut checked = self.0.lock();
+        if checked.get(typed.as_os_str()) != Some(&id) {
+            check_dir(options, typed, &*dir)?;
+            if checked.len() == Self::MAX {
+                checked.clear();
+            }
+            checked.insert(typed.into(), id);
+        }
+        Ok(dir)
+    }
 }
 
 /// Fails unless `typed` leads to `opened`, through links that may be followed.

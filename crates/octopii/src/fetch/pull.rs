@@ -219,6 +219,13 @@ impl Summary {
         self.failures.iter().any(|(.., message)| message == MIXED)
     }
 
+    /// Returns whether further warnings can have been cut off. Omitted links come last.
+    pub(super) fn is_full(&self) -> bool {
+        self.failures.get(MAX_FAILURES - 1).is_some_and(|(_, reason, _)| {
+            !matches!(FailureReason::from_u16(*reason), FailureReason::Link | FailureReason::UnsupportedType)
+        })
+    }
+
     /// Completes the report of the receiver. Without a summary, it has only the entries of the manifest,
     /// and all stored bytes count as sent.
     pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport) {

@@ -212,6 +212,9 @@ impl Fetch {
                 return Err(TransferError::Protocol("the peer reports success, but has sent nothing").into());
             }
         };
+        if self.plan.allow_changing() && reports.summary.as_ref().is_none_or(Summary::is_full) {
+            tracing::warn!(target: "octopii::advice", "the report of the sender is incomplete, so further copies can mix versions");
+        }
         if let Some(report) = &mut tree {
             Summary::complete(reports.summary.take(), report);
         } else if reports.summary.as_ref().is_some_and(Summary::is_mixed) {

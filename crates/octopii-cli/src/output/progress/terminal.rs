@@ -6,6 +6,7 @@ use indicatif::TermLike;
 use parking_lot::Mutex;
 
 use crate::output::log::STDERR;
+use crate::output::screen;
 
 /// Collects the text of one frame, which the queue takes or drops as a whole.
 #[derive(Debug, Default)]
@@ -71,6 +72,7 @@ impl TermLike for Terminal {
     fn flush(&self) -> io::Result<()> {
         let frame = std::mem::take(&mut *self.0.lock());
         STDERR.push(frame.as_bytes());
+        screen::note_frame();
         Ok(())
     }
 }

@@ -139,7 +139,7 @@ impl Backups {
         let is_copied =
             way == Way::Copy || linked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices);
         let is_moved = linked.is_err() && !is_copied;
-        let copied = if is_copied { self.copy(real, found, &at) } else { Ok(()) };
+        let copied = if is_copied { self.copy(real, found, &at, way) } else { Ok(()) };
         let stored = copied.and_then(|()| top.rename(if is_moved { real } else { &at }, backup, true));
         // It is left after an error, and if the earlier backup is the same file.
         let _ = top.remove_file(&at);
@@ -188,8 +188,8 @@ impl Backups {
         top.sync_dir(parent)
     }
 
-    /// Copies an entry to another file system. A file is durable when this returns.
-    fn copy(&self, from: &Path, found: &Status, to: &Path) -> io::Result<()> {
+    /// Copies an entry that can get no further name. A file is durable when this returns.
+    fn copy(&self, from: &Path, found: &Status, to: &Path, way: Way) -> io::Result<()> {
         let top = &self.place.top;
         let mut file = None;
         match (found.attributes.kind, found.special) {
@@ -203,7 +203,9 @@ impl Backups {
             }
         }
         let inode = top.open_inode(to)?;
-        let has_owner = found.owner.is_some_and(|(user, group)| tolerate(inode.set_owner(user, group)));
+        // As in rsync, the backup of `--inplace` has an owner only if the run keeps owners.
+        let owner = found.owner.filter(|_| way == Way::FurtherName || self.kept.user || self.kept.group);
+        let has_owner = owner.is_some_and(|(user, group)| tolerate(inode.set_owner(user, group)));
         for (name, value) in top.extended_attributes(from)? {
             tolerate(inode.set_extended_attribute(&name, Some(&value)));
         }

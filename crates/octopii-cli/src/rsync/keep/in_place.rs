@@ -97,7 +97,7 @@ impl InPlace {
 
         // The new end comes first, so that a full disk leaves the old version whole.
         if len > before.len
-            && let Err(e) = append(&*new, &*old, before.len..len)
+            && let Err(e) = self.append(&*new, &*old, before.len..len)
         {
             old.set_len(before.len)?;
             old.inode()?.set_modified(Timestamp::from_nanos(before.modified_ns))?;
@@ -147,29 +147,38 @@ impl InPlace {
             if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len] {
                 continue;
             }
-            if pieces.is_some() {
-                // The write can need this space: for a hole, or on a file system that overwrites no block.
-                new.punch_hole(offset, len as u64)?;
-            }
-            if self.is_sparse {
-                write_with_holes(old, &wanted[..len], offset)?;
-            } else {
-                old.write_all_at(&wanted[..len], offset)?;
+            match self.write_piece(old, &wanted[..len], offset) {
+                // A write needs space in a hole, and on a file system that overwrites no block.
+                Err(e) if e.kind() == io::ErrorKind::StorageFull => {
+                    new.punch_hole(0, offset + len as u64)?;
+                    self.write_piece(old, &wanted[..len], offset)?;
+                }
+                written => written?,
             }
         }
         Ok(())
     }
-}
 
-/// Writes in order, because `--append-verify` takes a file with the full length for complete.
-fn append(new: &dyn VfsFile, old: &dyn VfsFile, range: Range<u64>) -> io::Result<()> {
-    let mut buffer = vec![0; PIECE];
-    for offset in range.clone().step_by(PIECE) {
-        let piece = &mut buffer[..(range.end - offset).min(PIECE as u64) as usize];
-        new.read_exact_at(piece, offset)?;
-        write_with_holes(old, piece, offset)?;
+    /// Writes in order, because `--append-verify` takes a file with the full length for complete.
+    fn append(&self, new: &dyn VfsFile, old: &dyn VfsFile, range: Range<u64>) -> io::Result<()> {
+        // The new end of a sparse image must not take its full size.
+        let has_holes = old.allocated_bytes()? < range.start;
+        let mut buffer = vec![0; PIECE];
+        for offset in range.clone().step_by(PIECE) {
+            let piece = &mut buffer[..(range.end - offset).min(PIECE as u64) as usize];
+            new.read_exact_at(piece, offset)?;
+            if has_holes {
+                write_with_holes(old, piece, offset)?;
+            } else {
+                self.write_piece(old, piece, offset)?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
+
+    fn write_piece(&self, old: &dyn VfsFile, piece: &[u8], offset: u64) -> io::Result<()> {
+        if self.is_sparse { write_with_holes(old, piece, offset) } else { old.write_all_at(piece, offset) }
+    }
 }
 
 impl vfs::DirLayer for InPlace {

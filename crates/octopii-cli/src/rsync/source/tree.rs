@@ -36,6 +36,7 @@ pub(super) struct Tree {
     layers: Mutex<BTreeMap<OsString, Arc<[Found]>>>,
     /// The latest entry that has kept directories from `-m`.
     content: Mutex<PathBuf>,
+    checked: links::CheckedDirs,
     pub(super) errors: Errors,
 }
 
@@ -206,7 +207,7 @@ impl Tree {
         let (above, name) =
             if place.role == Role::Named { split(path) } else { (path.as_os_str(), OsStr::new("")) };
         // With the dot, a base that cannot be searched fails here.
-        let dir = links::open_dir(&self.options, &place.base.join(".").join(above))?;
+        let dir = self.checked.open(&self.options, &place.base.join(".").join(above))?;
         let found = self.look(&dir, name.into(), place, &place.filter, path)?;
         let is_entered = place.role == Role::Content || place.role == Role::Named && self.options.recursive;
         Ok(Found { has_content: found.is_dir() && is_entered, ..found })

@@ -218,6 +218,7 @@ impl Search {
             near.as_ref().is_none_or(|(near, _)| end > near) && place.attributes(path).is_some_and(fits)
         });
         let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
+        let replaced = near.as_ref().map(|(_, path)| path.clone());
         let is_held = near.is_some() && far.is_none() && Arc::strong_count(&self.held) <= most;
         // Small files share a size by chance, and pieces of a large one by design.
         let is_likely = |(_, path): &(_, PathBuf)| {
@@ -227,6 +228,7 @@ impl Search {
         let (_, path) = far.or(near).or_else(by_size)?;
 
         let mut basis = Basis::new(Arc::clone(place.dir()), place.locate(&path).to_owned(), true);
+        basis.is_replaced = replaced == Some(path);
         if is_held && let Ok(open) = basis.dir.open(&basis.path, OpenMode::Read) {
             basis.held = Some((open, Arc::clone(&self.held)));
         }
@@ -316,7 +318,7 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     // The ordinary way can wait for space, and names the cause if there is none.
     let room = requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok()?;
     let is_scarce = room < requests.awaited.missing_bytes().saturating_add(RESERVE);
-    let may_link = is_scarce && Arc::ptr_eq(&basis.dir, &root.base) && may_go(checker, &basis.path);
+    let may_link = is_scarce && Arc::ptr_eq(&basis.dir, &root.base) && may_go(checker, basis);
     let mut is_linked = false;
     let at = root.staging.beside(&wanted.path);
     let advance = || checker.pulse.work();
@@ -378,8 +380,9 @@ fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> i
     linked
 }
 
-/// Returns whether the transfer may remove the `old` name. The names of a file that was only duplicated should stay apart.
-fn may_go(checker: &Checker, old: &Path) -> bool {
+/// Returns whether the transfer may remove or replace the `old` name. The names of a file that was only duplicated should stay apart.
+fn may_go(checker: &Checker, old: &Basis) -> bool {
     let removes = checker.open.delete && checker.applier.conventions.links_moved;
-    removes && (!checker.manifest.is_complete() || checker.applier.extras.may_cover(old))
+    removes
+        && (!checker.manifest.is_complete() || checker.applier.extras.may_cover(&old.path) || old.is_replaced)
 }

@@ -42,12 +42,14 @@ pub struct Basis {
     pub(crate) fallback: Option<Box<Self>>,
     /// Whether this is the source of a local copy. It can change, so a difference must not refer to it.
     pub(crate) is_source: bool,
+    /// Whether the transfer is known to give its name to another file.
+    pub(crate) is_replaced: bool,
 }
 
 impl Basis {
     /// Names a file by its directory and path. If it `may_be_equal`, the receiver first compares the digests.
     pub fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
-        Self { dir, path, may_be_equal, held: None, fallback: None, is_source: false }
+        Self { dir, path, may_be_equal, held: None, fallback: None, is_source: false, is_replaced: false }
     }
 
     /// Returns the file to which a difference can refer.

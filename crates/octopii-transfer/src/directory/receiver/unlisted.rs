@@ -9,6 +9,8 @@ use crate::{FailureCode, TransferError};
 
 /// Maximum memory for the paths to remove, in bytes.
 const MAX_BYTES: usize = 64 << 20;
+/// Limits of [`UnlistedPaths::may_cover`], which runs for each moved file.
+const SEARCHED_GROUPS: usize = 256;
 const SEARCHED_BYTES: usize = 16 << 10;
 
 /// Estimated memory for a group beyond its bytes.
@@ -42,15 +44,17 @@ impl UnlistedPaths {
         self.groups.len()
     }
 
-    /// Returns false if neither `path` nor a directory above it is among these. A large group is not searched.
+    /// Returns false if neither `path` nor a directory above it is among these. Long lists are not searched.
     pub(crate) fn may_cover(&self, path: &Path) -> bool {
-        self.groups.iter().any(|group| {
-            let Some(name) = path.strip_prefix(&group.dir).ok().and_then(|below| below.iter().next()) else {
-                return false;
-            };
-            group.names.len() > SEARCHED_BYTES
-                || group.names.split(|byte| *byte == b'/').any(|own| own == name.as_bytes())
-        })
+        self.groups.len() > SEARCHED_GROUPS
+            || self.groups.iter().any(|group| {
+                let Some(name) = path.strip_prefix(&group.dir).ok().and_then(|below| below.iter().next())
+                else {
+                    return false;
+                };
+                group.names.len() > SEARCHED_BYTES
+                    || group.names.split(|byte| *byte == b'/').any(|own| own == name.as_bytes())
+            })
     }
 
     /// Drops the paths in the directories that `stays` selects, except those in the first `earlier` groups.

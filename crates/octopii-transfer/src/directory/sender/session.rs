@@ -165,12 +165,7 @@ impl TreeSender {
         };
         drop(out);
         if !worked {
-            // The receipts of large files have their own streams, and can arrive later. They carry the byte counts.
-            tokio::select! {
-                biased;
-                _ = timeout(RECEIPT_WAIT, &mut working) => {}
-                () = connection.closed() => {}
-            }
+            await_receipts(working, connection).await;
         }
         if !open.is_extended {
             self.explain_missing_removal();
@@ -492,6 +487,15 @@ impl TreeSender {
             bytes_per_second: self.meter.rate(verified),
             tree: Some(now),
         });
+    }
+}
+
+/// The receipts of large files have their own streams, and can arrive after the end of the directory. They carry the byte counts.
+async fn await_receipts(working: impl Future, connection: &Connection) {
+    tokio::select! {
+        biased;
+        _ = timeout(RECEIPT_WAIT, working) => {}
+        () = connection.closed() => {}
     }
 }
 

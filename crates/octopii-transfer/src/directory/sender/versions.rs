@@ -24,7 +24,7 @@ use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
-use crate::sender::changing::{LOOKS, MARGIN, OnChange, QUIET, backdated};
+use crate::sender::changing::{LOOKS, OnChange, QUIET, backdated};
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
 use crate::{Digest, EntryError};
@@ -78,9 +78,8 @@ impl Current {
     /// Takes the file although it may change again. A small one is read now, as far as it goes. Blocks.
     fn take_changing(mut self) -> io::Result<Self> {
         self.request.on_change = OnChange::Continue { inode: self.file.version()?.inode };
-        if is_small(self.request.size) || age(self.request.modified) < MARGIN {
-            self.saved.modified = self.saved.modified.min(backdated(self.request.modified));
-        }
+        // Whatever its age: the clock of a file server can be behind.
+        self.saved.modified = self.saved.modified.min(backdated(self.request.modified));
         if let Some(inode) = &mut self.saved.inode {
             inode.modified = self.saved.modified;
         }

@@ -33,6 +33,7 @@ impl Tree {
             places: Default::default(),
             layers: Default::default(),
             content: Default::default(),
+            checked: Default::default(),
             errors,
         };
         let filter = scope::filter(options)?;
