@@ -13,6 +13,7 @@ mod flags;
 mod host;
 mod keep;
 mod links;
+mod lists;
 mod literals;
 mod names;
 mod options;

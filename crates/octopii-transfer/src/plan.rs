@@ -21,7 +21,6 @@ use octopii_vfs::ChangedDirs;
 
 use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
-use crate::sender::changing::OnMixed;
 use crate::{
     AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, TransferError, TransferId,
 };
@@ -36,6 +35,7 @@ pub const RELEASE: &str = "octopii.release";
 pub(crate) const MAX_LINK_DESTS: usize = 20;
 pub(crate) const MAX_LINK_DEST: usize = 4095;
 
+pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
 type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
 

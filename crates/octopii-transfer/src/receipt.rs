@@ -4,10 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::directory::overlap::OWN_COPY;
 use crate::protocol::display::display_path;
+use crate::released_text::MIXED;
+use crate::released_text::OWN_COPY;
 use crate::released_text::is_refused_by_disk;
-use crate::sender::changing::MIXED;
 use crate::{AckLevel, Digest, TransferId};
 
 /// Result of a successful transfer of a file, a directory or memory.

@@ -5,6 +5,12 @@
 pub(crate) const GIVE_ACCESS: &str = "give the receiver's user access";
 pub(crate) const CHECK_SUPPORT: &str = "check what its file system allows";
 
+/// The warning about a file that was sent although it changed meanwhile, behind its name.
+pub const MIXED: &str = "changed while it was read, so its copy can mix versions";
+
+/// The warning about a destination inside the source, behind its name.
+pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
+
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a directory passes that back
 /// with the code of an I/O error.
 pub(crate) fn is_refused_by_disk(message: &str) -> bool {

@@ -31,9 +31,6 @@ pub(crate) enum OwnCopy {
     Marked(u64),
 }
 
-/// The warning about that directory, behind its name.
-pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
-
 /// What the receiver knows about the place of the source.
 #[derive(Debug, Default)]
 pub(crate) struct Overlap {

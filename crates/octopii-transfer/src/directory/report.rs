@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::sender::changing::MIXED;
+use crate::released_text::MIXED;
 use crate::{Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, TransferId, TreeReport};
 
 /// Numbers of entries by outcome.

@@ -2,15 +2,14 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Once};
+use std::sync::Once;
 use std::time::Duration;
 
 use octopii_vfs::Timestamp;
 
 use crate::display_path;
-
-/// The warning about such a file, behind its name.
-pub const MIXED: &str = "changed while it was read, so its copy can mix versions";
+use crate::plan::OnMixed;
+use crate::released_text::MIXED;
 
 /// Least distance between the time of a copy and that of any later write to its source. rsync compares whole seconds, FAT
 /// rounds to two, and its users allow two more.
@@ -20,8 +19,6 @@ pub(crate) const MARGIN: Duration = Duration::from_secs(5);
 pub(crate) const QUIET: Duration = Duration::from_millis(25);
 /// Number of times that the sender looks for a saved version.
 pub(crate) const LOOKS: usize = 4;
-
-pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 
 /// What a change other than growth does to the transfer of a listed file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -22,6 +22,7 @@ use super::file::{RealFile, set_attributes_of};
 use super::inode::status_of;
 use super::no_links::CAUTIOUS;
 use super::system::{Access, MountId, Scope, system};
+use crate::real::system::inodes;
 use crate::{
     Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status, Timestamp,
     VfsDir, VfsInode,
@@ -283,9 +284,9 @@ impl VfsDir for RealDir {
 
     fn open_inode(&self, path: &Path) -> io::Result<Box<dyn VfsInode>> {
         if path.as_os_str().is_empty() {
-            return Ok(system().inode_of(self.fd.try_clone()?));
+            return Ok(inodes().inode_of(self.fd.try_clone()?));
         }
-        self.with_parent(path, |dir, name| system().open_inode(dir, name))
+        self.with_parent(path, |dir, name| inodes().open_inode(dir, name))
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {

@@ -15,6 +15,7 @@ use super::errno::common_code;
 use super::inode::timestamps;
 use super::system::system;
 use crate::real::inode::fchmod;
+use crate::real::system::inodes;
 use crate::{FileVersion, Timestamp, VfsFile, VfsInode};
 
 /// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page cache.
@@ -100,7 +101,7 @@ impl VfsFile for RealFile {
     }
 
     fn inode(&self) -> io::Result<Box<dyn VfsInode>> {
-        Ok(system().inode_of(self.0.try_clone()?.into()))
+        Ok(inodes().inode_of(self.0.try_clone()?.into()))
     }
 
     fn version(&self) -> io::Result<FileVersion> {

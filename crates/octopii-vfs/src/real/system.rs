@@ -35,6 +35,15 @@ pub(super) fn system() -> &'static dyn System {
     &posix::Posix
 }
 
+/// Returns the back end for the metadata of inodes.
+pub(super) fn inodes() -> &'static dyn System {
+    #[cfg(target_os = "linux")]
+    if !*linux::HAS_PROC {
+        return &posix::Posix;
+    }
+    system()
+}
+
 /// Returns whether a test has selected the POSIX back end.
 #[cfg(all(target_os = "linux", feature = "posix-switch"))]
 pub(crate) fn is_switched() -> bool {

@@ -20,13 +20,13 @@ use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
 use super::rules::{Place, RuleSet, Rules, release};
 use super::target_dir::Root;
-use crate::directory::overlap::OWN_COPY;
 use crate::directory::path::check_entry_name;
 use crate::directory::protocol::{Entry, Open, Verdict};
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::ArchiveRules;
+use crate::released_text::OWN_COPY;
 use crate::{EntryOutcome, Exclude, FailureCode, FailureReason, TransferError, display_path};
 
 const FOLDED: &str =

@@ -20,13 +20,14 @@ use self::hard_links::FirstNames;
 use super::view_error::ViewError;
 use super::visited::Visited;
 use crate::directory::hash::hash_file;
-use crate::directory::overlap::{OWN_COPY, OwnCopy};
+use crate::directory::overlap::OwnCopy;
 use crate::directory::overlap::{UNKNOWN, mark};
 use crate::directory::path::{
     EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
 };
 use crate::directory::protocol::Entry;
 use crate::protocol::inode::Inode;
+use crate::released_text::OWN_COPY;
 use crate::warnings::Warnings;
 use crate::{EntryError, FailureReason, SourceError, TransferError, TransferPlan};
 

@@ -20,7 +20,6 @@ use crate::protocol::name::{TEMPORARY_PREFIX, check_file_name};
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
 use crate::receiver::partial::shared_syncs::SyncGroup;
 use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
-use crate::receiver::write::layout::Overlay;
 use crate::{Existing, FailureCode, TransferError};
 
 /// Maximum number of numbered names that other transfers can take first.
@@ -98,8 +97,8 @@ impl PartialFile {
         }
     }
 
-    pub(crate) fn behind(mut self, overlay: &dyn Overlay) -> Self {
-        self.file = overlay.cover(Arc::clone(&self.file));
+    pub(crate) fn behind(mut self, cover: impl FnOnce(FileHandle) -> FileHandle) -> Self {
+        self.file = cover(Arc::clone(&self.file));
         self
     }
 

@@ -75,7 +75,9 @@ impl OpenDestination {
         let target = match to {
             Destination::File { dir, name, existing } => {
                 let mut temporary = match (&with.layout, resume) {
-                    (Layout::Behind(overlay), _) => PartialFile::create(&with.vfs, dir)?.behind(&**overlay),
+                    (Layout::Behind(overlay), _) => {
+                        PartialFile::create(&with.vfs, dir)?.behind(|file| overlay.cover(file))
+                    }
                     (_, None) => PartialFile::create(&with.vfs, dir)?,
                     (_, Some(about)) => {
                         let Some((temporary, its_journal, content)) =

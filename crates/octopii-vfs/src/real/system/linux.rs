@@ -16,7 +16,6 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, retry_on_intr};
 
-use super::posix::Posix;
 use super::{Access, MountId, Scope, System, device_of};
 use crate::real::inode::fchmod;
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
@@ -56,15 +55,12 @@ impl System for Linux {
     }
 
     fn open_inode(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Box<dyn VfsInode>, Errno> {
-        if !*HAS_PROC {
-            return Posix.open_inode(dir, name);
-        }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         Ok(self.inode_of(openat(dir, name, flags, Mode::empty())?))
     }
 
     fn inode_of(&self, fd: OwnedFd) -> Box<dyn VfsInode> {
-        if *HAS_PROC { Box::new(PathInode(fd)) } else { Posix.inode_of(fd) }
+        Box::new(PathInode(fd))
     }
 
     fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno> {
