@@ -295,6 +295,7 @@ impl Grant {
             None => root.staging.absolute(&root.path),
         };
         let (mut snapshots, unreadable) = Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
+        snapshots.known_digests = Arc::clone(&self.terms.known_digests);
         if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
             let advice = "a relative path begins at the new copy, as in ../yesterday";
             root.warnings.advise(format!(

@@ -1,8 +1,10 @@
 //! Receive policies for directories.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii_transport::{PeerIdentity, Rights};
@@ -60,6 +62,9 @@ pub struct TreeTerms {
     /// of the sender follow them. Default: none.
     #[doc(hidden)]
     pub link_dest: Vec<PathBuf>,
+    /// Digests that files of those copies should have, by device and inode. A file is not read for other content.
+    #[doc(hidden)]
+    pub known_digests: Arc<BTreeMap<(u64, u64), Digest>>,
     /// Whether the sender can link from any directory that this process can read, as after a login.
     #[doc(hidden)]
     pub allows_any_link_dest: bool,

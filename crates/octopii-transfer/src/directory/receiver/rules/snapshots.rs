@@ -2,6 +2,7 @@
 //!
 //! Nothing writes to a snapshot. A linked file has several names, so no later transfer changes it either.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +14,8 @@ use super::{Action, Place};
 use crate::directory::receiver::hard_link::Originals;
 use crate::directory::receiver::metadata::Metadata;
 use crate::directory::receiver::requested::Basis;
-use crate::display_path;
 use crate::warnings::Warnings;
+use crate::{Digest, display_path};
 
 /// The older snapshots of a transfer.
 #[derive(Debug)]
@@ -26,6 +27,8 @@ pub(crate) struct Snapshots {
     pub(super) first: Option<DirHandle>,
     /// Whether a file with the right content is linked only if it has the time of its source too.
     pub(super) needs_same_time: bool,
+    /// See [`TreeTerms::known_digests`](crate::TreeTerms::known_digests).
+    pub(crate) known_digests: Arc<BTreeMap<(u64, u64), Digest>>,
     /// Set if the user should learn that the snapshots were of no use.
     pub(crate) warnings: Option<Arc<Warnings>>,
     was_searched: AtomicBool,
@@ -38,6 +41,8 @@ pub(super) struct Search<'a> {
     snapshots: &'a Snapshots,
     remaining: slice::Iter<'a, PathBuf>,
     originals: &'a Originals,
+    /// The files that were read in vain. Snapshots share most of their files.
+    different: Vec<(u64, u64)>,
     /// The best older version so far.
     pub(super) basis: Option<Basis>,
 }
@@ -68,6 +73,7 @@ impl Snapshots {
             top: None,
             first: None,
             needs_same_time: true,
+            known_digests: Arc::default(),
             warnings: None,
             was_searched: AtomicBool::new(false),
             has_match: AtomicBool::new(false),
@@ -109,7 +115,7 @@ impl Snapshots {
     }
 
     pub(super) fn search<'a>(&'a self, originals: &'a Originals) -> Search<'a> {
-        Search { snapshots: self, remaining: self.dirs.iter(), originals, basis: None }
+        Search { snapshots: self, remaining: self.dirs.iter(), originals, different: Vec::new(), basis: None }
     }
 }
 
@@ -127,7 +133,11 @@ impl Search<'_> {
             };
             let has_time = root.probe.is_same_time(&listed.path, found.attributes.modified, wanted.modified);
             let has_content = found.attributes.len == listed.size()
-                && if listed.digest().is_some() { place.has_digest(top, path) } else { has_time };
+                && if listed.digest().is_some() {
+                    self.has_digest(place, top, path, &found)
+                } else {
+                    has_time
+                };
             if self.basis.as_ref().is_none_or(|earlier| has_content && !earlier.may_be_equal) {
                 self.basis = Some(Basis::new(Arc::clone(top), path.to_owned(), has_content));
             }
@@ -140,6 +150,20 @@ impl Search<'_> {
             }
         }
         None
+    }
+
+    fn has_digest(&mut self, place: &Place<'_>, top: &DirHandle, path: &Path, found: &Status) -> bool {
+        let id = found.attributes.id;
+        let known = self.snapshots.known_digests.get(&id);
+        if self.different.contains(&id) || known.is_some_and(|known| Some(*known) != place.listed.digest()) {
+            return false;
+        }
+        let has_digest = place.has_digest(top, path);
+        // Some file systems report no inode numbers, but those have no hard links either.
+        if !has_digest && found.links > 1 {
+            self.different.push(id);
+        }
+        has_digest
     }
 
     /// Returns whether the file has all the metadata that a new one would get.
