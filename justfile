@@ -134,6 +134,11 @@ release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
     cargo build --release -p octopii-cli
     tests/cluster/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
 
+# Roll good and broken versions out to eight web servers behind HAProxy, under constant requests, as root
+web-fleet: (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy")
+    cargo build -p octopii-cli
+    tests/cluster/web-fleet "${CARGO_TARGET_DIR:-target}/debug/octopii"
+
 # Check by system calls that a receiver syncs files before it acknowledges them
 transfer-syscalls: (_needs "strace" "strace")
     {{on_disk}} cargo test -p octopii-cli --test it -- --ignored --nocapture --test-threads 1 syscalls::

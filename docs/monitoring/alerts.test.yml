@@ -63,6 +63,9 @@ tests:
       - { series: 'octopii_release_followers{job="octopii-sick",state="failing"}', values: 1x40 }
       - { series: 'octopii_release_followers{job="octopii-healthy",state="failing"}', values: 0x40 }
       - { series: 'octopii_release_followers{job="octopii-healthy",state="ok"}', values: 9x40 }
+      - { series: 'octopii_release_rollouts{job="octopii-sick",state="halted"}', values: 1x40 }
+      - { series: 'octopii_release_rollouts{job="octopii-healthy",state="halted"}', values: 0x40 }
+      - { series: 'octopii_release_rollouts{job="octopii-healthy",state="running"}', values: 1x40 }
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 40m
@@ -81,3 +84,4 @@ tests:
           - { labels: '{alertname="OctopiiLimitReached",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiReleaseLacksCopies"}', value: 1 }
           - { labels: '{alertname="OctopiiFollowersFail"}', value: 1 }
+          - { labels: '{alertname="OctopiiRolloutHalted"}', value: 1 }

@@ -134,3 +134,11 @@ groups:
         annotations:
           summary: "Followers of a release of {{ $labels.job }} report errors."
           description: "The status page names the release, and `octopii release status` the errors of the followers."
+
+      - alert: OctopiiRolloutHalted
+        expr: max by (job) (octopii_release_rollouts{state="halted"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A rollout of {{ $labels.job }} has halted, and its followers run different versions."
+          description: "The status page names the release, and `octopii release status` the follower that has failed."

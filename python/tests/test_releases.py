@@ -180,3 +180,17 @@ def test_copy_is_synced_before_it_appears(site, monkeypatch):
         client.releases.get(site.name, site.copy)
     before = {path.stat().st_ino: False for path in [site.copy, *site.copy.iterdir()]}
     assert synced == {**before, site.copies.stat().st_ino: True}
+
+
+def test_status_has_the_note_and_the_rollout(site):
+    site.put(page=b"first")
+    with site.client() as client:
+        assert client.releases.status(site.name).rollout is None
+        (site.source / "page").write_bytes(b"second")
+        nodes = [f"--node={address}" for address in site.cluster.addresses]
+        put = [os.environ["OCTOPII_BINARY"], "release", "put", "--batch=2", "--note=fix", *nodes]
+        subprocess.run([*put, site.name, site.source], check=True, env={**os.environ, "USER": "ci"})
+        release = client.releases.status(site.name)
+    assert release.rollout == octopii.Rollout(release.current, "done", 2, None)
+    assert release.note == "fix"
+    assert release.publisher.startswith("ci@")

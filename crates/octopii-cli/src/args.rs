@@ -32,7 +32,7 @@ pub(crate) use self::habits::with_suggestion;
 pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
-pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, WaitArgs};
+pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
 pub(crate) use self::ssh::{Remote, SshArgs, Transport};
 pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};

@@ -23,7 +23,7 @@ use octopii::{Address, NodeId};
 
 pub(crate) use self::patterns::{Entries, MAX_READ};
 pub(crate) use self::pull::{Pull, listing};
-pub(crate) use self::push::{Item, ItemKind, Push};
+pub(crate) use self::push::{Item, ItemKind, Push, ReleaseOptions};
 use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs, Transport};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};

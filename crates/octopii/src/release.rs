@@ -20,7 +20,8 @@
 // `kv/releases` of `octopii-raft`.
 //
 // The *head* of a record is the version that followers switch to, and a *staged* one is only fetched and checked. An *order*
-// is a put, use or undo that sets one of them. `follow/run.rs` has the steps of a switch.
+// is a put, use or undo that sets one of them, or that begins or ends a rollout.
+// `follow/run.rs` has the steps of a switch.
 
 mod copies;
 pub(crate) mod direct;
@@ -36,11 +37,16 @@ mod put;
 pub(crate) mod replicator;
 mod requests;
 mod status;
+mod switch;
+mod wait;
+
+pub use octopii_raft::internal::releases::{Batch, RolloutState};
 
 pub use self::copies::Finding;
 pub use self::follow::{Follow, FollowEvent};
 pub use self::handle::Releases;
 pub use self::hook::Installed;
 pub use self::put::{Published, Put};
-pub use self::status::{Follower, Release, Version};
+pub use self::status::{Follower, Release, Rollout, Version};
+pub use self::switch::SwitchOptions;
 pub use crate::config::ReleaseSettings;

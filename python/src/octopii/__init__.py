@@ -16,7 +16,7 @@ from ._errors import (
 )
 from ._lease import Lease
 from ._lock import Lock
-from ._releases import Release, Releases
+from ._releases import Release, Releases, Rollout
 from ._store import Listing, Store
 from ._transaction import Committed, Transaction
 from ._transfer import Progress, Receipt, TransferError, get, send
@@ -44,6 +44,7 @@ __all__ = [
     "Receipt",
     "Release",
     "Releases",
+    "Rollout",
     "Store",
     "Transaction",
     "TransferError",

@@ -23,6 +23,19 @@ _ATTEMPTS = 3
 
 
 @dataclass(frozen=True)
+class Rollout:
+    """A switch of the followers in batches."""
+
+    version: int
+    state: str
+    """`running`, `halted`, `undone`, `cancelled` or `done`."""
+    batch: int
+    """Number of followers that switch at a time."""
+    reason: str | None
+    """The follower and the failure that have halted or undone it."""
+
+
+@dataclass(frozen=True)
 class Release:
     """A release, with the numbers of its current, previous and staged version."""
 
@@ -32,6 +45,28 @@ class Release:
     staged: int | None
     details: dict[str, Any] = field(repr=False)
     """All fields of `octopii release status --json`, such as `versions` and `followers`."""
+
+    @property
+    def rollout(self) -> Rollout | None:
+        """The latest rollout, until a switch without batches follows it."""
+        found = self.details.get("rollout")
+        if found is None:
+            return None
+        return Rollout(found["version"], found["state"], found["batch"], found["reason"])
+
+    @property
+    def publisher(self) -> str | None:
+        """The name that the publisher of the current version has given itself."""
+        return self._text_of_current("publisher")
+
+    @property
+    def note(self) -> str | None:
+        """The note of the current version. `details` has those of the other versions."""
+        return self._text_of_current("note")
+
+    def _text_of_current(self, name: str) -> str | None:
+        versions = self.details["versions"]
+        return next((it.get(name) for it in versions if it["version"] == self.current), None)
 
 
 class _Entry(NamedTuple):

@@ -1,8 +1,9 @@
-#~ (?<=version )\d+|(?<=versions/)\d+|\d+(?= is staged)
+#~ (?<=version )\d+|(?<=versions/)\d+|\d+(?= is staged)|(?<=use site )\d+
 #~ ^\d+(?= +(current|previous|kept|staged) )|(?<=/srv/site) +\d+
 #~ (just now|\d+ \w+ ago)
 #~ , [\d.]+ \w+ uploaded
 #~ web[12](?=:/srv/site \()
+#~ \S+ \(id \d+\)
 #= \d+(?= is staged \()
 #? release status
 eval "$(form-cluster)"
@@ -10,7 +11,11 @@ mkdir -p build/css
 echo "<h1>Shop</h1>" >build/index.html
 echo "h1 { color: teal }" >build/css/main.css
 # Stands for nginx, and records the version of each reload.
-printf '%s\n' '#!/bin/sh' 'echo "$OCTOPII_RELEASE_PATH" >>/tmp/reloads' >/usr/local/bin/nginx
+cat >/usr/local/bin/nginx <<'END'
+#!/bin/sh
+echo "$OCTOPII_RELEASE_PATH" >>/tmp/reloads
+! grep -qs lisen site.conf || { echo 'nginx: [emerg] unknown directive "lisen"' >&2; exit 1; }
+END
 chmod +x /usr/local/bin/nginx
 #> <h1>Sale
 await 'octopii release status site | grep -c " ok$" | grep -x 2'
@@ -20,6 +25,6 @@ for host in web1 web2; do ssh $host grep -x "'<h1>Shop</h1>'" /srv/site/current/
 diff -r build copy
 for host in web1 web2; do
     for dir in site shop; do ssh $host cat /srv/$dir/current/index.html | cmp - build/index.html; done
-    # The first version, the sale, the undo, the new shop, and the one without a cluster.
-    test "$(ssh $host cat /tmp/reloads | wc -l)" = 5
 done
+# The first version, the sale, the undo, the new shop, the rollout, and the one without a cluster. Only web1 has had the typo, and its undo.
+test "$(ssh web1 cat /tmp/reloads | wc -l) $(ssh web2 cat /tmp/reloads | wc -l)" = "8 6"

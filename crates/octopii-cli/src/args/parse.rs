@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
+use octopii::release::Batch;
 use octopii::transfer::Digest;
 use octopii::{Address, NodeId};
 
@@ -12,6 +13,14 @@ pub(super) fn member(text: &str) -> Result<(NodeId, Address), String> {
     let (id, addr) = text.split_once('=').ok_or("it should look like 1=127.0.0.1:4701")?;
     let id = id.trim().parse().map_err(|_| format!("{id:?} is not a node id (a number)"))?;
     Ok((id, peer(addr.trim())?))
+}
+
+pub(super) fn batch(text: &str) -> Result<Batch, String> {
+    let batch = match text.strip_suffix('%') {
+        Some(share) => share.parse().map_or(Batch::Percent(0), Batch::Percent),
+        None => text.parse().map_or(Batch::Count(0), Batch::Count),
+    };
+    batch.check().map(|()| batch)
 }
 
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
+use octopii::release::Batch;
 
 use super::parse;
 use super::patterns::PatternArgs;
@@ -21,6 +22,19 @@ fn name(text: &str) -> Result<String, String> {
     octopii::internal::check_name(text).map(|()| text.to_owned())
 }
 
+/// A limit for the versions of a follower, or none.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeptVersions(pub(crate) Option<usize>);
+
+/// The word lets a unit of systemd always pass the option.
+fn kept_versions(text: &str) -> Result<KeptVersions, String> {
+    match text.parse() {
+        Ok(versions @ 1..) => Ok(KeptVersions(Some(versions))),
+        _ if text == "recent" => Ok(KeptVersions(None)),
+        _ => Err("write a number from 1, or recent".to_owned()),
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReleaseCommand {
     /// Publish a directory or a file as the current version; returns when a majority holds it
@@ -28,7 +42,7 @@ pub(crate) enum ReleaseCommand {
     /// Keep DIR/current at the current version, until Ctrl-C
     #[command(after_help = HOOKS_HELP)]
     Follow(ReleaseFollow),
-    /// Make a kept or staged version the current one
+    /// Make a kept or staged version the current one; also continues or overrides a halted rollout
     Use {
         #[arg(value_parser = name)]
         name: String,
@@ -36,12 +50,17 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         guard: GuardArgs,
         #[command(flatten)]
+        switch: SwitchArgs,
+        #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Return to the previous version; a second undo leads back
+    /// Return to the previous version; a second undo leads back. During a rollout: cancel it
     Undo {
         #[arg(value_parser = name)]
         name: String,
+        /// End an --exec that still runs for another version, instead of waiting for it
+        #[arg(long)]
+        interrupt: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -87,13 +106,21 @@ pub(crate) struct ReleasePut {
     /// Directory or file to publish
     pub(crate) source: PathBuf,
     /// Let the followers fetch and check the version, without a switch; `release use` switches
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["batch", "undo_on_failure", "interrupt"])]
     pub(crate) stage: bool,
+    /// Text that `release status` shows with the version, such as its commit
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) note: Option<String>,
+    /// Publish the content of links that are absolute or lead out of the source, instead of the links
+    #[arg(long)]
+    pub(crate) copy_unsafe_links: bool,
     /// Number of the newest versions that stay, also after later commands [default: 5]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=100))]
     pub(crate) keep: Option<u16>,
     #[command(flatten)]
     pub(crate) guard: GuardArgs,
+    #[command(flatten)]
+    pub(crate) switch: SwitchArgs,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
     /// Maximum rate of the upload in bytes per second, such as 500k or 10MB
@@ -112,12 +139,15 @@ pub(crate) struct ReleaseFollow {
     /// Command that must succeed before a switch; it also checks a staged version
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<OsString>,
-    /// Command to run after each switch: at least once, and up to five times if it fails
+    /// Command to run after each switch: at least once, and outside a rollout up to five times if it fails
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<OsString>,
     /// Time limit of each command
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m")]
     pub(crate) hook_timeout: Duration,
+    /// Number of versions in DIR, including one that arrives [default: recent, which is the last 3, and those of the last 10 minutes]
+    #[arg(long, value_name = "N", value_parser = kept_versions)]
+    pub(crate) keep: Option<KeptVersions>,
     /// Name of this follower in `release status` [default: HOST:DIR]
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
@@ -134,8 +164,24 @@ pub(crate) struct GuardArgs {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct SwitchArgs {
+    /// Let only this many followers at a time switch and run --exec, such as 2 or 25%; the first failure halts the rollout
+    #[arg(long, value_name = "N", value_parser = parse::batch)]
+    pub(crate) batch: Option<Batch>,
+    /// After a failure, take the switched followers back
+    #[arg(long)]
+    pub(crate) undo_on_failure: bool,
+    /// End an --exec that still runs for another version, instead of waiting for it
+    #[arg(long)]
+    pub(crate) interrupt: bool,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
     /// Wait up to TIME until all followers have the version and have run their commands; fail and name the others
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
+    /// With --wait: fail unless at least N followers confirm
+    #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
+    pub(crate) expect: Option<u16>,
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
+use octopii::release::Batch;
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
@@ -77,7 +78,16 @@ pub(crate) struct Send {
     /// With --release: command to run on each host after its switch, in the directory of the version
     #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
     pub(crate) exec_after: Option<OsString>,
-    /// Time limit of that command
+    /// With --release: let only this many hosts at a time switch and run that command, such as 2 or 25%; the first failure halts
+    #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
+    pub(crate) batch: Option<Batch>,
+    /// With --release: after a failure, take the switched hosts back
+    #[arg(long, requires = "release", help_heading = RELEASE)]
+    pub(crate) undo_on_failure: bool,
+    /// With --release: send the content of links that are absolute or lead out of the source, instead of the links
+    #[arg(long, requires = "release", help_heading = RELEASE)]
+    pub(crate) copy_unsafe_links: bool,
+    /// Time limit of the command after the switch
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m", help_heading = RELEASE)]
     pub(crate) hook_timeout: Duration,
     #[command(flatten)]

@@ -5,15 +5,15 @@ mod status;
 use std::path::Path;
 use std::pin::pin;
 
-use octopii::release::{FollowEvent, Releases};
+use octopii::release::{Follow, FollowEvent, Put, Releases, SwitchOptions};
 use octopii::transfer::{TransferPlan, display_path};
 use octopii::{Client, Code, Status};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
-use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, Targeted, WaitArgs};
+use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, Targeted, WaitArgs};
 use crate::context::{self, Context};
-use crate::exit::{Failure, Kind};
+use crate::exit::{Failure, Kind, one_line};
 use crate::identity;
 use crate::output::log::ADVICE;
 use crate::output::progress::Bars;
@@ -71,19 +71,31 @@ async fn execute(
     match command {
         ReleaseCommand::Put(args) => Box::pin(put(&releases, output, args)).await?,
         ReleaseCommand::Follow(args) => Box::pin(follow(&releases, output, args, end)).await?,
-        ReleaseCommand::Use { name, version, guard, wait } => {
-            releases.switch_to(&name, version, guard.if_current).await.map_err(failure)?;
-            switched(&releases, output, &name, version, wait).await?;
+        ReleaseCommand::Use { name, version, guard, switch, wait } => {
+            releases
+                .switch_with(&name, version, guard.if_current, options(&switch))
+                .await
+                .map_err(failure)?;
+            let object = json!({ "name": name, "version": version });
+            output.result(format_args!("{name}: version {version}{}", begun(&switch)), &object);
+            warn_of_followers(&releases, &name, &switch).await;
+            self::wait(&releases, output, &name, version, wait).await?;
         }
-        ReleaseCommand::Undo { name, wait } => {
-            let version = releases.undo(&name).await.map_err(|mut status| {
+        ReleaseCommand::Undo { name, interrupt, wait } => {
+            let undone =
+                if interrupt { releases.undo_and_interrupt(&name).await } else { releases.undo(&name).await };
+            let version = undone.map_err(|mut status| {
                 if status.code.is_outcome_unknown() {
                     status.message +=
                         "; a second undo would lead back, so first read `octopii release status`";
                 }
                 failure(status)
             })?;
-            switched(&releases, output, &name, version, wait).await?;
+            output.result(
+                format_args!("{name}: version {version}"),
+                &json!({ "name": name, "version": version }),
+            );
+            self::wait(&releases, output, &name, version, wait).await?;
         }
         ReleaseCommand::Status { name } => {
             status::show(output, &releases.status(&name).await.map_err(failure)?);
@@ -116,19 +128,25 @@ async fn execute(
 }
 
 async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<(), Failure> {
-    let ReleasePut { name, source, stage, keep, guard, wait: limit, limit_rate, patterns } = args;
+    let ReleasePut { name, source, switch, .. } = &args;
     let mut plan = TransferPlan::push();
-    plan.set_compress(Some(TransferPlan::COMPRESS_AUTO)).set_rate_limit(limit_rate);
-    plan.set_exclude(excluded_inside(&patterns.0, &source)?);
+    plan.set_compress(Some(TransferPlan::COMPRESS_AUTO)).set_rate_limit(args.limit_rate);
+    plan.set_exclude(excluded_inside(&args.patterns.0, source)?);
     let publish = async |releases: Releases| {
-        let put = releases.put(&name, &source).plan(&plan);
-        let put = guard.if_current.into_iter().fold(put, |put, version| put.if_current(version));
-        let put = keep.into_iter().fold(put, |put, versions| put.keep(versions));
-        if stage { put.stage() } else { put }.await
+        let put =
+            releases.put(name, source).plan(&plan).switch_options(options(switch)).publisher(publisher());
+        let put = args.guard.if_current.into_iter().fold(put, Put::if_current);
+        let put = args.keep.into_iter().fold(put, Put::keep);
+        let put = args.note.iter().fold(put, Put::note);
+        let put = if args.copy_unsafe_links { put.copy_unsafe_links() } else { put };
+        if args.stage { put.stage() } else { put }.await
     };
-    let published = with_bar(releases, output, &name, publish).await?;
+    let published = with_bar(releases, output, name, publish).await?;
+    for warning in published.warnings() {
+        tracing::warn!(target: ADVICE, "{warning}");
+    }
     let version = published.version();
-    let staged = if published.staged() { " is staged" } else { "" };
+    let state = if published.staged() { " is staged" } else { begun(switch) };
     let detail = match published.is_new() {
         true => format!("{} uploaded", bytes(published.sent_bytes())),
         false => "the cluster had this content".to_owned(),
@@ -136,19 +154,53 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
     let size = format!("{}, {}", counted(published.files(), "file"), bytes(published.bytes()));
     let mut object = json!(published);
     object["name"] = json!(name);
-    output.result(format_args!("{name}: version {version}{staged} ({size}, {detail})"), &object);
-    wait(releases, output, &name, version, limit).await
+    output.result(format_args!("{name}: version {version}{state} ({size}, {detail})"), &object);
+    warn_of_followers(releases, name, switch).await;
+    wait(releases, output, name, version, args.wait).await
 }
 
-async fn switched(
-    releases: &Releases,
-    output: Output,
-    name: &str,
-    version: u64,
-    limit: WaitArgs,
-) -> Result<(), Failure> {
-    output.result(format_args!("{name}: version {version}"), &json!({ "name": name, "version": version }));
-    wait(releases, output, name, version, limit).await
+fn options(args: &SwitchArgs) -> SwitchOptions {
+    let options = args.batch.into_iter().fold(SwitchOptions::default(), SwitchOptions::batch);
+    let options = if args.undo_on_failure { options.undo_on_failure() } else { options };
+    if args.interrupt { options.interrupt() } else { options }
+}
+
+fn is_rollout(args: &SwitchArgs) -> bool {
+    args.batch.is_some() || args.undo_on_failure
+}
+
+/// Returns the words that follow a version which is not the current one yet.
+fn begun(args: &SwitchArgs) -> &'static str {
+    if is_rollout(args) { " is rolling out" } else { "" }
+}
+
+/// Returns this login and this machine, as in `ci@build1`.
+fn publisher() -> String {
+    let user = ["USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+    let user = user.filter(|user| !user.is_empty()).map_or(String::new(), |user| format!("{user}@"));
+    format!("{user}{}", rustix::system::uname().nodename().to_string_lossy())
+}
+
+/// Warns of followers that the batches of a rollout do not protect.
+async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
+    if !is_rollout(args) {
+        return;
+    }
+    let release = match releases.status(name).await {
+        Ok(release) => release,
+        Err(error) => return tracing::warn!(target: ADVICE, "the followers are unknown: {}", error.message),
+    };
+    let older: Vec<_> = release.followers().iter().filter(|it| !it.takes_turns()).collect();
+    if let Some(first) = older.first() {
+        tracing::warn!(
+            target: ADVICE,
+            "followers of 0.1.2 take no turns, and switch together after the last batch: upgrade {} of them, such as {}",
+            older.len(),
+            one_line(first.label())
+        );
+    } else if release.followers().is_empty() {
+        tracing::warn!(target: ADVICE, "no follower runs, so the version is current without any batch");
+    }
 }
 
 async fn wait(
@@ -159,10 +211,13 @@ async fn wait(
     args: WaitArgs,
 ) -> Result<(), Failure> {
     let Some(limit) = args.limit else { return Ok(()) };
-    let count = releases.wait(name, version, limit).await.map_err(|status| match status.code {
-        // Exit code 6 says that nothing was changed.
-        Code::Aborted => Failure::failed(status.message),
-        _ => status.into(),
+    let expected = args.expect.map_or(1, usize::from);
+    let count = releases.wait_expecting(name, version, limit, expected).await.map_err(|status| {
+        match status.code {
+            // Exit code 6 says that nothing was changed.
+            Code::Aborted => Failure::failed(status.message),
+            _ => status.into(),
+        }
     })?;
     let object = json!({ "name": name, "version": version, "followers": count });
     output.result(
@@ -173,7 +228,7 @@ async fn wait(
 }
 
 async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: Stop) -> Result<(), Failure> {
-    let ReleaseFollow { name, dir, check, exec, hook_timeout, label, once } = args;
+    let ReleaseFollow { name, dir, check, exec, hook_timeout, keep, label, once } = args;
     let check = Hook(check, hook_timeout);
     let exec = Hook(exec, hook_timeout);
     let label = label.unwrap_or_else(|| {
@@ -181,6 +236,7 @@ async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: S
         format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), display_path(&path))
     });
     let follow = releases.follow(&name, dir).label(label).check(move |it| check.clone().run(it, ""));
+    let follow = keep.and_then(|keep| keep.0).into_iter().fold(follow, Follow::keep);
     let follow = follow.exec(move |it| exec.clone().run(it, "")).on_event(move |event| {
         let (kind, version, text) = match &event {
             FollowEvent::Waiting => ("waiting", None, "has no current version, waiting for one".to_owned()),

@@ -49,10 +49,10 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
     let reached = delivery.peers.len();
     let missing = format!("{} of {all} hosts failed before the transfer", all - reached);
     let outcome = match (plan.is_watch, reached >= plan.options.quorum().unwrap_or(all)) {
-        (_, true) if plan.content.is_release => {
-            release::send(&mut delivery, &plan.content.items[0]).boxed_local().await
+        (_, true) if let Some(options) = plan.content.release => {
+            release::send(&mut delivery, &plan.content.items[0], options).boxed_local().await
         }
-        (_, false) if plan.content.is_release => {
+        (_, false) if plan.content.release.is_some() => {
             Err(Failure::failed(format!("{missing}, so no host has switched")))
         }
         (true, true) => watch::watch(&mut delivery, &plan).await,

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii::Address;
+use octopii::internal::direct::UnsafeLinks;
+use octopii::release::Batch;
 use octopii::transfer::{
     AckLevel, Exclude, TicketUse, TransferPlan, check_file_name, decode_name, display_path, encode_name,
 };
@@ -32,8 +34,16 @@ pub(crate) struct Push {
     pub(crate) items: Vec<Item>,
     /// Whether the peers of the route only name the destinations, which are the members of their cluster.
     pub(crate) is_to_all: bool,
-    /// Whether the only item becomes the current version on the hosts.
-    pub(crate) is_release: bool,
+    /// Set if the only item becomes the current version on the hosts.
+    pub(crate) release: Option<ReleaseOptions>,
+}
+
+/// The options of `send --release` that the sender acts on.
+#[derive(Clone, Copy)]
+pub(crate) struct ReleaseOptions {
+    pub(crate) batch: Option<Batch>,
+    pub(crate) undoes_on_failure: bool,
+    pub(crate) links: UnsafeLinks,
 }
 
 /// Something to send.
@@ -76,6 +86,11 @@ impl Plan<Push> {
         forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
         check_standard_input(&args.transfer, usize::from(ticket.is_some()) + usize::from(args.stdin))?;
         let options = send_options(&args);
+        let release = args.release.then_some(ReleaseOptions {
+            batch: args.batch,
+            undoes_on_failure: args.undo_on_failure,
+            links: if args.copy_unsafe_links { UnsafeLinks::Copy } else { UnsafeLinks::Keep },
+        });
         let is_alone = paths.len() == 1;
         let items = items(&args, paths, &options, receivers, output)?;
         let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
@@ -125,12 +140,7 @@ impl Plan<Push> {
             Route::Hosts(Hosts { file, ..over_ssh(hosts, task, &flags.ssh, Some(&flags)) })
         };
         check_transport(&route, &flags.ssh)?;
-        let plan = Self::new(
-            Push { items, is_to_all: args.to_all, is_release: args.release },
-            route,
-            options,
-            &flags,
-        );
+        let plan = Self::new(Push { items, is_to_all: args.to_all, release }, route, options, &flags);
         if !args.to_all {
             plan.check_quorum()?;
         }
@@ -158,7 +168,7 @@ impl Plan<Push> {
         if !self.content.is_to_all {
             warn_of_idle(&["node"], "without --to-all");
         }
-        if !self.content.is_release {
+        if self.content.release.is_none() {
             warn_of_idle(&["hook-timeout"], "without --release");
         }
         if !matches!(self.route, Route::Ticket(_)) {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use octopii::identity::Identity;
 use octopii::internal::BulkRoute;
 use octopii::internal::direct;
@@ -99,7 +100,8 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
         channel.carry(&pipe, SILENCE, answer).await
     });
     let ended = tokio::select! {
-        ended = serving => ended.unwrap_or(Ok(())),
+        // The command of a release outlives its sender. It has a time limit.
+        ended = serving.then(|ended| direct::finish_switch(&node).map(|()| ended)) => ended.unwrap_or(Ok(())),
         () = stop.0 => Ok(()),
     };
     // Otherwise, the shutdown would wait for transfers that cannot end. Their partial files stay.

@@ -168,3 +168,110 @@ fn a_hook_shows_its_output_and_its_server_outlives_the_command() {
         std::thread::sleep(Duration::from_millis(20));
     }
 }
+
+#[test]
+fn a_rollout_halts_shows_in_the_status_and_is_undone() {
+    let home = Home::new();
+    let addr = free_addresses(1)[0].to_string();
+    let mut node = home.start(&[
+        "node",
+        "--data-dir",
+        "n",
+        "--id",
+        "1",
+        "--bind",
+        &addr,
+        "--member",
+        &format!("1={addr}"),
+    ]);
+    assert_eq!(node.line()["event"], "ready");
+    let command = |line: &str| {
+        let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
+        command.env("OCTOPII_NODES", &addr).env("USER", "ci");
+        command
+    };
+    let run = |line: &str| command(line).output().unwrap();
+    let follow = |name| {
+        Running::spawn(
+            command(&format!("release follow site {name} --label {name} --keep 2 --exec"))
+                .arg("test -s page"),
+        )
+    };
+    let _followers = [follow("web1"), follow("web2")];
+    build(&home, "one");
+    let one = first(&run("release put site build --json --wait 60s --expect 2"))["version"].clone();
+    failed(&run("release put site build --wait 1s --expect 3"), 1, "only 2 of the 3 expected");
+    failed(&run("release put site build --batch 0%"), 2, "a share from 1% to 100%");
+
+    build(&home, "");
+    failed(&run("release put site build --batch 50% --note oops --wait 60s"), 1, "has halted (web1: ");
+    let status = succeeded(&run("release status site"));
+    for text in ["has halted", "halted by web1", "waits for its turn", "ci@", "oops"] {
+        assert!(status.contains(text), "{status}");
+    }
+    let status = first(&run("release status site --json"));
+    assert_eq!((&status["current"], &status["rollout"]["state"]), (&one, &Value::from("halted")));
+    assert_eq!(first(&run("release undo site --wait 60s --json"))["version"], one);
+    assert_eq!([page(&home, "web1/current"), page(&home, "web2/current")], ["one", "one"]);
+
+    build(&home, "two");
+    std::os::unix::fs::symlink("../login", home.path().join("build/link")).unwrap();
+    let published = run("release put site build --batch 1 --undo-on-failure --wait 60s");
+    assert!(succeeded(&published).contains("has reached 2 followers"));
+    assert!(stderr(&published).contains("link -> ../login"), "{}", stderr(&published));
+}
+
+#[test]
+fn hosts_switch_in_batches_and_go_back_after_a_failure() {
+    let home = Home::new();
+    add_hosts(&home, &["web1", "web2", "web3"]);
+    let send = |options: &[&str]| {
+        // The lock fails a second command at the same time.
+        let hook =
+            "mkdir ~/../lock && cat page >>~/reloads && rmdir ~/../lock && ! grep -q \"${HOME##*/}\" page";
+        let hosts = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
+        home.run(&[&hosts[..], &["--batch", "1", "--exec-after", hook], options].concat())
+    };
+    let pages = || ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
+    build(&home, "one");
+    succeeded(&send(&[]));
+    build(&home, "web2");
+    failed(&send(&[]), 1, "1 of 3 hosts failed, so 1 have not switched");
+    assert_eq!(pages(), ["web2", "web2", "one"]);
+    build(&home, "web1");
+    failed(&send(&["--undo-on-failure"]), 1, "all have their earlier version");
+    assert_eq!(pages(), ["web2", "web2", "one"]);
+
+    fs::remove_file(home.path().join("build/page")).unwrap();
+    fs::write(home.path().join("outside"), "two").unwrap();
+    std::os::unix::fs::symlink("../outside", home.path().join("build/page")).unwrap();
+    succeeded(&send(&["--copy-unsafe-links"]));
+    assert_eq!(pages(), ["two"; 3]);
+}
+
+#[test]
+fn a_stopped_sender_cuts_no_command_in_half() {
+    for signal in ["-TERM", "-KILL"] {
+        let home = Home::new();
+        add_hosts(&home, &["web1", "web2"]);
+        build(&home, "one");
+        let hook =
+            "cd; touch begun; until [ -e go ]; do sleep 0.05; done; echo output; sleep 0.5; touch ended";
+        let line = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "--release", "--batch", "1"];
+        let mut sender = Running::spawn(home.command(&line).args(["--exec-after", hook]));
+        let wait_for = |name: &str| {
+            let end = Instant::now() + Duration::from_secs(60);
+            while !home.path().join(name).exists() {
+                assert!(Instant::now() < end, "{signal}: {name} is missing");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        };
+        wait_for("hosts/web1/begun");
+        assert!(home.program("kill", &[signal, &sender.child.id().to_string()]).status().unwrap().success());
+        std::thread::sleep(Duration::from_millis(500));
+        fs::write(home.path().join("hosts/web1/go"), "").unwrap();
+        wait_for("hosts/web1/ended");
+        assert!(!sender.child.wait().unwrap().success());
+        assert!(!home.path().join("hosts/web2/site/current").exists());
+    }
+}

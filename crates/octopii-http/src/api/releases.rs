@@ -30,11 +30,30 @@ pub(super) struct Release {
     current: Option<u64>,
     previous: Option<u64>,
     staged: Option<u64>,
+    /// The latest current version for which the command of a follower has succeeded.
+    last_good: Option<u64>,
     keep: u16,
+    /// The latest switch in batches.
+    rollout: Option<Rollout>,
     /// The oldest first.
     versions: Vec<Version>,
     /// Empty in a list of releases.
     followers: Vec<Follower>,
+    /// Bytes of abandoned copies and of the rests of old versions, by the node id of a member.
+    leftovers: BTreeMap<String, u64>,
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON of the library's type")]
+pub(super) struct Rollout {
+    version: u64,
+    /// `running`, `halted`, `undone`, `cancelled` or `done`.
+    state: String,
+    /// Number of followers in a batch.
+    batch: u32,
+    undo_on_failure: bool,
+    /// The follower and the failure that have halted or undone it.
+    reason: Option<String>,
 }
 
 #[derive(ToSchema)]
@@ -48,6 +67,11 @@ pub(super) struct Version {
     bytes: u64,
     /// Seconds since 1970.
     created: u64,
+    /// The publisher's own name for itself.
+    publisher: Option<String>,
+    /// Node id in the certificate of the publisher.
+    publisher_node: Option<u64>,
+    note: Option<String>,
     holders: Vec<u64>,
     /// Why a member has no copy, by its node id.
     errors: BTreeMap<String, String>,
@@ -63,6 +87,12 @@ pub(super) struct Follower {
     ready: bool,
     staged: Option<u64>,
     error: Option<String>,
+    /// False for a follower of 0.1.2, which switches after the last batch.
+    takes_turns: bool,
+    /// Whether it is in the latest batch, and has not confirmed.
+    has_turn: bool,
+    /// Bytes of its abandoned copies and of the rests of old versions.
+    leftovers: u64,
 }
 
 #[derive(ToSchema)]

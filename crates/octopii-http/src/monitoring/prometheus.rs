@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 use octopii::internal::Verdict;
 use octopii::metrics::{ConsensusMetrics, Histogram, Metrics, ReleaseMetrics};
 use octopii::raft::Role;
+use octopii::release::RolloutState;
 
 /// Formats the figures of a node like the route `/metrics`, for a program with its own HTTP server.
 pub fn prometheus_text(metrics: &Metrics) -> String {
@@ -196,6 +197,9 @@ impl Text {
         ];
         self.gauge("release_followers", "Running followers that have reported within 30 s.")
             .by("state", followers);
+        let rollouts = |state| all.iter().flat_map(|it| &it.rollout).filter(|it| it.state() == state).count();
+        let open = [("running", rollouts(RolloutState::Running)), ("halted", rollouts(RolloutState::Halted))];
+        self.gauge("release_rollouts", "Rollouts that have not ended.").by("state", open);
     }
 
     fn gauge(&mut self, name: &'static str, help: &str) -> &mut Self {

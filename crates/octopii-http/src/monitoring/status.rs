@@ -135,8 +135,16 @@ fn cluster(
     })
 }
 
-/// The errors of followers can quote the content, so they need the right to read the release.
+/// The errors of followers and the note can quote the content, so they need the right to read the release.
 fn release(release: &ReleaseMetrics, can_read: bool) -> Value {
+    let rollout = release.rollout.as_ref().map(|rollout| {
+        json!({
+            "version": rollout.version().to_string(),
+            "state": rollout.state(),
+            "batch": rollout.batch(),
+            "reason": rollout.reason().filter(|_| can_read),
+        })
+    });
     json!({
         "name": release.name,
         "current": release.current.map(|version| version.to_string()),
@@ -145,6 +153,9 @@ fn release(release: &ReleaseMetrics, can_read: bool) -> Value {
         "missing": release.missing,
         "followers": [release.followers_ok, release.followers_behind, release.followers_failing],
         "errors": if can_read { &release.errors[..] } else { &[] },
+        "rollout": rollout,
+        "publisher": release.publisher.as_ref().filter(|_| can_read),
+        "note": release.note.as_ref().filter(|_| can_read),
     })
 }
 

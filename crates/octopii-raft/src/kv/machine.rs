@@ -59,7 +59,7 @@ impl DiskStateMachine for KvStore {
                 return stores_values || self.is_reserved(&command) || self.needs_space(&command);
             }
             Ok(StoreCommand::Access(AccessCommand::Release(_, change))) => {
-                return matches!(change, Change::Begin { .. });
+                return matches!(change, Change::Begin { .. } | Change::Publish { .. });
             }
             Ok(StoreCommand::Access(command)) => return matches!(command, AccessCommand::Create { .. }),
             Ok(StoreCommand::ForNode(_, command)) => {

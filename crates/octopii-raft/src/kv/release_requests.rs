@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::access::message::{ACCESS, AccessCommand};
 use super::machine::KvStore;
-use super::releases::{self, Change, Follower, Record, Report};
+use super::releases::{self, Change, Record, Stored};
 use crate::apply::preview::preview;
 use crate::consensus::Consensus;
 use crate::consensus::start::machine_record;
@@ -36,23 +36,26 @@ impl Consensus {
         self.machine().is_reserved(ACCESS)
     }
 
-    /// Applies a change to the release `name`, and returns its revision.
+    /// Returns whether the cluster has rollouts, origins and the figures of leftovers, as far as this node knows.
+    pub fn has_rollouts(&self) -> bool {
+        self.machine().version().number >= version::FIFTH
+    }
+
+    /// Applies a change to the release `name`, and returns its revision. Beside members of 0.1.2, the change takes the form that
+    /// they know, if it has one.
     pub async fn change_release(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
         self.require_releases()?;
-        if self.machine().version().number < version::FOURTH {
-            Box::pin(self.upgrade()).await.map_err(|error| match error {
-                ConsensusError::Refused(why) => {
-                    ConsensusError::Refused(format!("releases need 0.1.2 on every member, but {why}"))
-                }
-                error => error,
-            })?;
+        self.require_version(version::FOURTH, "releases need 0.1.2").await?;
+        let earlier = if self.has_rollouts() { None } else { change.for_fourth_version() };
+        let Some(earlier) = earlier else {
+            self.require_version(change.since(), "batches, notes and --interrupt need 0.1.3").await?;
+            return self.propose_change(name, change).await;
+        };
+        let mut revision = 0;
+        for change in earlier {
+            revision = self.propose_change(name, change).await?;
         }
-        if let Change::Report(report) = &change
-            && let Some(revision) = self.renew_follower(name, report).await?
-        {
-            return Ok(revision);
-        }
-        self.propose_access(&AccessCommand::Release(name.to_owned(), change)).await
+        Ok(revision)
     }
 
     /// Returns the revision of this node with its record for `name`, or with all records. They can be outdated.
@@ -65,11 +68,30 @@ impl Consensus {
         Ok((revision, records.into_iter().map(|record| record.among(&members)).collect()))
     }
 
-    /// Returns the running followers of `name` from the state of this node, which can be outdated.
-    pub async fn stored_followers(&self, name: &str) -> Result<Vec<Follower>, ConsensusError> {
-        let name = name.to_owned();
-        let all = self.read_releases(move |state| releases::followers(state, &name)).await?;
-        Ok(all.into_iter().filter(|it| !it.report.has_stopped).collect())
+    /// Returns the release `name` or all releases from one state of this node, which can be outdated.
+    pub async fn stored_details(
+        &self,
+        name: Option<&str>,
+        has_followers: bool,
+    ) -> Result<Stored, ConsensusError> {
+        let name = name.map(str::to_owned);
+        let read = move |state: &StateView| releases::stored(state, name.as_deref(), has_followers);
+        let mut stored = self.read_releases(read).await?;
+        let members = self.incarnations();
+        stored.records = stored.records.into_iter().map(|record| record.among(&members)).collect();
+        for ledger in stored.ledgers.values_mut() {
+            ledger.leftovers.retain(|node, _| members.contains_key(node));
+        }
+        if !self.has_rollouts() {
+            stored.followers.iter_mut().for_each(|follower| follower.progress = None);
+        }
+        Ok(stored)
+    }
+
+    /// Returns the free space beyond the reserve of the store, in bytes. Unlike [`stats`](Self::stats), it measures now. Blocks.
+    pub fn measure_store_room(&self) -> io::Result<u64> {
+        self.machine().measure_room()?;
+        Ok(self.stats().store_room.unwrap_or(u64::MAX))
     }
 
     /// Returns a channel that changes after each record. Followers are no part of a record.
@@ -77,13 +99,40 @@ impl Consensus {
         self.machine().signals.subscribe()
     }
 
-    /// Renews the lease of a follower without the log, unless its report is new.
-    async fn renew_follower(&self, name: &str, report: &Report) -> Result<Option<u64>, ConsensusError> {
+    async fn require_version(&self, number: u32, need: &str) -> Result<(), ConsensusError> {
+        if self.machine().version().number >= number {
+            return Ok(());
+        }
+        Box::pin(self.upgrade_to(number)).await.map_err(|error| match error {
+            ConsensusError::Refused(why) => {
+                ConsensusError::Refused(format!("{need} on every member, but {why}"))
+            }
+            error => error,
+        })
+    }
+
+    async fn propose_change(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
+        match self.renew_follower(name, &change).await? {
+            Some(revision) => Ok(revision),
+            None => self.propose_access(&AccessCommand::Release(name.to_owned(), change)).await,
+        }
+    }
+
+    /// Renews the lease of a follower without the log, if the change is a report that the store has already.
+    async fn renew_follower(&self, name: &str, change: &Change) -> Result<Option<u64>, ConsensusError> {
+        let (report, progress) = match change {
+            Change::Report(report) => (report, None),
+            Change::Follow { report, progress, replaces: None } => (report, Some(*progress)),
+            _ => return Ok(None),
+        };
         let revision = self.current_revision().await?;
-        let name = name.to_owned();
-        let asked = report.clone();
-        let stored = self.read_releases(move |state| releases::follower(state, &name, &asked)).await?;
-        let Some(stored) = stored.filter(|stored| stored.report == *report) else { return Ok(None) };
+        let key = releases::follower_key(name, report.key());
+        let Some(stored) = self.read_releases(move |state| releases::follower(state, &key)).await? else {
+            return Ok(None);
+        };
+        if stored.report != *report || (self.has_rollouts() && stored.progress != progress) {
+            return Ok(None);
+        }
         Ok((self.renew_leases(vec![stored.lease]).await? == [true]).then_some(revision))
     }
 

@@ -3,6 +3,8 @@
 //! | key | value |
 //! |---|---|
 //! | `hr`, name | a [`Record`] |
+//! | `hx`, name | its [`Ledger`] |
+//! | `ho`, name, `/`, version | the [`Origin`] of that version |
 //! | `hf`, name, `/`, node id, follower id | a [`Follower`] |
 //! | `hl`, lease | what ends with the lease |
 //! | `hb`, lease | nothing: a backup keeps all versions |
@@ -13,6 +15,9 @@
 //! Records are outside the keys of users. Otherwise, every writer could choose the code that followers run.
 
 mod apply;
+mod ledger;
+mod orders;
+mod rollout;
 #[cfg(test)]
 mod tests;
 
@@ -24,11 +29,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::apply::{apply, end_lease, refuse_revocation};
+pub use self::ledger::{Batch, Ledger, Origin, Progress, Rollout, RolloutState, Standing, Terms};
 use crate::kv::message::KeyRange;
-use crate::protocol::wire;
+use crate::protocol::{version, wire};
+use crate::state_machine::Rejected;
 use crate::store::state::StateView;
 
-/// Maximum length of a label or an error, in bytes.
+/// Maximum length of a label, a note or an error, in bytes.
 pub const MAX_TEXT: usize = 400;
 
 /// Maximum value of [`Record::keep`].
@@ -47,7 +54,7 @@ pub struct Record {
     pub staged: Option<u64>,
     /// Revision that has set the head. Followers ignore an earlier one, as after a restore.
     pub moved: u64,
-    /// Revision that has set the head or the staged version.
+    /// Revision that has set the head or the staged version, or has begun or ended a rollout.
     pub ordered: u64,
     /// Revision of the latest change of this record.
     pub changed: u64,
@@ -136,6 +143,13 @@ pub struct Report {
     pub has_stopped: bool,
 }
 
+impl Report {
+    /// Returns what distinguishes this follower from all others of its release.
+    pub fn key(&self) -> (NodeId, u64) {
+        (self.node, self.id)
+    }
+}
+
 /// A running follower.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follower {
@@ -143,6 +157,62 @@ pub struct Follower {
     pub lease: u64,
     /// Its latest report.
     pub report: Report,
+    /// `None` for a follower of 0.1.2, which takes no turns.
+    pub progress: Option<Progress>,
+}
+
+impl Follower {
+    /// Cluster version 4 stores no progress.
+    fn encode(&self, has_progress: bool) -> Vec<u8> {
+        if has_progress { wire::encode(self) } else { wire::encode(&(self.lease, &self.report)) }
+    }
+
+    /// An entry of cluster version 4 does not say whether its follower takes turns. A rollout must wait for its next report.
+    fn decode(bytes: &[u8]) -> io::Result<Self> {
+        wire::decode(bytes).or_else(|_| {
+            let (lease, report) = wire::decode(bytes)?;
+            Ok(Self { lease, report, progress: Some(Progress::default()) })
+        })
+    }
+}
+
+/// A put, use or undo.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// The order commits this version if necessary.
+    pub version: u64,
+    /// The [`Record::ordered`] that the caller has read, so neither a rival nor a late copy can pass unnoticed.
+    pub ordered: u64,
+    /// What happens to the version.
+    pub action: Action,
+    /// A new [`Record::keep`].
+    pub keep: Option<u16>,
+    /// Whether followers end the commands that they run for other versions.
+    pub interrupts: bool,
+}
+
+/// What an [`Order`] does with its version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// Makes it the staged one.
+    Stage,
+    /// Makes it the head, and ends any rollout.
+    Switch,
+    /// Begins its rollout, in the place of any other one.
+    RollOut(Terms),
+}
+
+/// All that a member stores about one release, or about all.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Stored {
+    /// The records.
+    pub records: Vec<Record>,
+    /// The ledger of each record, by its name.
+    pub ledgers: BTreeMap<String, Ledger>,
+    /// The origins of versions, by the name of their release and their number.
+    pub origins: BTreeMap<String, BTreeMap<u64, Origin>>,
+    /// The running followers of the one release, if the caller has asked for them.
+    pub followers: Vec<Follower>,
 }
 
 /// A change of the release with a given name. It replies with its revision.
@@ -155,8 +225,7 @@ pub enum Change {
     Hold { version: u64, node: NodeId },
     /// Withdraws a holder, or records why a member cannot become one.
     Lack { version: u64, node: NodeId, trouble: String },
-    /// Commits a version if necessary, and makes it the head or the staged one. `ordered` is the value that the caller has
-    /// read, so neither a rival nor a late copy can pass unnoticed.
+    /// The [`Order`] of cluster version 4.
     Use { version: u64, ordered: u64, is_staged: bool, keep: Option<u16> },
     /// Removes a version, or all of them.
     Remove(Option<u64>),
@@ -170,6 +239,51 @@ pub enum Change {
     Pin,
     /// Lets this member leave during one lease, even if that loses versions that exist now. The name is empty.
     Waive(NodeId),
+    /// Like `Begin`, with the origin of the version. If the command `needs_ledger`, an older cluster refuses it before the upload.
+    Publish { content: Content, created: u64, origin: Origin, needs_ledger: bool },
+    /// Like `Report`, for a follower that takes turns. Also removes the follower with this id and the same certificate.
+    Follow { report: Report, progress: Progress, replaces: Option<u64> },
+    /// Gives an order.
+    Order(Order),
+    /// Ends the open rollout, unless [`Record::ordered`] has changed.
+    Cancel { ordered: u64 },
+    /// Records the leftovers of a member.
+    Leftovers { node: NodeId, bytes: u64 },
+}
+
+impl Change {
+    /// Returns the cluster version that this change needs.
+    pub(crate) fn since(&self) -> u32 {
+        match self {
+            Self::Publish { .. }
+            | Self::Follow { .. }
+            | Self::Order(_)
+            | Self::Cancel { .. }
+            | Self::Leftovers { .. } => version::FIFTH,
+            _ => version::FOURTH,
+        }
+    }
+
+    /// Returns the changes that have the same effect in a cluster of version 4, as far as its users can see. The revision of
+    /// the last one is the result. Returns `None` if that would drop something that the user has asked for.
+    pub fn for_fourth_version(&self) -> Option<Vec<Self>> {
+        Some(match self.clone() {
+            Self::Publish { needs_ledger: true, .. } => return None,
+            Self::Publish { content, created, .. } => vec![Self::Begin { content, created }],
+            Self::Follow { report, replaces, .. } => {
+                let stopped = replaces.map(|id| Report { id, has_stopped: true, ..report.clone() });
+                [report].into_iter().chain(stopped).map(Self::Report).collect()
+            }
+            Self::Order(Order { action: Action::RollOut(_), .. } | Order { interrupts: true, .. }) => {
+                return None;
+            }
+            Self::Order(Order { version, ordered, action, keep, .. }) => {
+                vec![Self::Use { version, ordered, is_staged: action == Action::Stage, keep }]
+            }
+            Self::Cancel { .. } | Self::Leftovers { .. } => return None,
+            released => vec![released],
+        })
+    }
 }
 
 /// Fails unless `name` can name a release. It is also the name of a directory, and a part of URLs.
@@ -183,27 +297,37 @@ pub fn check_name(name: &str) -> Result<(), String> {
     })
 }
 
+fn require(holds: bool, reason: impl FnOnce() -> String) -> Result<(), Rejected> {
+    if holds { Ok(()) } else { Err(Rejected::new(reason())) }
+}
+
 fn get<T: DeserializeOwned>(state: &StateView, key: &[u8]) -> io::Result<Option<T>> {
     state.get(key)?.map(|bytes| wire::decode(&bytes)).transpose()
 }
 
-fn list<T: DeserializeOwned>(state: &StateView, prefix: &[u8]) -> io::Result<Vec<T>> {
-    state
-        .range(prefix, KeyRange::prefix(prefix).end.as_deref())
-        .map(|entry| wire::decode(&entry?.1))
-        .collect()
+fn list<T>(state: &StateView, prefix: &[u8], decode: fn(&[u8]) -> io::Result<T>) -> io::Result<Vec<T>> {
+    state.range(prefix, KeyRange::prefix(prefix).end.as_deref()).map(|entry| decode(&entry?.1)).collect()
 }
 
 fn record_key(name: &str) -> Vec<u8> {
     [b"hr", name.as_bytes()].concat()
 }
 
+fn ledger_key(name: &str) -> Vec<u8> {
+    [b"hx", name.as_bytes()].concat()
+}
+
+fn origin_key(name: &str, version: u64) -> Vec<u8> {
+    numbered(&[b"ho", name.as_bytes(), b"/"].concat(), version)
+}
+
 fn followers_key(name: &str) -> Vec<u8> {
     [b"hf", name.as_bytes(), b"/"].concat()
 }
 
-fn follower_key(name: &str, report: &Report) -> Vec<u8> {
-    [&followers_key(name)[..], &report.node.to_be_bytes(), &report.id.to_be_bytes()].concat()
+pub(super) fn follower_key(name: &str, key: (NodeId, u64)) -> Vec<u8> {
+    let (node, id) = key;
+    [&followers_key(name)[..], &node.to_be_bytes(), &id.to_be_bytes()].concat()
 }
 
 fn numbered(prefix: &[u8], number: u64) -> Vec<u8> {
@@ -212,15 +336,44 @@ fn numbered(prefix: &[u8], number: u64) -> Vec<u8> {
 
 /// Returns the record with this name, or all records.
 pub(super) fn records(state: &StateView, name: Option<&str>) -> io::Result<Vec<Record>> {
-    name.map_or_else(|| list(state, b"hr"), |name| get(state, &record_key(name)).map(Vec::from_iter))
+    name.map_or_else(
+        || list(state, b"hr", wire::decode),
+        |name| get(state, &record_key(name)).map(Vec::from_iter),
+    )
 }
 
 pub(super) fn followers(state: &StateView, name: &str) -> io::Result<Vec<Follower>> {
-    list(state, &followers_key(name))
+    list(state, &followers_key(name), Follower::decode)
 }
 
-pub(super) fn follower(state: &StateView, name: &str, report: &Report) -> io::Result<Option<Follower>> {
-    get(state, &follower_key(name, report))
+pub(super) fn follower(state: &StateView, key: &[u8]) -> io::Result<Option<Follower>> {
+    state.get(key)?.map(|bytes| Follower::decode(&bytes)).transpose()
+}
+
+fn ledger(state: &StateView, name: &str) -> io::Result<Ledger> {
+    Ok(get(state, &ledger_key(name))?.unwrap_or_default())
+}
+
+/// Returns one release or all. Only with its followers does a release have the origins of all versions. Otherwise, it has those of
+/// the head and of the rollout, so that all releases fit into one response.
+pub(super) fn stored(state: &StateView, name: Option<&str>, has_followers: bool) -> io::Result<Stored> {
+    let mut stored = Stored { records: records(state, name)?, ..Stored::default() };
+    let followed = name.filter(|_| has_followers);
+    for Record { name, head, versions, .. } in &stored.records {
+        let ledger = ledger(state, name)?;
+        let named = [*head, ledger.rollout.as_ref().map(|rollout| rollout.version)];
+        let mut origins = BTreeMap::new();
+        for &version in versions.keys().filter(|it| followed.is_some() || named.contains(&Some(**it))) {
+            origins.extend(get(state, &origin_key(name, version))?.map(|origin| (version, origin)));
+        }
+        stored.origins.insert(name.clone(), origins);
+        stored.ledgers.insert(name.clone(), ledger);
+    }
+    if let Some(name) = followed {
+        stored.followers = followers(state, name)?;
+        stored.followers.retain(|it| !it.report.has_stopped);
+    }
+    Ok(stored)
 }
 
 /// Returns the reason why the cluster must not have these `voters` yet.

@@ -68,7 +68,7 @@ impl StoreCaller {
         }
         self.check_command(&command)?;
         if self.consensus.machine().version().number < version::FOURTH {
-            Box::pin(self.consensus.upgrade()).await.map_err(|error| {
+            Box::pin(self.consensus.upgrade_to(version::FOURTH)).await.map_err(|error| {
                 let code = if matches!(error, ConsensusError::Refused(_)) {
                     Code::FailedPrecondition
                 } else {

@@ -15,8 +15,11 @@ pub(crate) const THIRD: u32 = 3;
 /// Version of Octopii 0.1.2.
 pub(crate) const FOURTH: u32 = 4;
 
+/// Version of Octopii 0.1.3.
+pub(crate) const FIFTH: u32 = 5;
+
 /// Newest version that this program supports.
-pub(crate) const LATEST: u32 = FOURTH;
+pub(crate) const LATEST: u32 = FIFTH;
 
 /// The version that a cluster uses. Its encoding is frozen, so that every program can name a version that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -87,7 +87,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
-    let transfers = Transfers::install(&transfer, &vfs);
+    let transfers = Transfers::install(&transfer, &vfs, config.transfer.min_free_space);
     let replicator = consensus.clone().map(|consensus| {
         Replicator::start(&mut router, consensus, &endpoint, &transfers, &data_dir.path, &settings.releases)
     });

@@ -10,7 +10,7 @@ use octopii_transport::{Address, NodeId};
 use octopii_vfs::create_dir_all_durable;
 use serde::Serialize;
 
-use super::handle::{Releases, find};
+use super::handle::{Known, Releases, find};
 use super::status::readable;
 use crate::release::exchange::call::is_transient;
 use crate::release::local::error::failed;
@@ -86,7 +86,7 @@ impl Releases {
             let publish = move |parent: &Repository| {
                 parent.extract(&hidden, &installed(version).join(FILES), own.as_ref())
             };
-            self.transfers.blocking(&parent, publish).await.map_err(failed(&dir))?;
+            self.transfers.blocking(&parent, publish).await?;
             Ok(version)
         })
     }
@@ -109,7 +109,7 @@ impl Releases {
             let outcome = backup.await;
             let mut total = (0, 0);
             let mut lost = Vec::new();
-            for record in self.client.read_releases(&Read::default()).await?.records {
+            for record in self.client.read_releases(&Read::default()).await?.stored.records {
                 octopii_raft::internal::releases::check_name(&record.name)
                     .map_err(|why| Status::new(Code::DataLoss, why))?;
                 let path = dir.join(&record.name);
@@ -165,7 +165,7 @@ impl Releases {
     /// Lets every member read its copy of a version, by default of all versions. Returns one finding for each version and
     /// member. A member withdraws a damaged copy, and gets it again from another one.
     pub async fn verify(&self, name: &str, version: Option<u64>) -> Result<Vec<Finding>, Status> {
-        let (record, view) = self.read(name, None, false).await?;
+        let (Known { record, .. }, view) = self.read(name, None, false).await?;
         let committed = record.versions.iter().filter(|(_, it)| it.is_committed).map(|(version, _)| *version);
         let versions: Vec<_> =
             committed.filter(|own| version.is_none_or(|version| version == *own)).collect();

@@ -14,7 +14,7 @@ use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transport::{Backoff, NodeId};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::OnceCell;
 
 use super::hook::{Hook, Installed, hook};
 use crate::OctopiiNode;
@@ -22,14 +22,17 @@ use crate::release::exchange::call::{Call, Steps, done, is_transient, respond};
 use crate::release::exchange::transfers::{Transfers, label};
 use crate::release::exchange::upload::Upload;
 use crate::release::local::manifest::{Depth, summarize};
+use crate::release::local::removal::whole_size;
 use crate::release::local::repository::installed;
-use crate::release::local::site::Site;
-use crate::release::local::source::Selection;
+use crate::release::local::site::{Retention, Site};
+use crate::release::local::source::{Selection, UnsafeLinks};
 
 /// [`Content`] → [`Found`].
 const LOOK: &str = "release.look";
 /// A version, its content, and whether to switch to it instead of receiving it → steps.
 const WORK: &str = "release.work";
+/// Nothing → an optional [`WayBack`].
+const WAY_BACK: &str = "release.way_back";
 
 /// The name of every release without a cluster. No release of a cluster can have it.
 const NAME: &str = "send --release";
@@ -44,6 +47,14 @@ struct Found {
     equal: Option<u64>,
 }
 
+/// The version of a host for which its command has last succeeded.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct WayBack {
+    /// Its number on that host.
+    pub version: u64,
+    content: Content,
+}
+
 struct Host {
     node: Arc<OnceLock<OctopiiNode>>,
     sender: NodeId,
@@ -51,7 +62,6 @@ struct Host {
     /// Opened by the first call, because the side of an earlier login can still hold the lock.
     site: OnceCell<Site>,
     exec: Hook,
-    switching: Mutex<()>,
 }
 
 /// Returns the methods of a host for the node `sender`. The cell must get the node before the first call.
@@ -64,19 +74,19 @@ pub fn serve<F>(
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    let host = Arc::new(Host {
-        node,
-        sender,
-        dir,
-        site: OnceCell::new(),
-        exec: hook(exec),
-        switching: Mutex::default(),
-    });
+    let host = Arc::new(Host { node, sender, dir, site: OnceCell::new(), exec: hook(exec) });
     let mut router = Router::new();
     let other = Arc::clone(&host);
     router.register(LOOK, move |context, content| Arc::clone(&other).look(context, content).boxed());
+    let other = Arc::clone(&host);
+    router.register(WAY_BACK, move |context, (): ()| Arc::clone(&other).way_back(context).boxed());
     router.register_server_stream(WORK, move |context, work| Arc::clone(&host).work(context, work).boxed());
     router
+}
+
+/// Waits until the host with this node has completed a switch that it has begun, with its command.
+pub async fn finish_switch(node: &OctopiiNode) {
+    drop(node.parts.transfers.switching.lock().await);
 }
 
 impl Host {
@@ -118,6 +128,12 @@ impl Host {
         let (version, content, switches) = work;
         let (transfers, site) = self.open(&context).await?;
         if !switches {
+            let own = transfers.clone();
+            let make_room =
+                move |site: &Site| own.make_room(&site.repository, &[content], whole_size(&content));
+            if let Err(error) = transfers.blocking(site, make_room).await {
+                tracing::warn!("cannot make room for the version: {}", error.message);
+            }
             let received = transfers
                 .receive_upload(
                     site.repository.clone(),
@@ -135,29 +151,45 @@ impl Host {
         {
             return Ok(done());
         }
-        let transfers = transfers.clone();
-        let site = site.clone();
-        let switching = async move {
-            let _alone = self.switching.lock().await;
-            let switch = move |site: &Site| {
-                site.repository.adopt(version, &content, Depth::Quick).and_then(|()| site.switch(version, 0))
-            };
-            transfers.blocking(&site, switch).await?;
-            (self.exec)(Installed::new(&site.repository, version)).await.map_err(|why| {
-                Status::new(
-                    Code::FailedPrecondition,
-                    format!("has switched, but the command has failed: {why}"),
-                )
-            })?;
-            transfers
-                .blocking(&site, move |site| site.update(|state| state.announced = Some(version)))
-                .await?;
-            if let Err(error) = transfers.blocking(&site, |site| site.prune(&[])).await {
-                tracing::warn!("cannot remove an old version: {}", error.message);
-            }
-            Ok(())
+        // The command must not be cut in half when the sender or its connection ends.
+        let alone = Arc::clone(&transfers.switching).lock_owned();
+        let executor = transfers.service.executor();
+        let switching = Arc::clone(&self).switch(transfers.clone(), site.clone(), version, content);
+        let switching = executor.spawn(alone.then(|alone| switching.inspect(|_| drop(alone))));
+        let stopped = |_| Err(Status::new(Code::Unavailable, "the host is shutting down"));
+        Ok(respond(switching.map(move |ended| ended.unwrap_or_else(stopped)).boxed(), Arc::default()))
+    }
+
+    async fn switch(
+        self: Arc<Self>,
+        transfers: Transfers,
+        site: Site,
+        version: u64,
+        content: Content,
+    ) -> Result<(), Status> {
+        let switch = move |site: &Site| {
+            site.repository.adopt(version, &content, Depth::Quick).and_then(|()| site.switch(version, 0))
         };
-        Ok(respond(switching.boxed(), Arc::default()))
+        transfers.blocking(&site, switch).await?;
+        (self.exec)(Installed::new(&site.repository, version)).await.map_err(|why| {
+            Status::new(Code::FailedPrecondition, format!("has switched, but the command has failed: {why}"))
+        })?;
+        transfers.blocking(&site, move |site| site.update(|state| state.announced = Some(version))).await?;
+        if let Err(error) = transfers.blocking(&site, |site| site.prune(&Retention::default())).await {
+            tracing::warn!("cannot remove an old version: {}", error.message);
+        }
+        Ok(())
+    }
+
+    async fn way_back(self: Arc<Self>, context: Context) -> Result<Option<WayBack>, Status> {
+        let (transfers, site) = self.open(&context).await?;
+        let find = |site: &Site| {
+            let version = site.last_good().or_else(|| site.current())?;
+            let content =
+                site.repository.manifest(&installed(version)).and_then(|manifest| summarize(&manifest));
+            Some(WayBack { version, content: content.ok()? })
+        };
+        Ok(transfers.blocking(site, find).await)
     }
 }
 
@@ -165,17 +197,38 @@ impl Host {
 pub struct Sender {
     node: OctopiiNode,
     upload: Upload,
+    warnings: Vec<String>,
 }
 
 impl Sender {
     /// Reads the source. Of `plan`, the patterns, compression, rate limit, retries and progress count.
     pub async fn new(node: &OctopiiNode, source: &Path, plan: TransferPlan) -> Result<Self, Status> {
+        Self::with_links(node, source, plan, UnsafeLinks::Keep).await
+    }
+
+    /// Like [`new`](Self::new), with a rule for the links that leave the source.
+    pub async fn with_links(
+        node: &OctopiiNode,
+        source: &Path,
+        plan: TransferPlan,
+        links: UnsafeLinks,
+    ) -> Result<Self, Status> {
         let transfers = &node.parts.transfers;
         let source = source.to_owned();
         let exclude = plan.exclude().clone();
-        let (selection, content) =
-            transfers.blocking(&transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude)).await?;
-        Ok(Self { node: node.clone(), upload: Upload { selection, content, plan } })
+        let (selection, content, survey) = transfers
+            .blocking(&transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude, links))
+            .await?;
+        Ok(Self {
+            node: node.clone(),
+            upload: Upload { selection, content, plan },
+            warnings: survey.warnings(),
+        })
+    }
+
+    /// Returns what the user should know about the source.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Returns the number of files and links, and their size.
@@ -212,7 +265,7 @@ impl Sender {
         for (host, result) in
             hosts.iter().zip(&mut results).filter(|(_, it)| is_useful && **it == Ok((version, 0)))
         {
-            match self.call(*host, version, false).await {
+            match self.call(*host, (version, content, false)).await {
                 Ok(None) => {}
                 Ok(Some(call)) => _ = (calls.push((*host, call)), waiting.push(result)),
                 Err(error) => *result = Err(error),
@@ -225,18 +278,30 @@ impl Sender {
 
     /// Lets a host switch and run its command. Returns false if it has done both before.
     pub async fn switch(&self, host: SocketAddr, version: u64) -> Result<bool, Status> {
-        let Some(call) = self.call(host, version, true).await? else { return Ok(false) };
+        self.switch_to(host, version, self.upload.content).await
+    }
+
+    /// Returns the last good version of a host, if it has one.
+    pub async fn way_back(&self, host: SocketAddr) -> Result<Option<WayBack>, Status> {
+        self.node.rpc().call(host, WAY_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error.code {
+            Code::Unimplemented => {
+                Status::new(error.code, "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade it")
+            }
+            _ => error,
+        })
+    }
+
+    /// Lets a host return to an earlier version, and run its command.
+    pub async fn go_back(&self, host: SocketAddr, way: WayBack) -> Result<(), Status> {
+        self.switch_to(host, way.version, way.content).await.map(drop)
+    }
+
+    async fn switch_to(&self, host: SocketAddr, version: u64, content: Content) -> Result<bool, Status> {
+        let Some(call) = self.call(host, (version, content, true)).await? else { return Ok(false) };
         call.finish(None).await.map(|()| true)
     }
 
-    async fn call(&self, host: SocketAddr, version: u64, switches: bool) -> Result<Option<Call>, Status> {
-        Call::open(
-            self.node.executor(),
-            self.node.rpc(),
-            host,
-            WORK,
-            &(version, self.upload.content, switches),
-        )
-        .await
+    async fn call(&self, host: SocketAddr, work: (u64, Content, bool)) -> Result<Option<Call>, Status> {
+        Call::open(self.node.executor(), self.node.rpc(), host, WORK, &work).await
     }
 }

@@ -1,6 +1,10 @@
 //! A follower: keeps a directory at the current version of a release, and reports its state.
 
+mod command;
+mod contact;
+mod orders;
 mod run;
+mod troubles;
 
 use std::fmt;
 use std::future::ready;
@@ -9,19 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii_raft::internal::releases::{Change, Record, Report};
+use octopii_raft::internal::releases::{Progress, Report};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::Backoff;
 use tokio::sync::watch;
 
+use self::contact::{Contact, Statement};
 use self::run::Run;
-use super::handle::{RENEWAL, Releases};
+use super::handle::Releases;
 use super::hook::{Hook, Installed, hook};
 use super::local::error::Cause;
-use crate::client::deny_if_revoked;
-use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::LOCK_PAUSE;
+use crate::release::local::manifest::short_digest;
 use crate::release::local::site::Site;
 use crate::release::replicator::shortened;
 
@@ -43,6 +47,7 @@ pub struct Follow {
     check: Hook,
     exec: Hook,
     on_event: Arc<dyn Fn(FollowEvent) + Send + Sync>,
+    keep: Option<usize>,
     runs_once: bool,
 }
 
@@ -54,11 +59,12 @@ pub enum FollowEvent {
     Waiting,
     /// The link leads to this version, and the hook has succeeded.
     Current(Installed),
-    /// This staged version has passed the check.
+    /// This version is staged or being rolled out, and has passed the check.
     Staged(Installed),
     /// A step for the version with this number has failed. The link has stayed, unless the error is that of the hook.
     Failed(u64, String),
-    /// The cluster cannot be reached, old versions cannot be removed, or the directory is gone. The follower tries again.
+    /// The cluster cannot be reached, old versions cannot be removed, the directory is gone, or an order has ended a
+    /// hook. The follower goes on.
     Warning(String),
 }
 
@@ -68,7 +74,7 @@ impl Releases {
     ///
     /// The follower verifies a version, runs the [check](Follow::check), replaces the link in one step, and runs the
     /// [hook](Follow::exec). While it cannot reach the cluster, it keeps its version. It keeps the last three current versions,
-    /// and every one for ten minutes.
+    /// every one for ten minutes, and the last one for which the hook has succeeded.
     ///
     /// The future ends only with an error that needs an operator, such as a missing right, or when its node stops or is
     /// removed. It can be dropped at any time.
@@ -79,7 +85,7 @@ impl Releases {
         let releases = self.clone();
         let name = name.into();
         let dir = dir.into();
-        Follow { releases, name, dir, label: None, check, exec, on_event, runs_once: false }
+        Follow { releases, name, dir, label: None, check, exec, on_event, keep: None, runs_once: false }
     }
 }
 
@@ -94,7 +100,7 @@ impl IntoFuture for Follow {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.run(&mut None).await })
+        Box::pin(async move { self.run(&Contact::new(&self), &mut None).await })
     }
 }
 
@@ -108,8 +114,11 @@ impl Follow {
         Self { check: hook(check), ..self }
     }
 
-    /// Sets the hook after a switch. It runs at least once, also across a crash, and up to five times if it fails. It must
-    /// limit its own time.
+    /// Sets the hook after a switch. It runs at least once, also across a crash, and up to five times if it fails, but only
+    /// once in a rollout. It must limit its own time.
+    ///
+    /// Two hooks never run at the same time, but the link can go back to an earlier version during one. The hook is dropped when its
+    /// rollout is undone, or by an order that [interrupts](super::SwitchOptions::interrupt).
     pub fn exec<F>(self, exec: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -133,6 +142,13 @@ impl Follow {
         self.exec(move |installed| exec.clone()(installed))
     }
 
+    /// Limits the versions on the disk to this number, including one that arrives. Older ones go at once, even if a program still
+    /// runs in them. The version of the link, the last good one and the ordered ones stay in any case. With 2, the way back needs
+    /// no transfer.
+    pub fn keep(self, versions: usize) -> Self {
+        Self { keep: Some(versions), ..self }
+    }
+
     /// Sets the name of this follower in the status of the release. Default: its directory.
     pub fn label(self, label: impl Into<String>) -> Self {
         Self { label: Some(label.into()), ..self }
@@ -151,16 +167,18 @@ impl Follow {
     /// Runs the follower until `stop` completes, and then removes it from the status, so that [`Releases::wait`] does not
     /// wait for it. A follower that is only dropped, or that gets no answer within 5 s, stays there for up to 30 s.
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<(), Status> {
-        let client = &self.releases.client;
+        let contact = Contact::new(&self);
         let mut last = None;
         tokio::select! {
             biased;
             () = stop => {}
-            ended = Box::pin(self.run(&mut last)) => return ended.map(drop),
+            ended = Box::pin(self.run(&contact, &mut last)) => return ended.map(drop),
         }
         if let Some(last) = last.filter(|_| !self.runs_once) {
-            let report = Report { has_stopped: true, ..last.borrow().clone() };
-            let leaving = Box::pin(client.change_release(&self.name, Change::Report(report)));
+            let mut statement = last.borrow().clone();
+            statement.report.has_stopped = true;
+            let client = contact.releases().client;
+            let leaving = Box::pin(client.change_release(&self.name, statement.into_change(None)));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
                 let warning =
                     "the cluster has not confirmed the stop, so `--wait` can wait 30 s for this follower";
@@ -170,10 +188,20 @@ impl Follow {
         Ok(())
     }
 
-    async fn run(&self, last: &mut Option<watch::Receiver<Report>>) -> Result<Installed, Status> {
+    async fn run(
+        &self,
+        contact: &Contact<'_>,
+        last: &mut Option<watch::Receiver<Statement>>,
+    ) -> Result<Installed, Status> {
+        octopii_raft::internal::releases::check_name(&self.name)
+            .map_err(|why| Status::new(Code::InvalidArgument, why))?;
+        self.releases.client.rights().check_release(&self.name, !self.runs_once)?;
+        if self.keep == Some(0) {
+            return Err(Status::new(Code::InvalidArgument, "a follower keeps at least one version"));
+        }
         let mut losses = 0_u32;
         loop {
-            if let Some(installed) = self.run_on_site(last).await? {
+            if let Some(installed) = self.run_on_site(contact, last).await? {
                 return Ok(installed);
             }
             let dir = display_path(&self.dir);
@@ -188,28 +216,27 @@ impl Follow {
     /// Returns `None` if the directory is gone. The follower keeps the id of its `last` report.
     async fn run_on_site(
         &self,
-        last: &mut Option<watch::Receiver<Report>>,
+        contact: &Contact<'_>,
+        last: &mut Option<watch::Receiver<Statement>>,
     ) -> Result<Option<Installed>, Status> {
-        let Self { releases: Releases { transfers, client, .. }, name, .. } = self;
-        octopii_raft::internal::releases::check_name(name)
-            .map_err(|why| Status::new(Code::InvalidArgument, why))?;
-        client.rights().check_release(name, !self.runs_once)?;
+        let transfers = &self.releases.transfers;
         let is_reopened = last.is_some();
         let site = self.open_site(is_reopened).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.repository.path)));
-        // Machines from one image have the same state, but other labels.
-        let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
-        let id = last.as_ref().map_or(mark ^ site.state().id, |last| last.borrow().id);
+        let own_id = last.as_ref().map(|last| last.borrow().report.id);
+        let (id, replaces) = self.take_id(&site, &label, own_id).await;
         // A first report without the version would let the cluster remove it.
-        let (current, linked_at_start) = transfers
+        let (current, linked) = transfers
             .blocking(&site, move |site| site.resume(is_reopened).map(|it| (it, site.current())))
             .await?;
-        let reports = watch::Sender::new(Report { id, label, current, ..Report::default() });
-        *last = Some(reports.subscribe());
-        let records = watch::Sender::default();
-        let reporting = self.report(reports.subscribe());
-        let watching = self.watch(&site, &records);
-        let run = Run::new(self, site.clone(), linked_at_start, records.subscribe(), reports);
+        let report = Report { id, label, current, ..Report::default() };
+        let progress = Progress { good: site.last_good(), ..Progress::default() };
+        let statements = watch::Sender::new(Statement { report, progress });
+        *last = Some(statements.subscribe());
+        let orders = watch::Sender::default();
+        let reporting = contact.report(statements.subscribe(), replaces);
+        let watching = contact.watch(&site, id, &orders);
+        let run = Run::new(self, contact, site.clone(), linked, orders.subscribe(), statements);
         tokio::select! {
             biased;
             ended = Box::pin(run.run()) => ended,
@@ -217,6 +244,24 @@ impl Follow {
             error = Box::pin(reporting), if !self.runs_once => Err(error),
             error = self.releases.ended() => Err(error),
         }
+    }
+
+    /// Returns the id of this process, which is `own` or a new one, and the id of the process that had the site before.
+    ///
+    /// Nothing on a disk tells the machines from one image apart. The site keeps the id only so that the next process can take
+    /// this one out of the status. It is mixed with the label, so a machine under another name leaves its original alone.
+    async fn take_id(&self, site: &Site, label: &str, own: Option<u64>) -> (u64, Option<u64>) {
+        let mark = short_digest(&Digest::of(label.as_bytes()).0);
+        let id = own.unwrap_or_else(rand::random);
+        let earlier = Some(site.state().id).filter(|stored| *stored != 0).map(|stored| mark ^ stored);
+        let store = move |site: &Site| site.update(|state| state.id = mark ^ id);
+        // A follower on a full disk must still start.
+        if !self.runs_once
+            && let Err(error) = self.releases.transfers.blocking(site, store).await
+        {
+            (self.on_event)(FollowEvent::Warning(error.message));
+        }
+        (id, earlier.filter(|earlier| *earlier != id))
     }
 
     /// Waits a moment for the lock, because a follower that has just been dropped keeps it until its last write ends.
@@ -242,71 +287,4 @@ impl Follow {
             }
         }
     }
-
-    async fn watch(&self, site: &Site, records: &watch::Sender<Option<Record>>) -> Status {
-        let Releases { transfers, client, .. } = &self.releases;
-        let mut failures = 0;
-        loop {
-            let known = records.borrow().as_ref().map(|record| record.changed);
-            let (record, formation) =
-                match self.releases.read(&self.name, known, false).await.map_err(deny_if_revoked) {
-                    Ok((record, view)) => (record, view.formation),
-                    Err(error) if is_fatal(&error) || (self.runs_once && known.is_none()) => return error,
-                    Err(error) => {
-                        failures += 1;
-                        if failures == 2 {
-                            (self.on_event)(FollowEvent::Warning(format!(
-                                "the cluster does not answer: {}",
-                                error.message
-                            )));
-                        }
-                        client.executor().sleep(RETRY.jittered(failures)).await;
-                        continue;
-                    }
-                };
-            failures = 0;
-            // Another cluster has the same numbers for other versions.
-            if !record.versions.is_empty() && site.state().formation != formation {
-                if site.state().formation != 0 {
-                    let dir = display_path(&self.dir);
-                    let message = format!("{dir} has followed another cluster: choose a new directory");
-                    return Status::new(Code::FailedPrecondition, message);
-                }
-                if let Err(error) =
-                    transfers.blocking(site, move |site| site.update(|it| it.formation = formation)).await
-                {
-                    return error.into();
-                }
-            }
-            records.send_if_modified(|latest| latest.replace(record.clone()) != Some(record));
-        }
-    }
-
-    /// Each report also renews the lease of this follower, and repairs the effect of a late copy.
-    async fn report(&self, mut reports: watch::Receiver<Report>) -> Status {
-        let client = &self.releases.client;
-        let mut failures = 0;
-        loop {
-            let report = reports.borrow_and_update().clone();
-            match client.change_release(&self.name, Change::Report(report)).await {
-                Ok(_) => failures = 0,
-                Err(error) if error.code == Code::PermissionDenied => return error,
-                Err(error) => {
-                    failures += 1;
-                    if failures == 2 && !is_transient(&error) {
-                        (self.on_event)(FollowEvent::Warning(format!(
-                            "the status lacks this follower: {}",
-                            error.message
-                        )));
-                    }
-                }
-            }
-            let pause = if failures == 0 { RENEWAL } else { RETRY.jittered(failures) };
-            client.executor().timeout(pause, reports.changed()).await;
-        }
-    }
-}
-
-fn is_fatal(error: &Status) -> bool {
-    !is_transient(error) && error.code != Code::ResourceExhausted
 }

@@ -8,7 +8,10 @@
 //! removing a directory. A changed large file takes its whole size again.
 
 pub(crate) mod error;
+mod links;
 pub(crate) mod manifest;
+pub(crate) mod removal;
 pub(crate) mod repository;
 pub(crate) mod site;
 pub(crate) mod source;
+mod times;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use octopii_raft::internal::releases::{Follower, Report};
+use octopii_raft::internal::releases::{Follower, Origin, Record, Report};
 use octopii_raft::{Consensus, ConsensusError};
+
+use super::status::Rollout;
 
 /// Maximum number of errors of followers for one release.
 const MAX_ERRORS: usize = 3;
@@ -22,7 +24,7 @@ pub struct ReleaseMetrics {
     pub without_majority: usize,
     /// Number of versions that this member does not hold.
     pub missing: usize,
-    /// Number of followers that have switched to the current version, and have run their hook.
+    /// Number of followers that have switched to the version of an open rollout, or else the current one, and have run their hook.
     pub followers_ok: usize,
     /// Number of followers that are still at work.
     pub followers_behind: usize,
@@ -30,6 +32,12 @@ pub struct ReleaseMetrics {
     pub followers_failing: usize,
     /// Label and error of up to three of these.
     pub errors: Vec<(String, String)>,
+    /// The latest rollout.
+    pub rollout: Option<Rollout>,
+    /// Who has published the version of an open rollout, or else the current one.
+    pub publisher: Option<String>,
+    /// The note of that version.
+    pub note: Option<String>,
 }
 
 /// Sends no requests, so a member without a quorum reports what it has last known.
@@ -38,20 +46,32 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
     let voters: BTreeSet<_> = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
     let own = consensus.node_id();
     let mut all = Vec::new();
-    for record in consensus.stored_releases(None).await?.1 {
-        let mut release = ReleaseMetrics { name: record.name, current: record.head, ..Default::default() };
+    for Record { name, .. } in consensus.stored_releases(None).await?.1 {
+        let mut stored = consensus.stored_details(Some(&name), true).await?;
+        let Some(record) = stored.records.pop() else { continue };
+        let ledger = stored.ledgers.remove(&name).unwrap_or_default();
+        let rolled_out = ledger.open_rollout().map(|rollout| rollout.version);
+        let origin =
+            rolled_out.or(record.head).and_then(|version| stored.origins.remove(&name)?.remove(&version));
+        let mut release = ReleaseMetrics { name, current: record.head, ..Default::default() };
+        release.rollout = ledger.rollout.map(Rollout::new);
+        if let Some(Origin { node, publisher, note }) = origin {
+            release.publisher = Some(publisher.unwrap_or_else(|| format!("node {node}")));
+            release.note = note;
+        }
         for version in record.versions.values().filter(|it| it.is_committed) {
             release.versions += 1;
             release.without_majority += usize::from(!version.has_majority(&voters));
             release.missing += usize::from(version.holders.iter().all(|(holder, _)| *holder != own));
         }
-        for Follower { report, .. } in consensus.stored_followers(&release.name).await? {
+        let wanted = rolled_out.or(record.head);
+        for Follower { report, .. } in stored.followers {
             match report {
                 Report { label, error: Some(error), .. } => {
                     release.followers_failing += 1;
                     release.errors.extend((release.errors.len() < MAX_ERRORS).then_some((label, error)));
                 }
-                _ if record.head.is_none() || (report.current == record.head && report.is_announced) => {
+                _ if wanted.is_none() || (report.current == wanted && report.is_announced) => {
                     release.followers_ok += 1;
                 }
                 _ => release.followers_behind += 1,

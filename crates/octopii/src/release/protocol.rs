@@ -1,16 +1,26 @@
 //! Methods and messages for releases. `replicator` serves them.
 
-use octopii_raft::internal::releases::{Record, Report};
+use std::collections::BTreeSet;
+
+use octopii_raft::internal::releases::{Content, Follower, Record, Report, Stored};
+use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::release::local::manifest::FileSize;
 use crate::service::Member;
 
 /// [`Read`] → [`View`], linearizably.
+pub(crate) const VIEW: &str = "octopii.view_releases";
+/// [`Read`] → [`ReleasedView`], for callers and members of 0.1.2.
 pub(crate) const READ: &str = "octopii.read_releases";
 /// The name of a release and a [`Change`](octopii_raft::internal::releases::Change) → its revision.
+pub(crate) const UPDATE: &str = "octopii.update_release";
+/// The same, for callers and members of 0.1.2. Such a member could not tell a later change from a damaged one.
 pub(crate) const CHANGE: &str = "octopii.change_release";
 /// The name of a release, a version and [`Work`] → a stream of [`Step`](crate::release::exchange::call::Step)s.
 pub(crate) const WORK: &str = "octopii.release_content";
+/// [`Demand`] → [`Shortage`]s.
+pub(crate) const ROOM: &str = "octopii.release_room";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Read {
@@ -25,8 +35,15 @@ pub(crate) struct Read {
 pub(crate) struct View {
     pub(crate) formation: u64,
     pub(crate) members: Vec<Member>,
-    pub(crate) records: Vec<Record>,
-    pub(crate) followers: Vec<Report>,
+    pub(crate) stored: Stored,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReleasedView {
+    formation: u64,
+    members: Vec<Member>,
+    records: Vec<Record>,
+    followers: Vec<Report>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -45,4 +62,44 @@ pub(crate) struct Sending {
     pub(crate) is_suspect: bool,
     /// Entries that the version lacks stay.
     pub(crate) keeps_added: bool,
+}
+
+/// A version that needs room.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Demand {
+    pub(crate) name: String,
+    pub(crate) content: Content,
+    /// Without these files, a member counts the whole content. With them, it counts only those that it lacks.
+    pub(crate) largest: Option<Vec<FileSize>>,
+    /// Whether the member answers for all voters, and not only for itself.
+    pub(crate) is_for_voters: bool,
+}
+
+/// A member without room for a version.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Shortage {
+    pub(crate) node: NodeId,
+    pub(crate) needed: u64,
+    pub(crate) room: u64,
+}
+
+impl View {
+    pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|it| it.voter).map(|it| it.id).collect()
+    }
+}
+
+impl From<View> for ReleasedView {
+    fn from(View { formation, members, stored }: View) -> Self {
+        let followers = stored.followers.into_iter().map(|follower| follower.report).collect();
+        Self { formation, members, records: stored.records, followers }
+    }
+}
+
+impl From<ReleasedView> for View {
+    fn from(ReleasedView { formation, members, records, followers }: ReleasedView) -> Self {
+        let followers = followers.into_iter().map(|report| Follower { lease: 0, report, progress: None });
+        let stored = Stored { records, followers: followers.collect(), ..Stored::default() };
+        Self { formation, members, stored }
+    }
 }

@@ -2,26 +2,27 @@
 //!
 //! The publisher uploads to one member. With several, a source that changes could give them different trees.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, Record};
+use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, Origin};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transport::Backoff;
 use serde::Serialize;
 
-use super::handle::{Order, Releases, check_current};
+use super::handle::{Known, Releases};
 use super::status::readable;
+use super::switch::{Intent, SwitchOptions};
 use crate::certificates::now;
 use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::label;
 use crate::release::exchange::upload::Upload;
-use crate::release::local::source::Selection;
-use crate::release::protocol::Work;
+use crate::release::local::source::{Selection, Survey, UnsafeLinks};
+use crate::release::protocol::{Demand, Shortage, View, Work};
+use crate::release::replicator::shortened;
 
 /// Pauses and number of the attempts to upload, and of consecutive reads that fail.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
@@ -38,7 +39,9 @@ pub struct Put {
     releases: Releases,
     name: String,
     source: PathBuf,
-    order: Order,
+    intent: Intent,
+    origin: Origin,
+    links: UnsafeLinks,
     plan: TransferPlan,
 }
 
@@ -57,6 +60,8 @@ readable! {
         bytes(): u64,
         /// Returns the content bytes of the upload, as sent.
         sent_bytes(): u64,
+        /// Returns what the publisher should know, such as links that lead nowhere on other machines.
+        warnings(as_slice -> &[String]): Vec<String>,
     }
 }
 
@@ -65,7 +70,8 @@ impl Releases {
     /// makes no new version.
     ///
     /// A version keeps files, directories, symbolic links and modes. Its files lose their write bits. The call fails, and changes
-    /// nothing, if the source is empty, has a device, a pipe or a socket, or changes meanwhile.
+    /// nothing, if the source is empty, has a device, a pipe or a socket, or changes meanwhile. It fails with
+    /// `ResourceExhausted` before the upload if no majority of the voters has room for the files that it lacks.
     pub fn put(&self, name: impl Into<String>, source: impl Into<PathBuf>) -> Put {
         let mut plan = TransferPlan::push();
         plan.set_compress(Some(TransferPlan::COMPRESS_AUTO));
@@ -73,7 +79,9 @@ impl Releases {
             releases: self.clone(),
             name: name.into(),
             source: source.into(),
-            order: Order::default(),
+            intent: Intent::default(),
+            origin: Origin::default(),
+            links: UnsafeLinks::Keep,
             plan,
         }
     }
@@ -82,20 +90,46 @@ impl Releases {
 impl Put {
     /// Lets the followers fetch and check the version, without a switch. [`Releases::switch_to`] makes it the current one.
     pub fn stage(mut self) -> Self {
-        self.order.is_staged = true;
+        self.intent.is_staged = true;
         self
     }
 
     /// Sets the number of the newest versions that stay, from 1 to 100, also for later calls. The current, the previous and
     /// the staged version always stay. Default: 5.
     pub fn keep(mut self, versions: u16) -> Self {
-        self.order.keep = Some(versions);
+        self.intent.keep = Some(versions);
         self
     }
 
     /// Fails with `Aborted` unless this version is the current one, or none is for 0. This guards against a rival.
     pub fn if_current(mut self, version: u64) -> Self {
-        self.order.if_current = Some(version);
+        self.intent.if_current = Some(version);
+        self
+    }
+
+    /// Sets how the followers get to the version. For a rollout, the call returns when that has begun, and [`Releases::wait`]
+    /// returns its result.
+    pub fn switch_options(mut self, options: SwitchOptions) -> Self {
+        self.intent.options = options;
+        self
+    }
+
+    /// Sets a text for the status of a new version, such as its commit. It is cut after 400 bytes. Every member needs 0.1.3.
+    pub fn note(mut self, note: impl AsRef<str>) -> Self {
+        self.origin.note = Some(shortened(note.as_ref()));
+        self
+    }
+
+    /// Sets the name of this publisher in the status of a new version, beside the node id of its certificate.
+    pub fn publisher(mut self, name: impl AsRef<str>) -> Self {
+        self.origin.publisher = Some(shortened(name.as_ref()));
+        self
+    }
+
+    /// Publishes the content of the symbolic links that are absolute or lead out of the source, instead of the links. The call
+    /// fails if one leads nowhere.
+    pub fn copy_unsafe_links(mut self) -> Self {
+        self.links = UnsafeLinks::Copy;
         self
     }
 
@@ -108,49 +142,62 @@ impl Put {
         self
     }
 
-    async fn run(self) -> Result<Published, Status> {
-        let Self { mut releases, name, source, order, mut plan } = self;
-        if order.keep.is_some_and(|keep| !(1..=MAX_KEEP).contains(&keep)) {
-            return Err(Status::new(
-                Code::InvalidArgument,
-                format!("a release keeps 1 to {MAX_KEEP} versions"),
-            ));
-        }
+    async fn run(mut self) -> Result<Published, Status> {
+        self.check()?;
         // A wrong name or address must not wait for the digest of a large source.
-        let (_, view) = releases.read(&name, None, false).await?;
+        let (_, view) = self.releases.read(&self.name, None, false).await?;
         // The only node of the client can die during a long upload.
-        releases.client.add_members(&view);
+        self.releases.client.add_members(&view);
+        let Self { releases, name, source, intent, origin, links, mut plan } = self;
         let exclude = plan.exclude().clone();
-        let (selection, content) = releases
+        let (selection, content, survey) = releases
             .transfers
-            .blocking(&releases.transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude))
+            .blocking(&releases.transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude, links))
             .await?;
         let Content { files, bytes, .. } = content;
-        let (record, view) = releases.read(&name, None, false).await?;
-        let voters: BTreeSet<_> = view.members.iter().filter(|it| it.voter).map(|it| it.id).collect();
-        let equal = record.versions.iter().filter(|(_, it)| it.is_committed && it.content == content);
-        let equal = equal.filter(|(_, it)| it.has_majority(&voters)).map(|(version, _)| *version);
-        if let Some(version) = equal.max_by_key(|version| record.head == Some(*version)) {
-            let staged = order.is_staged && record.head != Some(version);
-            releases.order(record, version, order).await?;
-            return Ok(Published { version, is_new: false, staged, files, bytes, sent_bytes: 0 });
+        let warnings = survey.warnings();
+        let (known, view) = releases.read(&name, None, false).await?;
+        if let Some(version) = equal_version(&known, &view, &content) {
+            let staged = intent.is_staged && known.record.head != Some(version);
+            releases.order(known, version, intent).await?;
+            return Ok(Published { version, is_new: false, staged, files, bytes, sent_bytes: 0, warnings });
         }
-        check_current(&record, order.if_current)?;
+        intent.check_current(&known, None)?;
         if let Some(report) = releases.on_progress.clone() {
             plan.on_progress(Arc::new(move |progress| progress.shown_tree().into_iter().for_each(&*report)));
         }
-        let begin = || releases.client.change_release(&name, Change::Begin { content, created: now() });
+        let upload = Upload { selection, content, plan };
+        check_room(&releases, &name, &upload, survey).await?;
+        let needs_ledger = intent.needs_ledger() || origin.note.is_some();
+        let publish = || Change::Publish { content, created: now(), origin: origin.clone(), needs_ledger };
+        let begin = || releases.client.change_release(&name, publish());
         let version = match begin().await {
             // A version that the first attempt may have begun ends with its lease. The read finds a member that works.
             Err(error) if is_transient(&error) => releases.record(&name).await.map(|_| begin())?.await,
             begun => begun,
         }?;
         let publishing = async {
-            let sent_bytes = upload(&releases, &name, version, &Upload { selection, content, plan }).await?;
-            releases.order(spread(&releases, &name, version, content).await?, version, order).await?;
-            Ok(Published { version, is_new: true, staged: order.is_staged, files, bytes, sent_bytes })
+            let sent_bytes = send(&releases, &name, version, &upload).await?;
+            releases.order(spread(&releases, &name, version, content).await?, version, intent).await?;
+            Ok(Published {
+                version,
+                is_new: true,
+                staged: intent.is_staged,
+                files,
+                bytes,
+                sent_bytes,
+                warnings,
+            })
         };
         releases.pinned(&name, version, Box::pin(publishing)).await
+    }
+
+    fn check(&self) -> Result<(), Status> {
+        let invalid = |why: String| Err(Status::new(Code::InvalidArgument, why));
+        if self.intent.keep.is_some_and(|keep| !(1..=MAX_KEEP).contains(&keep)) {
+            return invalid(format!("a release keeps 1 to {MAX_KEEP} versions"));
+        }
+        self.intent.check()
     }
 }
 
@@ -163,8 +210,51 @@ impl IntoFuture for Put {
     }
 }
 
+/// Returns a version with this content that a majority holds, the current one first.
+fn equal_version(known: &Known, view: &View, content: &Content) -> Option<u64> {
+    let voters = view.voters();
+    let equal = known.record.versions.iter().filter(|(_, it)| it.is_committed && it.content == *content);
+    let held = equal.filter(|(_, it)| it.has_majority(&voters)).map(|(version, _)| *version);
+    held.max_by_key(|version| known.record.head == Some(*version))
+}
+
+/// Fails if no majority of the voters has room for the files that it lacks.
+async fn check_room(releases: &Releases, name: &str, upload: &Upload, survey: Survey) -> Result<(), Status> {
+    let mut demand =
+        Demand { name: name.to_owned(), content: upload.content, largest: None, is_for_voters: true };
+    // The list of files is worth its bytes only if the whole version does not fit.
+    if releases.client.shortages(&demand).await?.is_empty() {
+        return Ok(());
+    }
+    let largest = releases.transfers.blocking(&upload.selection, move |source| source.largest_files(survey));
+    demand.largest = Some(largest.await);
+    let shortages = releases.client.shortages(&demand).await?;
+    if shortages.is_empty() {
+        return Ok(());
+    }
+    let describe = |Shortage { node, needed, room }: &Shortage| {
+        format!("node {node} needs {} and has room for {}", size(*needed), size(*room))
+    };
+    let shortages: Vec<_> = shortages.iter().map(describe).collect();
+    let message = format!(
+        "the version has {}, and does not fit on the disks of a majority ({}); nothing was sent: exclude files, remove \
+         versions with `octopii release rm`, or free some space there",
+        size(upload.content.bytes),
+        shortages.join(", ")
+    );
+    Err(Status::new(Code::ResourceExhausted, message))
+}
+
+fn size(bytes: u64) -> String {
+    let units = [("TiB", 1_u64 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.into_iter().find(|(_, factor)| bytes >= *factor) {
+        Some((unit, factor)) => format!("{:.2} {unit}", bytes as f64 / factor as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
 /// Gives the version its first holder. Returns the bytes of the last attempt.
-async fn upload(
+async fn send(
     Releases { client, transfers, .. }: &Releases,
     name: &str,
     version: u64,
@@ -206,14 +296,14 @@ async fn upload(
 }
 
 /// Waits until a majority of the voters holds the version, and returns its record.
-async fn spread(releases: &Releases, name: &str, version: u64, content: Content) -> Result<Record, Status> {
+async fn spread(releases: &Releases, name: &str, version: u64, content: Content) -> Result<Known, Status> {
     let limit = SPREAD + Duration::from_secs(content.bytes / SLOWEST.0 + content.files / SLOWEST.1);
     let executor = releases.client.executor();
     let mut changed = None;
     let mut failures = 0;
     let end = executor.deadline(limit);
     loop {
-        let (record, view) = match releases.read(name, changed, false).await {
+        let (now, view) = match releases.read(name, changed, false).await {
             Err(error) if is_transient(&error) && failures < ATTEMPTS => {
                 failures += 1;
                 executor.sleep(RETRY.jittered(failures)).await;
@@ -221,12 +311,12 @@ async fn spread(releases: &Releases, name: &str, version: u64, content: Content)
             }
             read => read?,
         };
-        let voters: BTreeSet<_> = view.members.iter().filter(|it| it.voter).map(|it| it.id).collect();
-        let known = record.versions.get(&version);
+        let voters = view.voters();
+        let known = now.record.versions.get(&version);
         let known =
             known.ok_or_else(|| not_published(Code::FailedPrecondition, "the version has lost its pin"))?;
         if known.has_majority(&voters) {
-            return Ok(record);
+            return Ok(now);
         }
         let hopeful = voters.iter().filter(|node| !known.troubles.contains_key(node)).count();
         if 2 * hopeful <= voters.len() || executor.now() >= end {
@@ -237,7 +327,7 @@ async fn spread(releases: &Releases, name: &str, version: u64, content: Content)
             let why = format!("no majority of the voters holds the version ({})", reasons.join("; "));
             return Err(not_published(Code::FailedPrecondition, &why));
         }
-        changed = Some(record.changed);
+        changed = Some(now.record.changed);
         failures = 0;
     }
 }

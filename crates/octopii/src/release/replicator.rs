@@ -1,6 +1,7 @@
 //! The part of a member in releases. It holds every version that has a record, and removes the others.
 
 mod service;
+mod space;
 mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,18 +15,20 @@ use octopii_raft::Consensus;
 use octopii_raft::internal::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Backoff, Endpoint};
+use octopii_vfs::Vfs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::space::lacking;
 use self::spread::Callers;
 use crate::config::ReleaseSettings;
 use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::Transfers;
 use crate::release::local::manifest::Depth;
-use crate::release::local::repository::{Repository, device, installed};
+use crate::release::local::repository::{Repository, installed};
 use crate::release::requests::Wanted;
 use crate::service::builtins::Builtins;
 use crate::service::{change_status, query_status};
@@ -45,12 +48,6 @@ const AT_ONCE: usize = 8;
 /// Time limit for a connection to a holder.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Space that releases leave beyond the reserve of the store, so that the member does not become short of space.
-const STORE_MARGIN: u64 = 128 << 20;
-
-/// Space that a file can take beyond its size.
-const BLOCK: u64 = 4096;
-
 /// File of a repository with its [`Inheritance`].
 const INHERITED: &str = "inherited";
 
@@ -65,6 +62,8 @@ pub(crate) struct Replicator {
     callers: Callers,
     /// The room that each running transfer can take.
     claims: Mutex<Vec<Weak<u64>>>,
+    /// Says that the leftovers of any release can have changed.
+    has_tidied: Notify,
     /// An upload shares this lock until its repository has an entry, because an empty repository is removed.
     repositories: RwLock<()>,
     is_closed: watch::Sender<bool>,
@@ -101,6 +100,7 @@ impl Replicator {
             places: Semaphore::new(AT_ONCE),
             callers: Callers::default(),
             claims: Mutex::default(),
+            has_tidied: Notify::new(),
             repositories: RwLock::default(),
             is_closed: watch::Sender::default(),
         });
@@ -134,18 +134,8 @@ impl Replicator {
                     continue;
                 }
             };
-            let vfs = Arc::clone(&self.transfers.vfs);
-            let root = self.root.clone();
-            let list = move || {
-                let names =
-                    vfs.read_dir(&root).into_iter().flatten().filter_map(|it| it.name.into_string().ok());
-                // Other directories of that disk are not the business of this member.
-                let is_repository = |name: &String| {
-                    check_name(name).is_ok() && vfs.metadata(&root.join(name).join(INHERITED)).is_ok()
-                };
-                names.filter(is_repository).map(|name| (name, 0)).collect()
-            };
-            let mut all: BTreeMap<_, _> = self.endpoint.executor().blocking(list).await;
+            let mut all: BTreeMap<_, _> =
+                self.repository_names().await.into_iter().map(|name| (name, 0)).collect();
             all.extend(records.into_iter().map(|record| (record.name, record.changed)));
             seen.retain(|name, changed| all.get(name) == Some(changed));
             failures.retain(|name, _| all.contains_key(name));
@@ -168,6 +158,7 @@ impl Replicator {
                     }
                 }
                 Ok(()) = changes.changed() => {}
+                () = self.has_tidied.notified(), if !all.is_empty() => seen.clear(),
                 () = sleep_until(inspection), if !all.is_empty() => {
                     (seen, inspection) = (BTreeMap::new(), Instant::now() + INSPECTION);
                 }
@@ -196,10 +187,10 @@ impl Replicator {
     async fn settle(&self, name: &str, failures: u32) -> Result<(), Status> {
         let (revision, record) = self.read(name).await?;
         let node = self.consensus.node_id();
-        let Record { versions, .. } = record;
+        let versions = &record.versions;
         let no_member = || Status::new(Code::Unavailable, "this node is not a member");
         let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
-        let recorded = versions.clone();
+        let recorded = record.clone();
         let opened = async {
             let open = move |repository: &Repository| {
                 Ok::<_, Status>((repository.clone(), collect(repository, incarnation, revision, &recorded)?))
@@ -229,6 +220,9 @@ impl Replicator {
                 return Err(error);
             }
         };
+        if let Err(error) = self.account_leftovers(&repository, &record).await {
+            tracing::debug!("cannot account for the leftovers of the release {name}: {error}");
+        }
         if versions.is_empty()
             && let Ok(_alone) = self.repositories.try_write()
         {
@@ -345,7 +339,7 @@ impl Replicator {
             |node| members.iter().find(|member| member.id == node).map(|member| member.addr.clone());
         let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
         let client = Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
-        let (room, _claim) = self.claim_room(repository, &content).await;
+        let (room, _claim) = self.claim_room(&content).await;
         client
             .obtain(
                 &self.transfers,
@@ -412,24 +406,18 @@ impl Replicator {
         Ok(self.endpoint.executor().blocking(open).await?)
     }
 
-    /// Returns the bytes that new files can take from the disk of the store. Another disk has no such limit. Versions that
-    /// arrive at the same time share the room, so keep the claim until the end of the transfer.
-    async fn claim_room(&self, repository: &Repository, content: &Content) -> (u64, Arc<u64>) {
-        let vfs = Arc::clone(&self.transfers.vfs);
-        let data_dir = self.data_dir.clone();
-        let is_apart = self.transfers.blocking(repository, move |repository| {
-            device(&*vfs, &repository.path) != device(&*vfs, &data_dir)
-        });
-        let room = if is_apart.await { None } else { self.consensus.stats().store_room };
-        let blocks = content.files.saturating_mul(BLOCK);
-        let mut claims = self.claims.lock();
-        claims.retain(|claim| claim.strong_count() > 0);
-        let taken =
-            claims.iter().filter_map(Weak::upgrade).fold(blocks, |sum, claim| sum.saturating_add(*claim));
-        let room = room.map_or(u64::MAX, |room| room.saturating_sub(taken).saturating_sub(STORE_MARGIN));
-        let claim = Arc::new(content.bytes.min(room).saturating_add(blocks));
-        claims.push(Arc::downgrade(&claim));
-        (room, claim)
+    /// Returns the names of the repositories on the disk.
+    async fn repository_names(&self) -> BTreeSet<String> {
+        let root = self.root.clone();
+        let list = move |vfs: &Arc<dyn Vfs>| {
+            let names = vfs.read_dir(&root).into_iter().flatten().filter_map(|it| it.name.into_string().ok());
+            // Other directories of that disk are not the business of this member.
+            let is_repository = |name: &String| {
+                check_name(name).is_ok() && vfs.metadata(&root.join(name).join(INHERITED)).is_ok()
+            };
+            names.filter(is_repository).collect()
+        };
+        self.transfers.blocking(&self.transfers.vfs, list).await
     }
 
     /// Waits until this member holds every version that it can get, at most until `end`.
@@ -455,8 +443,9 @@ fn collect(
     repository: &Repository,
     incarnation: u64,
     revision: u64,
-    recorded: &BTreeMap<u64, Version>,
+    record: &Record,
 ) -> Result<Vec<u64>, Status> {
+    let recorded = &record.versions;
     let mut present = repository.versions()?;
     let stored = repository.load::<Inheritance>(INHERITED)?;
     let own = stored.clone().filter(|stored| stored.incarnation == incarnation);
@@ -474,7 +463,7 @@ fn collect(
     // A higher number belongs to an upload that has begun after the read.
     let is_garbage =
         |it: &mut u64| *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it);
-    let wanted: Vec<_> = recorded.values().map(|version| version.content).collect();
+    let wanted = lacking(repository, record);
     if let Err(error) = repository.clear(present.extract_if(.., is_garbage), &wanted) {
         tracing::warn!("cannot remove an old version: {}", error.message);
     }

@@ -9,6 +9,8 @@ use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::Address;
 use octopii_vfs::Vfs;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::local::error::Cause;
 use crate::client::failover::{MemberConnections, RetryRule};
@@ -17,11 +19,16 @@ use crate::release::exchange::call::{Call, OnProgress, is_transient};
 use crate::release::exchange::transfers::{Permit, Transfers, label};
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::{Repository, installed, unfinished};
-use crate::release::protocol::{CHANGE, READ, Read, Sending, View, WORK, Work};
+use crate::release::protocol::{
+    CHANGE, Demand, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE, VIEW, View, WORK, Work,
+};
 use crate::service::connect_to_member;
 
 /// Longest wait of a member for a change.
 pub(crate) const READ_WAIT: Duration = Duration::from_secs(5);
+
+/// Time that a member can take to ask the others about their room.
+const ROOM_WAIT: Duration = Duration::from_secs(4);
 
 /// A version to copy to a repository.
 pub(crate) struct Wanted<'a> {
@@ -39,27 +46,72 @@ pub(crate) struct Wanted<'a> {
 impl Client {
     /// Returns the transfer service of this client. The first call starts it.
     pub(crate) fn transfers(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Transfers {
+        let min_free_space = options.min_free_space;
         let start =
             || Transfer::start(&self.endpoint, Arc::clone(&vfs), options).expect("a client has no other one");
-        self.transfers.get_or_init(|| Transfers::install(&start(), &vfs)).clone()
+        self.transfers.get_or_init(|| Transfers::install(&start(), &vfs, min_free_space)).clone()
     }
 
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
         let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
-        let end = self.executor().deadline(self.timeout.saturating_add(2 * hold));
-        let mut patient = self.clone();
-        patient.hold = hold;
-        let body = patient.ask_until(end, READ, Bincode::encode(read)?.into(), RetryRule::ReadOnly).await;
-        Bincode::decode(&body.map_err(|status| self.explain(status))?)
-            .map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        let view = match self.ask_patiently(VIEW, read, hold).await {
+            Err(status) if status.code == Code::Unimplemented => {
+                self.ask_patiently::<ReleasedView>(READ, read, hold).await.map(View::from)
+            }
+            view => view,
+        };
+        view.map_err(|status| self.explain(status))
     }
 
     /// Returns the revision of the change.
     pub(crate) async fn change_release(&self, name: &str, change: Change) -> Result<u64, Status> {
         // A late copy of any other change is rejected, or is harmless.
-        let is_final = matches!(change, Change::Begin { .. } | Change::Remove(_) | Change::Pin);
+        let is_final =
+            matches!(change, Change::Begin { .. } | Change::Publish { .. } | Change::Remove(_) | Change::Pin);
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
-        self.ask_typed(CHANGE, &(name, change), rule).await.map_err(|status| self.explain(status))
+        match self.ask_typed(UPDATE, &(name, &change), rule).await {
+            Err(status) if status.code == Code::Unimplemented => {}
+            changed => return changed,
+        }
+        let earlier = change.for_fourth_version().ok_or_else(needs_ledgers)?;
+        let mut revision = 0;
+        for change in earlier {
+            revision =
+                self.ask_typed(CHANGE, &(name, change), rule).await.map_err(|status| self.explain(status))?;
+        }
+        Ok(revision)
+    }
+
+    /// Returns the voters without room for a version, if they prevent a majority. Members of 0.1.2 cannot tell.
+    pub(crate) async fn shortages(&self, demand: &Demand) -> Result<Vec<Shortage>, Status> {
+        match self.ask_patiently(ROOM, demand, ROOM_WAIT).await {
+            Err(status) if status.code == Code::Unimplemented || is_transient(&status) => Ok(Vec::new()),
+            shortages => shortages,
+        }
+    }
+
+    /// Asks one member about its own room.
+    pub(crate) async fn shortage_of(
+        &self,
+        member: &Address,
+        demand: &Demand,
+    ) -> Result<Option<Shortage>, Status> {
+        let own = Demand { is_for_voters: false, ..demand.clone() };
+        let body = self.ask_one(member, ROOM, Bincode::encode(&own)?.into()).await?;
+        Ok(decode::<Vec<Shortage>>(&body)?.pop())
+    }
+
+    /// Sends a request that changes nothing, and for which a member can take the time `hold`.
+    async fn ask_patiently<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        request: &(impl Serialize + Sync),
+        hold: Duration,
+    ) -> Result<T, Status> {
+        let end = self.executor().deadline(self.timeout.saturating_add(2 * hold));
+        let mut patient = self.clone();
+        patient.hold = hold;
+        decode(&patient.ask_until(end, method, Bincode::encode(request)?.into(), RetryRule::ReadOnly).await?)
     }
 
     /// Runs `attempt` with one member after the other, as long as it fails with an error that `is_local` to a member. The
@@ -143,14 +195,14 @@ impl Client {
         let mut others = transfers.blocking(repository, Repository::versions).await?;
         others.retain(|other| *other != version);
         others.sort_by_key(|other| other.abs_diff(version));
-        let link_dest: Vec<_> =
-            others.iter().take(2).map(|other| repository.path.join(installed(*other))).collect();
+        let link_dest: Vec<_> = others.iter().map(|other| repository.path.join(installed(*other))).collect();
         loop {
             let receive = async |member| {
                 let permit = Permit {
                     from: None,
                     root: repository.path.join(&place),
                     link_dest: link_dest.clone(),
+                    known_digests: Arc::default(),
                     room,
                 };
                 let expectation = transfers.expect(label(name, version, false), permit)?;
@@ -189,8 +241,8 @@ impl Client {
     /// Explains the `error` of a member that could not send a version, which need not be a holder.
     async fn blame(&self, name: &str, version: u64, error: Status) -> Status {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
-        let View { members, records, .. } = self.read_releases(&read).await.unwrap_or_default();
-        let Some(known) = records.first().and_then(|record| record.versions.get(&version)) else {
+        let View { members, stored, .. } = self.read_releases(&read).await.unwrap_or_default();
+        let Some(known) = stored.records.first().and_then(|record| record.versions.get(&version)) else {
             return error;
         };
         let holders: Vec<_> = known.holders.iter().map(|(node, _)| format!("node {node}")).collect();
@@ -211,8 +263,8 @@ impl Client {
     /// Returns the members that are not among the nodes of this client, the last choice first. Without an answer, it knows none.
     async fn other_members(&self, name: &str, held: Option<u64>) -> Vec<Address> {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
-        let View { members, records, .. } = self.read_releases(&read).await.unwrap_or_default();
-        let known = records.first().zip(held).and_then(|(record, held)| record.versions.get(&held));
+        let View { members, stored, .. } = self.read_releases(&read).await.unwrap_or_default();
+        let known = stored.records.first().zip(held).and_then(|(record, held)| record.versions.get(&held));
         let nodes: Vec<_> = match held {
             Some(_) => known.iter().flat_map(|it| &it.holders).map(|(node, _)| *node).collect(),
             None => members.iter().map(|member| member.id).collect(),
@@ -234,4 +286,14 @@ impl Client {
         };
         Status::new(status.code, cause)
     }
+}
+
+fn needs_ledgers() -> Status {
+    let message =
+        "batches, notes and --interrupt need 0.1.3 on every member: upgrade them, or leave these options out";
+    Status::new(Code::FailedPrecondition, message)
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
+    Bincode::decode(body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
 }

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
-use octopii_raft::internal::releases::{Record, Report};
+use octopii_raft::internal::releases::{self, Ledger, Origin, Record, RolloutState, Stored};
 use octopii_transfer::Digest;
 use octopii_transport::NodeId;
 use serde::Serialize;
@@ -38,12 +38,18 @@ readable! {
         previous(): Option<u64>,
         /// Returns the version that followers fetch and check, without a switch.
         staged(): Option<u64>,
+        /// Returns the latest current version for which the hook of a follower has succeeded. The cluster keeps it.
+        last_good(): Option<u64>,
         /// Returns the number of the newest versions that stay.
         keep(): u16,
+        /// Returns the latest rollout, until a switch without batches follows it.
+        rollout(as_ref -> Option<&Rollout>): Option<Rollout>,
         /// Returns the versions, the oldest first.
         versions(as_slice -> &[Version]): Vec<Version>,
         /// Returns the running followers that have reported within 30 s. [`list`](super::Releases::list) leaves them out.
         followers(as_slice -> &[Follower]): Vec<Follower>,
+        /// Returns the bytes that abandoned copies and the rests of old versions take, for each member that has some.
+        leftovers(borrow -> &BTreeMap<NodeId, u64>): BTreeMap<NodeId, u64>,
     }
 }
 
@@ -62,6 +68,12 @@ readable! {
         bytes(): u64,
         /// Returns the time of its publisher, in seconds since 1970.
         created(): u64,
+        /// Returns the [name](super::Put::publisher) that its publisher has given itself.
+        publisher(as_deref -> Option<&str>): Option<String>,
+        /// Returns the node id in the certificate of its publisher. A cluster with members of 0.1.2 records none.
+        publisher_node(): Option<NodeId>,
+        /// Returns its [note](super::Put::note).
+        note(as_deref -> Option<&str>): Option<String>,
         /// Returns the members with a verified and durable copy.
         holders(as_slice -> &[NodeId]): Vec<NodeId>,
         /// Returns the members that cannot get a copy, with the reason.
@@ -84,41 +96,98 @@ readable! {
         staged(): Option<u64>,
         /// Returns the reason why it has not reached a version.
         error(as_deref -> Option<&str>): Option<String>,
+        /// Returns whether it takes part in the batches of a rollout. A follower of 0.1.2 switches after the last one.
+        takes_turns(): bool,
+        /// Returns whether it is in the latest batch of an open rollout, and has not confirmed.
+        has_turn(): bool,
+        /// Returns the bytes that abandoned copies and the rests of old versions take on its disk.
+        leftovers(): u64,
+    }
+}
+
+readable! {
+    /// The latest switch in batches.
+    Rollout {
+        /// Returns its version.
+        version(): u64,
+        /// Returns its state.
+        state(): RolloutState,
+        /// Returns the number of followers in a batch.
+        batch(): u32,
+        /// Returns whether a failure takes the switched followers back.
+        undo_on_failure(): bool,
+        /// Returns the follower and the failure that have halted or undone it.
+        reason(as_deref -> Option<&str>): Option<String>,
     }
 }
 
 impl Release {
-    pub(crate) fn new(record: Record, followers: Vec<Report>) -> Self {
+    /// Takes the origins and the followers from `stored`.
+    pub(crate) fn new(record: Record, ledger: Ledger, stored: &Stored) -> Self {
         let Record { name, head: current, previous, staged, keep, versions, .. } = record;
-        let versions = versions.into_iter().map(|(version, known)| {
-            let mut holders: Vec<_> = known.holders.iter().map(|(node, _)| *node).collect();
-            holders.sort_unstable();
-            let content = known.content;
-            let created = known.created;
-            let committed = known.is_committed;
-            let errors = known.troubles;
-            let digest = Digest(content.digest).to_string();
-            Version {
-                version,
-                committed,
-                digest,
-                files: content.files,
-                bytes: content.bytes,
-                created,
-                holders,
-                errors,
-            }
-        });
-        let follower = |Report { label, node, current, is_announced: ready, staged, error, .. }| Follower {
-            label,
-            node,
-            current,
-            ready,
-            staged,
-            error,
-        };
-        let mut followers: Vec<_> = followers.into_iter().map(follower).collect();
+        let origin = |version: u64| stored.origins.get(&name)?.get(&version);
+        let versions =
+            versions.into_iter().map(|(number, known)| Version::new(number, known, origin(number)));
+        let versions = versions.collect();
+        let mut followers: Vec<_> = stored.followers.iter().map(|it| Follower::new(it, &ledger)).collect();
         followers.sort_by(|a, b| a.label.cmp(&b.label));
-        Self { name, current, previous, staged, keep, versions: versions.collect(), followers }
+        let rollout = ledger.rollout.map(Rollout::new);
+        let last_good = ledger.good;
+        let leftovers = ledger.leftovers;
+        Self { name, current, previous, staged, last_good, keep, rollout, versions, followers, leftovers }
+    }
+}
+
+impl Version {
+    fn new(version: u64, known: releases::Version, origin: Option<&Origin>) -> Self {
+        let mut holders: Vec<_> = known.holders.iter().map(|(node, _)| *node).collect();
+        holders.sort_unstable();
+        Self {
+            version,
+            committed: known.is_committed,
+            digest: Digest(known.content.digest).to_string(),
+            files: known.content.files,
+            bytes: known.content.bytes,
+            created: known.created,
+            publisher: origin.and_then(|origin| origin.publisher.clone()),
+            publisher_node: origin.map(|origin| origin.node),
+            note: origin.and_then(|origin| origin.note.clone()),
+            holders,
+            errors: known.troubles,
+        }
+    }
+}
+
+impl Follower {
+    fn new(follower: &releases::Follower, ledger: &Ledger) -> Self {
+        let releases::Follower { report, progress, .. } = follower;
+        Self {
+            label: report.label.clone(),
+            node: report.node,
+            current: report.current,
+            ready: report.is_announced,
+            staged: report.staged,
+            error: report.error.clone(),
+            takes_turns: progress.is_some(),
+            has_turn: ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&report.key())),
+            leftovers: progress.map_or(0, |progress| progress.leftovers),
+        }
+    }
+}
+
+impl Rollout {
+    pub(super) fn new(rollout: releases::Rollout) -> Self {
+        Self {
+            version: rollout.version,
+            state: rollout.state,
+            batch: rollout.places,
+            undo_on_failure: rollout.undoes_on_failure,
+            reason: rollout.reason,
+        }
+    }
+
+    /// Returns whether it is running or halted. Followers then switch only in their turn.
+    pub fn is_open(&self) -> bool {
+        matches!(self.state, RolloutState::Running | RolloutState::Halted)
     }
 }

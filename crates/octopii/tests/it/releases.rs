@@ -1,6 +1,10 @@
 //! Releases through the library: what a `put` promises, and the traps of similar tools.
 
+mod content;
 mod followers;
+mod rollouts;
+mod space;
+mod truth;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,6 +1,6 @@
 //! The tables of `octopii release status`, `list` and `verify`.
 
-use octopii::release::{Finding, Follower, Release, Version};
+use octopii::release::{Finding, Follower, Release, Rollout, RolloutState, Version};
 use serde_json::json;
 
 use crate::exit::{Failure, one_line};
@@ -9,31 +9,22 @@ use crate::output::{Output, bytes, counted, relative_time};
 pub(super) fn show(output: Output, release: &Release) {
     output.object(&json!(release));
     output.line(format_args!("{}: {}", release.name(), summary(release)));
+    if let Some(rollout) = release.rollout() {
+        describe_rollout(release, rollout).into_iter().for_each(|line| output.line(line));
+    }
     let versions = release.versions().iter().rev();
-    let rows = versions.clone().map(|it| {
-        let holders: Vec<_> = it.holders().iter().map(ToString::to_string).collect();
-        let holders = if holders.is_empty() { "none".to_owned() } else { holders.join(",") };
-        let state = state(release, it).to_owned();
-        let created = relative_time(it.created());
-        [it.version().to_string(), state, it.files().to_string(), bytes(it.bytes()), created, holders]
-    });
-    print_table(output, ["VERSION", "STATE", "FILES", "SIZE", "CREATED", "HOLDERS"], rows.collect());
+    let head = ["VERSION", "STATE", "FILES", "SIZE", "CREATED", "HOLDERS", "PUBLISHER", "NOTE"];
+    print_table(output, head, versions.clone().map(|it| version_row(release, it)).collect());
     for (version, (node, error)) in
         versions.flat_map(|it| it.errors().iter().map(|error| (it.version(), error)))
     {
         output.line(format_args!("node {node} lacks version {version}: {}", one_line(error)));
     }
-    let row = |it: &Follower| {
-        let state = match (it.error(), it.staged()) {
-            (Some(error), _) => one_line(error),
-            _ if it.current() != release.current() => "is behind".to_owned(),
-            _ if it.current().is_some() && !it.ready() => "runs its command".to_owned(),
-            (None, Some(staged)) => format!("ok, has checked {staged}"),
-            (None, None) => "ok".to_owned(),
-        };
-        [one_line(it.label()), it.current().map_or("-".to_owned(), |version| version.to_string()), state]
-    };
-    print_table(output, ["FOLLOWER", "VERSION", "STATE"], release.followers().iter().map(row).collect());
+    for (node, size) in release.leftovers() {
+        output.line(format_args!("node {node} has {} of leftovers", bytes(*size)));
+    }
+    let rows = release.followers().iter().map(|it| follower_row(release, it));
+    print_table(output, ["FOLLOWER", "VERSION", "STATE"], rows.collect());
 }
 
 pub(super) fn list(output: Output, release: &Release) {
@@ -62,6 +53,11 @@ fn summary(release: &Release) -> String {
     let committed = || release.versions().iter().filter(|it| it.committed());
     let mut parts =
         vec![release.current().map_or("no current version".to_owned(), |it| format!("version {it}"))];
+    parts.extend(release.rollout().and_then(|rollout| match rollout.state() {
+        RolloutState::Running => Some(format!("{} is rolling out", rollout.version())),
+        RolloutState::Halted => Some(format!("the rollout of {} has halted", rollout.version())),
+        _ => None,
+    }));
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
     parts.push(format!("{} kept", counted(committed().count() as u64, "version")));
     for (is_open, words) in [(true, "the members are looking for"), (false, "no member holds")] {
@@ -72,11 +68,93 @@ fn summary(release: &Release) -> String {
     parts.join(", ")
 }
 
+/// Returns the lines about a rollout. The summary has its state while it is open.
+fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
+    let name = release.name();
+    let version = rollout.version();
+    let followers = release.followers();
+    let switched = followers.iter().filter(|it| it.current() == Some(version) && it.ready()).count();
+    let progress =
+        format!("{switched} of {} followers have switched, {} at a time", followers.len(), rollout.batch());
+    let reason = one_line(rollout.reason().unwrap_or_default());
+    match rollout.state() {
+        RolloutState::Running => vec![progress],
+        RolloutState::Halted => vec![
+            progress,
+            format!("halted by {reason}"),
+            format!(
+                "`octopii release undo {name}` goes back, and `octopii release use {name} {version} --batch {}` continues",
+                rollout.batch()
+            ),
+        ],
+        RolloutState::Undone => vec![format!("the rollout of {version} was undone by {reason}")],
+        RolloutState::Cancelled => vec![format!("the rollout of {version} was cancelled")],
+        _ => Vec::new(),
+    }
+}
+
+fn version_row(release: &Release, version: &Version) -> [String; 8] {
+    let holders: Vec<_> = version.holders().iter().map(ToString::to_string).collect();
+    let publisher = match (version.publisher(), version.publisher_node()) {
+        (Some(name), Some(node)) => format!("{} (id {node})", one_line(name)),
+        (None, Some(node)) => format!("id {node}"),
+        (_, None) => "-".to_owned(),
+    };
+    [
+        version.version().to_string(),
+        state(release, version).to_owned(),
+        version.files().to_string(),
+        bytes(version.bytes()),
+        relative_time(version.created()),
+        if holders.is_empty() { "none".to_owned() } else { holders.join(",") },
+        publisher,
+        one_line(version.note().unwrap_or_default()),
+    ]
+}
+
 fn state(release: &Release, version: &Version) -> &'static str {
-    let roles =
-        [(release.current(), "current"), (release.staged(), "staged"), (release.previous(), "previous")];
+    let roles = [
+        (release.current(), "current"),
+        (rolled_out(release), "rollout"),
+        (release.staged(), "staged"),
+        (release.previous(), "previous"),
+        (release.last_good(), "good"),
+    ];
     let role = roles.into_iter().find(|(number, _)| *number == Some(version.version()));
     role.map_or(if version.committed() { "kept" } else { "uploading" }, |(_, role)| role)
+}
+
+fn follower_row(release: &Release, follower: &Follower) -> [String; 3] {
+    let version = follower.current().map_or("-".to_owned(), |version| version.to_string());
+    let mut state = follower_state(release, follower);
+    if follower.leftovers() > 0 {
+        state += &format!(", {} of leftovers", bytes(follower.leftovers()));
+    }
+    [one_line(follower.label()), version, state]
+}
+
+fn follower_state(release: &Release, follower: &Follower) -> String {
+    let wanted = rolled_out(release).or(release.current());
+    let is_done = follower.current() == wanted && follower.ready();
+    match (follower.error(), follower.staged()) {
+        (Some(error), _) => one_line(error),
+        _ if rolled_out(release).is_some() && !is_done => match follower.current() == wanted {
+            _ if !follower.takes_turns() => "switches last, because it runs 0.1.2",
+            true if follower.has_turn() => "runs its command",
+            true => "has not completed its command",
+            false if follower.has_turn() => "has its turn",
+            false => "waits for its turn",
+        }
+        .to_owned(),
+        _ if follower.current() != wanted => "is behind".to_owned(),
+        _ if follower.current().is_some() && !follower.ready() => "runs its command".to_owned(),
+        (None, Some(staged)) => format!("ok, has checked {staged}"),
+        (None, None) => "ok".to_owned(),
+    }
+}
+
+fn rolled_out(release: &Release) -> Option<u64> {
+    release.rollout().filter(|rollout| rollout.is_open()).map(Rollout::version)
 }
 
 fn print_table<const N: usize>(output: Output, head: [&str; N], rows: Vec<[String; N]>) {

@@ -1,71 +1,209 @@
-//! `octopii send --release`: a new version on every host, and then the switch on all of them.
+//! `octopii send --release`: a new version on every host, and then the switch, on all of them or batch by batch.
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use octopii::internal::direct::Sender;
+use octopii::Status;
+use octopii::internal::direct::{Sender, WayBack};
 use serde_json::json;
 
 use crate::delivery::Delivery;
-use crate::exit::{Failure, one_line};
+use crate::exit::{Failure, Kind, one_line};
+use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
-use crate::output::{bytes, counted};
-use crate::plan::Item;
+use crate::output::{Output, bytes, counted};
+use crate::plan::{Item, ReleaseOptions};
+use crate::process::signals::Stop;
 
 const NOT_SWITCHED: &str = "stopped; no host has switched, and the same command continues";
+const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete it";
 
-pub(super) async fn send(delivery: &mut Delivery, item: &Item) -> Result<(), Failure> {
+/// A host that has the version.
+struct Host {
+    label: String,
+    addr: SocketAddr,
+    version: u64,
+    sent_bytes: u64,
+    /// Known only with `--undo-on-failure`.
+    way_back: Option<WayBack>,
+}
+
+/// The second half of the command.
+struct Switch<'a> {
+    delivery: &'a mut Delivery,
+    sender: &'a Sender,
+    /// Whether a signal has arrived. The commands that have begun can still finish.
+    is_stopped: bool,
+}
+
+pub(super) async fn send(
+    delivery: &mut Delivery,
+    item: &Item,
+    options: ReleaseOptions,
+) -> Result<(), Failure> {
     let output = delivery.output;
-    let hosts = delivery.resolve(NOT_SWITCHED).await?;
-    let bars = TransferBars::new(output, &hosts.found);
+    let peers = delivery.resolve(NOT_SWITCHED).await?;
+    let bars = TransferBars::new(output, &peers.found);
     let mut plan = item.options.clone();
     let node = delivery.node.clone();
     plan.on_progress(Arc::new(bars.callback()));
     // The end of a wait removes its bars for good.
     let none = TransferBars::new(output, &[]);
-    let sender = delivery.wait(NOT_SWITCHED, &none, pin!(Sender::new(&node, &item.path, plan))).await??;
-    let addresses: Vec<_> = hosts.addresses().collect();
-    let uploads = delivery.wait(NOT_SWITCHED, &bars, pin!(sender.upload(&addresses))).await?;
-    let report = |label: &str, error: &str| {
-        let object = json!({ "peer": label, "success": false, "error": error });
-        output.quiet(false).result(format_args!("{label}  failed: {}", one_line(error)), &object);
-    };
-    let all = uploads.len();
-    let mut ready = Vec::new();
-    for ((label, addr), upload) in hosts.found.iter().zip(uploads) {
-        match upload {
-            Ok((version, sent)) => ready.push((label, *addr, version, sent)),
-            Err(error) => report(label, &error.message),
+    let reading = Sender::with_links(&node, &item.path, plan, options.links);
+    let sender = delivery.wait(NOT_SWITCHED, &none, pin!(reading)).await??;
+    for warning in sender.warnings() {
+        tracing::warn!(target: ADVICE, "{warning}");
+    }
+    let preparing = prepare(&sender, &peers.found, options.undoes_on_failure);
+    let prepared = delivery.wait(NOT_SWITCHED, &bars, pin!(preparing)).await?;
+    let all = prepared.len();
+    let mut hosts = Vec::new();
+    for ((label, _), host) in peers.found.iter().zip(prepared) {
+        match host {
+            Ok(host) => hosts.push(host),
+            Err(error) => print_failure(output, label, &error.message),
         }
     }
-    if ready.len() < all {
+    if hosts.len() < all {
         return Err(Failure::failed(format!(
             "{} of {all} hosts failed, so no host has switched",
-            all - ready.len()
+            all - hosts.len()
         )));
     }
-    let switching = join_all(ready.iter().map(|(_, addr, version, _)| sender.switch(*addr, *version)));
-    let advice = "stopped during the switch; repeat the command to complete it";
-    let switched = delivery.wait(advice, &bars, pin!(switching)).await?;
-    let (files, size) = sender.size();
-    let mut failed = 0;
-    for ((label, _, version, sent), switched) in ready.into_iter().zip(switched) {
-        let Ok(is_new) = switched.inspect_err(|error| report(label, &error.message)) else {
-            failed += 1;
-            continue;
+    Switch { delivery, sender: &sender, is_stopped: false }.run(&hosts, options).await
+}
+
+/// Gives every host the version.
+async fn prepare(
+    sender: &Sender,
+    peers: &[(String, SocketAddr)],
+    needs_way_back: bool,
+) -> Vec<Result<Host, Status>> {
+    let addresses: Vec<_> = peers.iter().map(|(_, addr)| *addr).collect();
+    let uploads = sender.upload(&addresses).await;
+    let describe = async |peer: &(String, SocketAddr), upload: Result<(u64, u64), Status>| {
+        let (label, addr) = peer.clone();
+        let (version, sent_bytes) = upload?;
+        let way_back = if needs_way_back { sender.way_back(addr).await? } else { None };
+        Ok(Host { label, addr, version, sent_bytes, way_back })
+    };
+    join_all(peers.iter().zip(uploads).map(|(peer, upload)| describe(peer, upload))).await
+}
+
+impl Switch<'_> {
+    async fn run(&mut self, hosts: &[Host], options: ReleaseOptions) -> Result<(), Failure> {
+        let all = hosts.len();
+        let places = options.batch.map_or(all, |batch| batch.places(all) as usize);
+        let mut begun = 0;
+        let mut failed = 0;
+        for batch in hosts.chunks(places.max(1)) {
+            if failed > 0 || self.is_stopped {
+                break;
+            }
+            begun += batch.len();
+            failed = self.switch(batch).await?;
+        }
+        let (switched, waiting) = hosts.split_at(begun);
+        for host in waiting {
+            let object = json!({ "peer": host.label, "success": false, "error": "its turn has not come" });
+            self.delivery
+                .output
+                .quiet(false)
+                .result(format_args!("{}  has not switched", host.label), &object);
+        }
+        if failed > 0 && options.undoes_on_failure && !self.is_stopped {
+            let result = self.take_back(switched).await?;
+            return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
+        }
+        match (failed, waiting.len()) {
+            (0, 0) => Ok(()),
+            _ if self.is_stopped => Err(Failure::new(Kind::Stopped, DURING_SWITCH)),
+            (_, 0) => Err(Failure::failed(format!(
+                "{failed} of {all} hosts have not completed the switch: repeat the command"
+            ))),
+            (_, waiting) => Err(Failure::failed(format!(
+                "{failed} of {all} hosts failed, so {waiting} have not switched: send the earlier build to go back, or \
+                 repeat the command to continue"
+            ))),
+        }
+    }
+
+    /// Lets a batch switch, and returns the number of hosts that have failed.
+    async fn switch(&mut self, batch: &[Host]) -> Result<usize, Failure> {
+        let sender = self.sender;
+        let results =
+            self.finish(join_all(batch.iter().map(|host| sender.switch(host.addr, host.version)))).await?;
+        let output = self.delivery.output;
+        for (host, result) in batch.iter().zip(&results) {
+            match result {
+                Ok(has_switched) => print_success(output, sender, host, *has_switched),
+                Err(error) => print_failure(output, &host.label, &error.message),
+            }
+        }
+        Ok(results.iter().filter(|result| result.is_err()).count())
+    }
+
+    /// Returns all these hosts to their last good versions at once, and describes the result.
+    async fn take_back(&mut self, hosts: &[Host]) -> Result<String, Failure> {
+        let sender = self.sender;
+        let go_back = async |host: &Host| {
+            let way = host.way_back.filter(|way| way.version != host.version);
+            let way = way.ok_or_else(|| "it has no earlier version to go back to".to_owned())?;
+            sender
+                .go_back(host.addr, way)
+                .await
+                .map_err(|error| format!("on its way back, it {}", error.message))?;
+            Ok::<_, String>(way.version)
         };
-        let detail = if is_new { format!("{} uploaded", bytes(sent)) } else { "unchanged".to_owned() };
-        let object = json!({
-            "peer": label, "success": true, "version": version, "switched": is_new, "files": files, "bytes": size, "sent_bytes": sent,
-        });
-        let size = format!("{}, {}", counted(files, "file"), bytes(size));
-        output.result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
+        let results = self.finish(join_all(hosts.iter().map(go_back))).await?;
+        let output = self.delivery.output;
+        for (Host { label, .. }, result) in hosts.iter().zip(&results) {
+            match result {
+                Ok(version) => {
+                    let object =
+                        json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
+                    output
+                        .quiet(false)
+                        .result(format_args!("{label}  is back at version {version}"), &object);
+                }
+                Err(error) => print_failure(output, label, error),
+            }
+        }
+        Ok(match results.iter().filter(|result| result.is_err()).count() {
+            0 => "all have their earlier version".to_owned(),
+            stuck => format!("{stuck} have not gone back: send a good build"),
+        })
     }
-    match failed {
-        0 => Ok(()),
-        _ => Err(Failure::failed(format!(
-            "{failed} of {all} hosts have not completed the switch: repeat the command"
-        ))),
+
+    /// Waits for commands on the hosts. Only a second signal ends that, because half a restart is worse than a whole one.
+    async fn finish<T>(&mut self, commands: impl Future<Output = T>) -> Result<T, Failure> {
+        let mut commands = pin!(commands);
+        if let Ok(results) = self.delivery.stop.guard("", commands.as_mut()).await {
+            return Ok(results);
+        }
+        self.is_stopped = true;
+        self.delivery.stop = Stop::listen()?;
+        tracing::warn!(target: ADVICE, "waiting for the commands that have begun; a second signal stops waiting");
+        let none = TransferBars::new(self.delivery.output, &[]);
+        self.delivery.wait(DURING_SWITCH, &none, commands).await
     }
+}
+
+fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: bool) {
+    let Host { label, version, sent_bytes, .. } = host;
+    let (files, size) = sender.size();
+    let detail =
+        if has_switched { format!("{} uploaded", bytes(*sent_bytes)) } else { "unchanged".to_owned() };
+    let object = json!({
+        "peer": label, "success": true, "version": version, "switched": has_switched, "files": files, "bytes": size, "sent_bytes": sent_bytes,
+    });
+    let size = format!("{}, {}", counted(files, "file"), bytes(size));
+    output.result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
+}
+
+fn print_failure(output: Output, label: &str, error: &str) {
+    let object = json!({ "peer": label, "success": false, "error": error });
+    output.quiet(false).result(format_args!("{label}  failed: {}", one_line(error)), &object);
 }

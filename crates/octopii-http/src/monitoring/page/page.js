@@ -212,9 +212,13 @@ function transfers(status) {
   return items.length ? items : [element("li", { class: "muted" }, "None in progress")];
 }
 
-function releaseItem({ name, current, versions, without_majority, missing, followers: [ok, behind, failing], errors }) {
+function releaseItem({ name, current, versions, without_majority, missing, followers: [ok, behind, failing], errors, rollout, publisher, note }) {
   const facts = [
     [true, current === null ? "no current version" : `version ${current}`, ""],
+    [rollout?.state === "running", `${rollout?.version} is rolling out, ${rollout?.batch} at a time`, ""],
+    [rollout?.state === "halted", `the rollout of ${rollout?.version} has halted`, "bad"],
+    [rollout?.state === "undone", `the rollout of ${rollout?.version} was undone`, "bad"],
+    [rollout?.state === "cancelled", `the rollout of ${rollout?.version} was cancelled`, "muted"],
     [true, `${versions} kept`, "muted"],
     [without_majority, `${without_majority} without a majority of holders`, "bad"],
     [missing, `${missing} missing on this node`, "bad"],
@@ -224,6 +228,8 @@ function releaseItem({ name, current, versions, without_majority, missing, follo
   return element("li", {},
     element("span", { class: "name" }, name),
     ...facts.filter(([isShown]) => isShown).flatMap(([, text, kind]) => [" · ", element("span", { class: kind }, text)]),
+    ...(publisher ? [element("p", { class: "muted" }, "Published by ", element("bdi", {}, publisher), ...(note ? [": ", element("bdi", {}, note)] : []))] : []),
+    ...(rollout?.reason ? [element("p", { class: "muted" }, "Stopped by ", element("bdi", {}, rollout.reason))] : []),
     ...errors.map(([label, error]) => element("p", { class: "muted" }, element("bdi", {}, label), ": ", element("bdi", {}, error))));
 }
 

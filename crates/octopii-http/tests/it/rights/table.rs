@@ -142,44 +142,68 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
             ("octopii.watch_feed", Json(subscription), readers),
         ]);
     }
+    rows.extend(release_rows());
+    rows
+}
+
+fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
     let read = |name: Value| Json(json!({ "name": name, "known": null, "has_followers": true }));
+    let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
+    let mut rows = Vec::new();
+    for method in ["octopii.change_release", "octopii.update_release"] {
+        rows.extend(
+            release_changes(&content).into_iter().map(|(request, expected)| (method, request, expected)),
+        );
+    }
+    let works = [
+        (json!({ "Send": { "is_suspect": false, "keeps_added": false } }), READERS_OF_SITE),
+        (json!("Upload"), PUBLISHERS_OF_SITE),
+        (json!("Verify"), PUBLISHERS_OF_SITE),
+    ];
+    rows.extend(works.map(|(work, expected)| {
+        ("octopii.release_content", Failing(json!(["site", 1, work]), "no longer exists"), expected)
+    }));
+    for method in ["octopii.read_releases", "octopii.view_releases"] {
+        rows.push((method, read(json!("site")), READERS_OF_SITE));
+        // The answer has only the releases that the caller can read.
+        rows.push((method, read(Value::Null), ALL));
+    }
+    let demand = json!({ "name": "site", "content": content, "largest": null, "is_for_voters": true });
+    rows.push(("octopii.release_room", Json(demand), PUBLISHERS_OF_SITE));
+    rows
+}
+
+fn release_changes(content: &Value) -> Vec<(Request, &'static str)> {
     let report = json!({
         "node": 0, "id": 0, "label": "", "current": null, "is_announced": false, "staged": null, "ordered": 0,
         "refused": [], "error": null, "has_stopped": false,
     });
-    let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
+    let progress = json!({ "rollout": 0, "standing": "Busy", "good": null, "leftovers": 0 });
+    let follow = json!({ "report": report, "progress": progress, "replaces": null });
+    let origin = json!({ "node": 0, "publisher": null, "note": null });
+    let publish = json!({ "content": content, "created": 0, "origin": origin, "needs_ledger": false });
     let order = json!({ "version": 1, "ordered": 0, "is_staged": false, "keep": null });
-    let (change, work) = (|change: Value| json!(["site", change]), |work: Value| json!(["site", 1, work]));
-    let changes = [
+    let switch = json!({ "version": 1, "ordered": 0, "action": "Switch", "keep": null, "interrupts": true });
+    let change = |change: Value| json!(["site", change]);
+    vec![
         (Json(change(json!({ "Report": report }))), FOLLOWERS_OF_SITE),
+        (Json(change(json!({ "Follow": follow }))), FOLLOWERS_OF_SITE),
         (Failing(change(json!({ "Use": order })), "no longer exists"), PUBLISHERS_OF_SITE),
+        (Failing(change(json!({ "Order": switch })), "no longer exists"), PUBLISHERS_OF_SITE),
+        (Failing(change(json!({ "Cancel": { "ordered": 0 } })), "has no rollout"), PUBLISHERS_OF_SITE),
         (Json(change(json!({ "Begin": { "content": content, "created": 0 } }))), PUBLISHERS_OF_SITE),
+        (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
+        (Json(change(json!({ "Publish": publish }))), PUBLISHERS_OF_SITE),
         (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
         (Failing(change(json!({ "Renew": 1 })), "has ended"), PUBLISHERS_OF_SITE),
         (Failing(change(json!({ "End": 1 })), "has ended"), PUBLISHERS_OF_SITE),
         (Failing(json!(["", { "End": 1 }]), "has ended"), ADMINISTRATORS),
         (Json(change(json!({ "Hold": { "version": 1, "node": 1 } }))), NOBODY),
         (Json(change(json!({ "Lack": { "version": 1, "node": 1, "trouble": "" } }))), NOBODY),
+        (Json(change(json!({ "Leftovers": { "node": 1, "bytes": 0 } }))), NOBODY),
         (Json(change(json!({ "Waive": 99 }))), ADMINISTRATORS),
         (Json(change(json!("Pin"))), ADMINISTRATORS),
-    ];
-    rows.extend(changes.map(|(request, expected)| ("octopii.change_release", request, expected)));
-    let works = [
-        (json!({ "Send": { "is_suspect": false, "keeps_added": false } }), READERS_OF_SITE),
-        (json!("Upload"), PUBLISHERS_OF_SITE),
-        (json!("Verify"), PUBLISHERS_OF_SITE),
-    ];
-    rows.extend(
-        works.map(|(it, expected)| {
-            ("octopii.release_content", Failing(work(it), "no longer exists"), expected)
-        }),
-    );
-    rows.extend([
-        ("octopii.read_releases", read(json!("site")), READERS_OF_SITE),
-        // The answer has only the releases that the caller can read.
-        ("octopii.read_releases", read(Value::Null), ALL),
-    ]);
-    rows
+    ]
 }
 
 async fn call(client: &Client, method: &MethodInfo, request: &Request) -> Result<(), Status> {

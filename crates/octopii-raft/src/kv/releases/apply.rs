@@ -1,18 +1,23 @@
 //! Applies the changes of releases.
+//!
+//! Members of 0.1.2 apply the same log below cluster version 5. Until then, no ledger and no progress may reach the store.
 
-use std::collections::BTreeSet;
+use std::io;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::ledger::{Origin, Progress};
+use super::orders::Release;
 use super::{
-    Change, Follower, MAX_KEEP, MAX_TEXT, Record, Report, Version, check_name, follower, follower_key,
-    followers, followers_key, get, numbered, record_key,
+    Action, Change, Content, Follower, MAX_TEXT, Order, Record, Report, Version, check_name, follower,
+    follower_key, followers, followers_key, get, ledger, ledger_key, numbered, origin_key, record_key,
+    require,
 };
 use crate::kv::leases::Lease;
 use crate::kv::message::KeyRange;
-use crate::protocol::types::{StoredMembership, is_majority};
-use crate::protocol::wire;
+use crate::protocol::types::StoredMembership;
+use crate::protocol::{version, wire};
 use crate::state_machine::Rejected;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter};
@@ -25,7 +30,6 @@ const DEFAULT_KEEP: u16 = 5;
 // With these limits, all records fit into one response, and so do the followers of a release.
 const MAX_RELEASES: usize = 512;
 const MAX_UNFINISHED: usize = 8;
-const MAX_SERVED: usize = 8;
 const MAX_FOLLOWERS: usize = 4096;
 
 /// What ends with a lease.
@@ -38,10 +42,6 @@ enum Leased {
 }
 
 type Applied = Result<(), MachineError>;
-
-fn require(holds: bool, reason: impl FnOnce() -> String) -> Result<(), Rejected> {
-    if holds { Ok(()) } else { Err(Rejected::new(reason())) }
-}
 
 pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Change) -> Applied {
     let revision = state.revision();
@@ -63,52 +63,69 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
                 _ => end_lease(state, lease),
             }
         }
-        Change::Report(report) => store_report(state, name, report),
-        Change::Begin { content, created } => edit(state, name, |state, record| {
-            let is_new = record.versions.is_empty();
-            require(!is_new || count(state, b"hr") < MAX_RELEASES, || {
-                format!("a cluster has at most {MAX_RELEASES} releases: remove one")
-            })?;
-            require(record.versions.values().filter(|it| !it.is_committed).count() < MAX_UNFINISHED, || {
-                format!(
-                    "{MAX_UNFINISHED} versions of {name} are being published: try again when one has ended"
-                )
-            })?;
-            record.versions.insert(revision, Version { content, created, ..Version::default() });
-            grant(state, &Leased::Version(name.to_owned()))
-        }),
-        Change::Hold { version, node } => {
-            edit(state, name, |_, record| add_holder(find(record, version)?, node, &membership))
+        Change::Report(report) => follow(state, name, report, None, None),
+        Change::Follow { report, progress, replaces } => {
+            follow(state, name, report, Some(progress), replaces)
         }
-        Change::Lack { version, node, trouble } => edit(state, name, |_, record| {
-            let version = find(record, version)?;
+        Change::Begin { content, created } => begin(state, name, content, created),
+        Change::Publish { content, created, origin, .. } => {
+            begin(state, name, content, created)?;
+            store_origin(state, name, &origin)
+        }
+        Change::Hold { version, node } => {
+            edit(state, name, |_, release| add_holder(release.version(version)?, node, &membership))
+        }
+        Change::Lack { version, node, trouble } => edit(state, name, |_, release| {
+            let version = release.version(version)?;
             version.holders.retain(|(other, _)| *other != node);
             version.troubles.insert(node, trouble);
             Ok(())
         }),
-        Change::Use { version, ordered, is_staged, keep } => edit(state, name, |state, record| {
-            require(record.ordered == ordered, || {
-                format!("{name} has changed meanwhile: repeat the command")
-            })?;
-            commit(record, version, &membership)?;
-            let reports: Vec<_> = followers(state, name)?.into_iter().map(|it| it.report).collect();
-            if !is_staged {
-                move_head(record, version, &reports);
-                record.moved = revision;
-                record.staged.take_if(|staged| *staged == version);
-            } else if record.head != Some(version) {
-                record.staged = Some(version);
-            }
-            record.ordered = revision;
-            record.keep = keep.unwrap_or(record.keep);
-            require((1..=MAX_KEEP).contains(&record.keep), || format!("--keep must be 1 to {MAX_KEEP}"))?;
-            if count(state, b"hb") == 0 {
-                collect(record, &reports.iter().filter_map(|it| it.current).collect());
-            }
+        Change::Use { version, ordered, is_staged, keep } => {
+            let action = if is_staged { Action::Stage } else { Action::Switch };
+            give(state, name, Order { version, ordered, action, keep, interrupts: false }, &membership)
+        }
+        Change::Order(order) => give(state, name, order, &membership),
+        Change::Cancel { ordered } => edit(state, name, |_, release| Ok(release.cancel(ordered, revision)?)),
+        Change::Leftovers { node, bytes } => edit(state, name, |_, release| {
+            let leftovers = &mut release.ledger.leftovers;
+            leftovers.insert(node, bytes);
+            leftovers.retain(|node, bytes| *bytes > 0 && membership.get_node(node).is_some());
             Ok(())
         }),
-        Change::Remove(version) => edit(state, name, |state, record| remove(state, name, record, version)),
+        Change::Remove(version) => edit(state, name, |state, release| remove(state, release, version)),
     }
+}
+
+fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64) -> Applied {
+    edit(state, name, |state, Release { record, .. }| {
+        let is_new = record.versions.is_empty();
+        require(!is_new || count(state, b"hr") < MAX_RELEASES, || {
+            format!("a cluster has at most {MAX_RELEASES} releases: remove one")
+        })?;
+        require(record.versions.values().filter(|it| !it.is_committed).count() < MAX_UNFINISHED, || {
+            format!("{MAX_UNFINISHED} versions of {name} are being published: try again when one has ended")
+        })?;
+        record.versions.insert(state.revision(), Version { content, created, ..Version::default() });
+        grant(state, &Leased::Version(name.to_owned()))
+    })
+}
+
+fn store_origin(state: &mut StateWriter<'_>, name: &str, origin: &Origin) -> Applied {
+    let is_short = origin.publisher.iter().chain(&origin.note).all(|text| text.len() <= MAX_TEXT);
+    require(is_short, || format!("a note and the name of a publisher have at most {MAX_TEXT} bytes"))?;
+    Ok(state.put(&origin_key(name, state.revision()), wire::encode(origin))?)
+}
+
+fn give(state: &mut StateWriter<'_>, name: &str, order: Order, membership: &StoredMembership) -> Applied {
+    edit(state, name, |state, release| {
+        let followers = followers(state, name)?;
+        release.order(order, &followers, membership, state.revision())?;
+        if !is_pinned(state) {
+            release.collect(&followers);
+        }
+        Ok(())
+    })
 }
 
 /// Records that `node` holds a version, and forgets the holders that have left or lost their data.
@@ -126,19 +143,24 @@ fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -
     Ok(())
 }
 
-/// Removes one version of the release `name`, or all.
-fn remove(state: &StateView, name: &str, record: &mut Record, version: Option<u64>) -> Applied {
-    require(count(state, b"hb") == 0, || "a backup copies the releases: wait for its end".to_owned())?;
+/// Removes one version of a release, or all.
+fn remove(state: &StateView, Release { record, ledger }: &mut Release, version: Option<u64>) -> Applied {
+    require(!is_pinned(state), || "a backup copies the releases: wait for its end".to_owned())?;
     let Some(version) = version else {
         record.versions.clear();
         return Ok(());
     };
+    let name = &record.name;
     require(record.head != Some(version), || {
         format!("version {version} is the current one of {name}: first use another one")
+    })?;
+    require(ledger.open_rollout().is_none_or(|rollout| rollout.version != version), || {
+        format!("version {version} of {name} is being rolled out: first cancel that with `undo`")
     })?;
     record.versions.remove(&version);
     record.previous.take_if(|previous| *previous == version);
     record.staged.take_if(|staged| *staged == version);
+    ledger.good.take_if(|good| *good == version);
     Ok(())
 }
 
@@ -153,28 +175,52 @@ pub(in crate::kv) fn end_lease(state: &mut StateWriter<'_>, lease: u64) -> Appli
     let Some(leased) = get(state, &numbered(b"hl", lease))? else { return Ok(()) };
     state.delete(&numbered(b"hl", lease));
     match leased {
-        Leased::Key(key) => state.delete(&key),
+        Leased::Key(key) => match release_of_follower(&key) {
+            Some(name) => remove_follower(state, name, &key)?,
+            None => state.delete(&key),
+        },
         Leased::Version(name) if name.is_empty() => state.delete(&numbered(b"hb", lease)),
-        Leased::Version(name) => edit(state, &name, |_, record| {
-            record.versions.retain(|number, version| *number != lease || version.is_committed);
+        Leased::Version(name) => edit(state, &name, |_, release| {
+            release.record.versions.retain(|number, version| *number != lease || version.is_committed);
             Ok(())
         })?,
     }
     Ok(())
 }
 
-/// Changes a record. It exists as long as it has a version.
+/// Changes a release. It exists as long as it has a version.
 fn edit(
     state: &mut StateWriter<'_>,
     name: &str,
-    change: impl FnOnce(&mut StateWriter<'_>, &mut Record) -> Applied,
+    change: impl FnOnce(&mut StateWriter<'_>, &mut Release) -> Applied,
 ) -> Applied {
     check_name(name).map_err(Rejected::new)?;
+    let before = load(state, name)?;
+    let mut release = before.clone();
+    change(state, &mut release)?;
+    store(state, &before, release)
+}
+
+fn load(state: &StateView, name: &str) -> io::Result<Release> {
     let new = || Record { name: name.to_owned(), keep: DEFAULT_KEEP, ..Record::default() };
-    let mut record = get(state, &record_key(name))?.unwrap_or_else(new);
-    change(state, &mut record)?;
+    let record = get(state, &record_key(name))?.unwrap_or_else(new);
+    Ok(Release { record, ledger: ledger(state, name)? })
+}
+
+fn store(state: &mut StateWriter<'_>, before: &Release, Release { mut record, ledger }: Release) -> Applied {
+    let name = &before.record.name;
     record.changed = state.revision();
     state.signal();
+    if has_ledgers(state) {
+        for removed in before.record.versions.keys().filter(|it| !record.versions.contains_key(it)) {
+            state.delete(&origin_key(name, *removed));
+        }
+        if record.versions.is_empty() {
+            state.delete(&ledger_key(name));
+        } else if ledger != before.ledger {
+            state.put(&ledger_key(name), wire::encode(&ledger))?;
+        }
+    }
     if record.versions.is_empty() {
         state.delete(&record_key(name));
         return Ok(());
@@ -182,62 +228,84 @@ fn edit(
     Ok(state.put(&record_key(name), wire::encode(&record))?)
 }
 
-fn find(record: &mut Record, version: u64) -> Result<&mut Version, Rejected> {
-    let gone = format!("version {version} of {} no longer exists: repeat the command", record.name);
-    record.versions.get_mut(&version).ok_or_else(|| Rejected::new(gone))
-}
-
-/// A new version needs a majority of the voters at this position of the log. An older one needs one holder.
-fn commit(record: &mut Record, number: u64, membership: &StoredMembership) -> Result<(), Rejected> {
-    let version = find(record, number)?;
-    version.holders.retain(|(node, own)| membership.get_node(node).is_some_and(|it| it.incarnation == *own));
-    let holders = version.holders.iter().map(|(node, _)| *node).collect();
-    match std::mem::replace(&mut version.is_committed, true) {
-        true => require(!version.holders.is_empty(), || {
-            format!("no member holds version {number}: publish it again, or restore it from a backup")
-        }),
-        false => require(is_majority(membership, &holders), || {
-            format!("no majority of the voters holds version {number} yet")
-        }),
-    }
-}
-
-/// A head that followers have refused, and none serves, is no way back. The version before it stays the previous one.
-fn move_head(record: &mut Record, version: u64, reports: &[Report]) {
-    let Some(old) = record.head.replace(version).filter(|old| *old != version) else { return };
-    // After a restore, a follower with a later version that the backup lacks refuses a good head too.
-    let is_informed =
-        |it: &&Report| it.current.is_none_or(|own| own < old || record.versions.contains_key(&own));
-    let is_refused = reports.iter().filter(is_informed).any(|it| it.refused.contains(&old))
-        && reports.iter().all(|it| it.current != Some(old));
-    record.previous = record.previous.filter(|it| is_refused && *it != version).or(Some(old));
-}
-
-/// A version that followers still serve can be the last good one, because the later ones fail their checks.
-fn collect(record: &mut Record, served: &BTreeSet<u64>) {
-    let committed = record.versions.iter().rev().filter(|(_, version)| version.is_committed);
-    let mut older: Vec<u64> = committed.skip(record.keep.into()).map(|(number, _)| *number).collect();
-    older.extract_if(.., |number| served.contains(number)).take(MAX_SERVED).for_each(drop);
-    let is_needed = |number: &u64| [record.head, record.previous, record.staged].contains(&Some(*number));
-    record.versions.retain(|number, _| !older.contains(number) || is_needed(number));
-}
-
-fn store_report(state: &mut StateWriter<'_>, name: &str, report: Report) -> Applied {
+/// Stores the state of a follower. It `replaces` the entry of the process that had its directory before.
+fn follow(
+    state: &mut StateWriter<'_>,
+    name: &str,
+    report: Report,
+    progress: Option<Progress>,
+    replaces: Option<u64>,
+) -> Applied {
     check_name(name).map_err(Rejected::new)?;
     let lengths =
         [report.label.len(), report.error.as_ref().map_or(0, String::len), 8 * report.refused.len()];
     require(lengths.iter().all(|len| *len <= MAX_TEXT), || format!("a label has at most {MAX_TEXT} bytes"))?;
-    let key = follower_key(name, &report);
-    let lease = match follower(state, name, &report)? {
+    let key = follower_key(name, report.key());
+    let predecessor = match replaces.filter(|id| *id != report.id) {
+        Some(id) => follower(state, &follower_key(name, (report.node, id)))?,
+        None => None,
+    };
+    let lease = match follower(state, &key)? {
         Some(Follower { lease, .. }) => Lease::require(state, lease)?.renew(state).map(|()| lease)?,
         None => {
-            require(count(state, &followers_key(name)) < MAX_FOLLOWERS, || {
+            require(predecessor.is_some() || count(state, &followers_key(name)) < MAX_FOLLOWERS, || {
                 format!("a release has at most {MAX_FOLLOWERS} followers: publish it under a second name")
             })?;
             grant(state, &Leased::Key(key.clone())).map(|()| state.revision())?
         }
     };
-    Ok(state.put(&key, wire::encode(&Follower { lease, report }))?)
+    let follower = Follower { lease, report, progress };
+    state.put(&key, follower.encode(has_ledgers(state)))?;
+    if let Some(Follower { lease, .. }) = predecessor {
+        Lease::require(state, lease)?.remove(state);
+        end_lease(state, lease)?;
+    }
+    observe(state, name, follower)
+}
+
+fn remove_follower(state: &mut StateWriter<'_>, name: &str, key: &[u8]) -> Applied {
+    let Some(mut gone) = follower(state, key)? else { return Ok(()) };
+    state.delete(key);
+    gone.report.has_stopped = true;
+    observe(state, name, gone)
+}
+
+/// Draws the conclusions from a follower that has reported or has left.
+fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower) -> Applied {
+    if !has_ledgers(state) {
+        return Ok(());
+    }
+    let before = load(state, name)?;
+    let mut release = before.clone();
+    let Report { current, is_announced, .. } = follower.report;
+    if is_announced && current.is_some() && current == release.record.head {
+        release.ledger.good = current;
+    }
+    if release.is_rolling_out() {
+        let mut followers = followers(state, name)?;
+        followers.retain(|other| other.lease != follower.lease);
+        followers.push(follower);
+        release.advance(&followers, state.revision());
+        if release.record.moved != before.record.moved && !is_pinned(state) {
+            release.collect(&followers);
+        }
+    }
+    // Each change wakes all followers.
+    if release == before { Ok(()) } else { store(state, &before, release) }
+}
+
+/// Returns the name of the release, if this is the key of a follower.
+fn release_of_follower(key: &[u8]) -> Option<&str> {
+    let name = key.strip_prefix(b"hf")?.split(|byte| *byte == b'/').next()?;
+    str::from_utf8(name).ok()
+}
+
+fn has_ledgers(state: &StateWriter<'_>) -> bool {
+    state.cluster_version >= version::FIFTH
+}
+
+fn is_pinned(state: &StateView) -> bool {
+    count(state, b"hb") > 0
 }
 
 fn grant(state: &mut StateWriter<'_>, leased: &Leased) -> Applied {

@@ -1,3 +1,5 @@
+mod rollouts;
+
 use std::sync::Arc;
 
 use super::*;
@@ -6,7 +8,6 @@ use crate::kv::machine::KvStore;
 use crate::kv::message::KvCommand;
 use crate::protocol::member::Member;
 use crate::protocol::types::{Membership, StoredMembership};
-use crate::protocol::version;
 use crate::store::Changes;
 
 /// A store with the voters 1, 2 and 3, and the learner 4.

@@ -17,7 +17,7 @@ use crate::kv::command::{LockCommand, LockLease, StoreCommand};
 use crate::kv::leases::{Lease, Weight};
 use crate::kv::message::{KeyRange, KvCommand, Operation};
 use crate::kv::{keys, releases};
-use crate::protocol::{version, wire};
+use crate::protocol::wire;
 use crate::state_machine::Rejected;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter};
@@ -43,9 +43,10 @@ pub(in crate::kv) fn apply(
         AccessCommand::ForToken { token, idempotency, command } => {
             encode(apply_for(state, token, idempotency, &command, apply_inner)?)
         }
-        // A member of 0.1.1 cannot decode the command, and rejects it.
-        AccessCommand::Release(..) if state.cluster_version < version::FOURTH => {
-            return Err(Rejected::new("releases need cluster version 4: upgrade every member").into());
+        // An older member cannot decode the command, and rejects it.
+        AccessCommand::Release(_, change) if state.cluster_version < change.since() => {
+            let reason = format!("releases need cluster version {}: upgrade every member", change.since());
+            return Err(Rejected::new(reason).into());
         }
         AccessCommand::Release(name, change) => {
             releases::apply(state, &name, change).map(|()| wire::encode(&state.revision()))?

@@ -20,6 +20,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
         "releases" => releases::run(seed),
+        "rollouts" => releases::rollouts::run(seed),
         "transfers" => transfers::run(seed),
         "watches" => watches::run(seed),
         _ => panic!("there is no scenario {name}"),

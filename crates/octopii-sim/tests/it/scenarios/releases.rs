@@ -8,6 +8,7 @@ mod hotfix;
 mod machines;
 mod model;
 mod publisher;
+pub(super) mod rollouts;
 mod tree;
 
 use std::cell::Cell;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::internal::RELEASE;
 use octopii_transfer::internal::rules::{RootKind, RuleSet};
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 
 use crate::release::local::error::{Cause, DiskError};
 use crate::release::local::manifest::Hashed;
+use crate::release::local::removal::Abandoned;
 use crate::release::local::repository::Repository;
 
 /// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its files durable.
@@ -33,6 +35,10 @@ const LOCK_ATTEMPTS: u32 = 1500;
 pub(crate) struct Transfers {
     pub(crate) service: Transfer,
     pub(crate) vfs: Arc<dyn Vfs>,
+    /// The bytes that the service leaves free on a disk.
+    min_free_space: u64,
+    /// Locked while this process, as a host of `send --release`, switches and runs its command.
+    pub(crate) switching: Arc<tokio::sync::Mutex<()>>,
     policy: Policy,
 }
 
@@ -46,6 +52,8 @@ pub(crate) struct Permit {
     pub(crate) from: Option<NodeId>,
     pub(crate) root: PathBuf,
     pub(crate) link_dest: Vec<PathBuf>,
+    /// See [`Repository::known_digests`].
+    pub(crate) known_digests: Arc<BTreeMap<(u64, u64), Digest>>,
     /// Maximum size of the new files.
     pub(crate) room: u64,
 }
@@ -102,10 +110,31 @@ pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Res
 }
 
 impl Transfers {
-    pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
+    pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>, min_free_space: u64) -> Self {
         let policy = Policy::default();
         transfer.receive_trees(RELEASE, policy.clone());
-        Self { service: transfer.clone(), vfs: Arc::clone(vfs), policy }
+        Self {
+            service: transfer.clone(),
+            vfs: Arc::clone(vfs),
+            min_free_space,
+            switching: Arc::default(),
+            policy,
+        }
+    }
+
+    /// Returns the bytes that transfers can still write to `dir`, or nearly `u64::MAX` if that is unknown. Blocks.
+    pub(crate) fn room(&self, dir: &Path) -> u64 {
+        self.vfs.free_space(dir).unwrap_or(u64::MAX).saturating_sub(self.min_free_space)
+    }
+
+    /// Gives up the leftovers of a repository, unless its disk has room for `needed` bytes. Blocks.
+    pub(crate) fn make_room(
+        &self,
+        repository: &Repository,
+        wanted: &[Content],
+        needed: u64,
+    ) -> Result<(), DiskError> {
+        if self.room(&repository.path) < needed { repository.tidy(wanted, Abandoned::All) } else { Ok(()) }
     }
 
     pub(crate) fn expect(&self, label: Bytes, permit: Permit) -> Result<Expectation, Status> {
@@ -216,7 +245,10 @@ impl TreePolicy for Policy {
         terms.root = RootKind::Unrecorded;
         terms.rules = RuleSet::Release;
         terms.refuses_archive = true;
-        terms.link_dest = expected.map(|it| it.permit.link_dest.clone()).unwrap_or_default();
+        if let Some(expected) = expected {
+            terms.link_dest.clone_from(&expected.permit.link_dest);
+            terms.known_digests = Arc::clone(&expected.permit.known_digests);
+        }
         terms
     }
 

@@ -2,6 +2,7 @@
 //! it again from its copy. The publisher then looks at the source once more, so one that changes meanwhile gives no version.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -12,6 +13,7 @@ use octopii_transport::NodeId;
 
 use super::call::Call;
 use super::transfers::{Permit, Transfers, outcome, plan_for};
+use crate::release::local::error::DiskError;
 use crate::release::local::repository::{FILES, Repository, unfinished};
 use crate::release::local::source::Selection;
 
@@ -72,14 +74,16 @@ impl Transfers {
     ) -> Result<BoxFuture<'static, Result<(), Status>>, Status> {
         let place = unfinished(&content, true);
         let root = unfinished(&content, true).join(FILES);
-        let mut versions = self
-            .blocking(&repository, move |repository| {
-                repository.prepare(&place).and_then(|()| repository.versions())
-            })
-            .await?;
-        let link_dest = Vec::from_iter(versions.pop().map(|newest| repository.files(newest)));
-        let expectation = self
-            .expect(label, Permit { from: Some(from), root: repository.path.join(&root), link_dest, room })?;
+        let prepare = move |repository: &Repository| {
+            repository.prepare(&place)?;
+            Ok::<_, DiskError>((repository.versions()?, Arc::new(repository.known_digests()?)))
+        };
+        let (versions, known_digests) = self.blocking(&repository, prepare).await?;
+        // After an `undo`, a new version is most like an older one.
+        let link_dest = versions.iter().rev().map(|kept| repository.files(*kept)).collect();
+        let permit =
+            Permit { from: Some(from), root: repository.path.join(&root), link_dest, known_digests, room };
+        let expectation = self.expect(label, permit)?;
         let transfers = self.clone();
         Ok(Box::pin(async move {
             expectation.ended().await?;

@@ -46,10 +46,17 @@ pub(crate) enum Kind {
     Link(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
+/// The space that a file takes, and the [start of its digest](short_digest).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct FileSize {
+    pub(crate) bytes: u64,
+    pub(crate) digest: u64,
+}
+
 /// How much of a version a check reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// Trusts a file with its listed size and time, and ignores entries that a program has added.
+    /// Trusts a file with its listed size and time, and ignores entries that a program has added, and rewritten bytecode.
     Quick,
     /// Reads every file, and ignores added entries.
     Listed,
@@ -77,6 +84,11 @@ impl Entry {
     pub(crate) fn path(&self) -> &Path {
         OsStr::from_bytes(&self.path).as_ref()
     }
+}
+
+/// Returns enough of a digest for an estimate of space.
+pub(crate) fn short_digest(digest: &[u8; 32]) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|at| digest[at]))
 }
 
 /// Reads the directory `root`, which has the path `at`, and passes each entry to `each`. A file with a `known` digest is
@@ -160,6 +172,9 @@ pub(crate) fn check(
         let unreadable = |e| damaged(entry.path(), &e);
         let found = files.attributes(path).map_err(unreadable)?;
         let is_untouched = (found.modified.seconds, found.modified.nanoseconds) == entry.modified;
+        if depth == Depth::Quick && !is_untouched && found.kind == EntryKind::File && is_bytecode(path) {
+            continue;
+        }
         let known = match entry.kind {
             Kind::File { digest, .. } if depth == Depth::Quick && is_untouched => Some(digest),
             _ => hashed.of(&found),
@@ -180,6 +195,13 @@ pub(crate) fn check(
         listed += 1;
     }
     if present > listed { Err(damaged(top, &"it has entries that the manifest lacks")) } else { Ok(()) }
+}
+
+/// Returns whether Python regards a file as its cache. It rewrites that when the time of the source differs from the one in the
+/// file, as it does for an unchanged source from a fresh build. A repair would restart the service, which would rewrite it again.
+fn is_bytecode(path: &Path) -> bool {
+    path.extension().is_some_and(|it| it == "pyc")
+        && path.parent().is_some_and(|dir| dir.ends_with("__pycache__"))
 }
 
 /// Returns the content that a manifest describes.

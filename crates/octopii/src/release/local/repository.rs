@@ -3,8 +3,7 @@
 //! A name in `versions` appears only for a verified and durable version. Everything unfinished is in `incoming`, under the
 //! digest of its content, so that a later attempt continues there. All methods block.
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Codec};
 use octopii_transfer::{Digest, display_path};
 use octopii_vfs::{
-    DirHandle, EntryKind, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
+    DirHandle, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
     write_file_durable,
 };
 use parking_lot::Mutex;
@@ -21,7 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{Cause, DiskError, failed};
-use super::manifest::{self, Depth, Hashed, Kind, OWN_NAMES, Writer};
+use super::manifest::{self, Depth, Entry, Hashed, Kind, OWN_NAMES, Writer};
 use crate::certificates::now;
 
 pub(super) const VERSIONS: &str = "versions";
@@ -29,12 +28,8 @@ pub(super) const INCOMING: &str = "incoming";
 pub(crate) const FILES: &str = "files";
 pub(crate) const MANIFEST: &str = "manifest";
 
-/// Start of the name of a directory that is being removed.
-const REMOVED: &str = "removed-";
-
-/// Seconds for which an unfinished version stays, and the number of those that nobody has announced.
-const PARTIAL_TTL: i64 = 24 * 3600;
-const MAX_PARTIAL: usize = 4;
+/// Size from which a manifest is asked for the digest of a file, before a transfer reads that file.
+const LARGE: u64 = 1 << 20;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Repository {
@@ -145,12 +140,12 @@ impl Repository {
             if self.durable.lock().contains(&version) {
                 return Ok(());
             }
-            if let Err(error) = self.sweep(&place).map_err(failed(&self.path.join(&place))) {
+            if let Err(error) = self.sweep(&place) {
                 tracing::warn!("cannot clean up after an interrupted repair: {}", error.message);
             }
             return self.install(&place, version);
         };
-        self.durable.lock().remove(&version);
+        self.forget(version);
         // A repair would overwrite an intact version, perhaps under a running program.
         let own = self.manifest(&place).and_then(|manifest| manifest::summarize(&manifest));
         if own.is_ok_and(|own| own != *content && self.verify(&place, &own, Depth::Full).is_ok()) {
@@ -163,23 +158,28 @@ impl Repository {
     }
 
     /// Removes the hidden files of a repair that a crash has interrupted after its last file. No transfer would follow.
-    fn sweep(&self, place: &Path) -> io::Result<()> {
-        let is_hidden = |name: &OsString| name.as_encoded_bytes().starts_with(OWN_NAMES);
-        let clear = |dir: &Path| {
-            self.dir.list(dir)?.filter(is_hidden).try_for_each(|it| self.remove_tree(&dir.join(it)))
+    fn sweep(&self, place: &Path) -> Result<(), DiskError> {
+        let path = self.path.join(place);
+        let hidden = |dir: &Path| {
+            let names = self.dir.list(dir).map_err(failed(&path))?;
+            let names = names.filter(|name| name.as_encoded_bytes().starts_with(OWN_NAMES));
+            Ok::<_, DiskError>(names.map(|name| dir.join(name)).collect::<Vec<_>>())
         };
+        let clear = |dir: &Path| hidden(dir)?.iter().try_for_each(|it| self.remove_tree(it));
         // A transfer marks its top directory, so that mark goes last.
-        if !self.dir.list(place)?.any(|name| is_hidden(&name)) {
+        if hidden(place)?.is_empty() {
             return Ok(());
         }
-        let _lock = self.dir.lock_dir(place)?;
-        for entry in manifest::entries(&self.manifest(place)?) {
-            let entry = entry?;
+        let _lock = self.dir.lock_dir(place).map_err(failed(&path))?;
+        for entry in manifest::entries(&self.manifest(place).map_err(failed(&path))?) {
+            let entry = entry.map_err(failed(&path))?;
             if matches!(entry.kind, Kind::Directory { .. }) {
                 clear(&place.join(FILES).join(entry.path()))?;
             }
         }
-        clear(&place.join(FILES)).and_then(|()| self.sync(place)).and_then(|()| clear(place))
+        clear(&place.join(FILES))?;
+        self.sync(place).map_err(failed(&path))?;
+        clear(place)
     }
 
     /// Creates the place for an upload, and postpones its expiry.
@@ -201,15 +201,13 @@ impl Repository {
         })
     }
 
-    /// Writes the manifest of an upload, and installs it if it has the announced content.
-    ///
-    /// A changed file gets a later time than in the version before. Transfers, HTTP caches and Python would otherwise take
-    /// it for unchanged.
+    /// Writes the manifest of an upload, and installs it if it has the announced content. A changed file gets a time that is
+    /// later than all that its path has had.
     pub(crate) fn seal(&self, version: u64, content: &Content) -> Result<(), DiskError> {
         let place = unfinished(content, true);
         let at = self.path.join(&place).join(FILES);
         let path = place.join(MANIFEST);
-        let older = self.versions()?.pop().map(|older| installed(older).join(FILES));
+        let used = self.used_times()?;
         let begin = || {
             unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
             let writer = Writer::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
@@ -220,12 +218,11 @@ impl Repository {
         };
         let (mut writer, files) = begin().map_err(failed(&at))?;
         let found = manifest::scan(&files, &at, &|found| self.hashed.of(found), &mut |mut entry| {
-            let before = older.as_ref().and_then(|older| self.dir.attributes(&older.join(entry.path())).ok());
-            if let (Kind::File { mode, .. }, Some(before)) = (&entry.kind, before)
-                && before.modified.seconds >= entry.modified.0
+            if let Kind::File { mode, .. } = &entry.kind
                 && files.status(entry.path()).map_err(failed(&at))?.links == 1
+                && let Some(latest) = used.latest(entry.path()).filter(|latest| *latest >= entry.modified.0)
             {
-                let later = Timestamp { seconds: before.modified.seconds.saturating_add(1), nanoseconds: 0 };
+                let later = Timestamp { seconds: latest.saturating_add(1), nanoseconds: 0 };
                 files.set_attributes(entry.path(), *mode, Some(later)).map_err(failed(&at))?;
                 entry.modified = (later.seconds, 0);
             }
@@ -267,103 +264,35 @@ impl Repository {
             .try_for_each(|name| self.dir.sync_entry(place.join(name).components().as_path()))
     }
 
-    /// Removes `versions`, and old unfinished ones without `wanted` content. An error does not stop the rest.
-    pub(crate) fn clear(
-        &self,
-        versions: impl Iterator<Item = u64>,
-        wanted: &[Content],
-    ) -> Result<(), DiskError> {
-        let errors: Vec<_> = versions.filter_map(|version| self.remove(version).err()).collect();
-        errors.into_iter().next().map_or(Ok(()), Err).and(self.tidy(wanted))
-    }
-
-    /// Removes a version. A crash leaves it whole, or without its name.
-    pub(crate) fn remove(&self, version: u64) -> Result<(), DiskError> {
-        let place = Path::new(INCOMING).join(format!("{REMOVED}{version}"));
+    /// Makes the next [`adopt`](Self::adopt) of this version sync it again.
+    pub(super) fn forget(&self, version: u64) {
         self.durable.lock().remove(&version);
-        let remove = || {
-            self.remove_tree(&place)?;
-            self.dir.rename(&installed(version), &place, false)?;
-            self.dir.sync_dir(Path::new(VERSIONS)).and_then(|()| self.remove_tree(&place))
-        };
-        remove().map_err(failed(&self.path.join(installed(version))))
     }
 
-    /// Removes unfinished versions after a day. Those with `wanted` content or a running transfer stay under any clock.
-    fn tidy(&self, wanted: &[Content]) -> Result<(), DiskError> {
-        let tidy = || {
-            let is_wanted = |place: &PathBuf| {
-                wanted
-                    .iter()
-                    .any(|content| [true, false].map(|kind| unfinished(content, kind)).contains(place))
-            };
-            let names = self.dir.list(Path::new(INCOMING))?.filter_map(|name| name.into_string().ok());
-            let names =
-                names.filter(|name| ["upload-", "copy-", REMOVED].iter().any(|own| name.starts_with(own)));
-            let places = names.map(|name| Path::new(INCOMING).join(name));
-            let dated = |place: PathBuf| Some((self.dir.attributes(&place).ok()?.modified.seconds, place));
-            let mut places: Vec<_> = places.filter(|place| !is_wanted(place)).filter_map(dated).collect();
-            places.sort();
-            let mut outcome = Ok(());
-            for (newer, (time, place)) in places.iter().rev().enumerate() {
-                let is_removed =
-                    place.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(REMOVED.as_bytes()));
-                let locks = [place.clone(), place.join(FILES)].map(|dir| self.dir.lock_dir(&dir));
-                let is_running =
-                    locks.iter().any(|it| matches!(it, Err(e) if e.kind() == io::ErrorKind::WouldBlock));
-                if !is_running && (is_removed || newer >= MAX_PARTIAL || *time < now() as i64 - PARTIAL_TTL) {
-                    outcome = outcome.and(self.remove_tree(place));
-                }
+    /// Calls `each` with the files of a version, as far as its manifest can be read.
+    pub(crate) fn for_each_file(&self, version: u64, mut each: impl FnMut(&Entry, &[u8; 32])) {
+        let Ok(manifest) = self.manifest(&installed(version)) else { return };
+        for entry in manifest::entries(&manifest).map_while(Result::ok) {
+            if let Kind::File { digest, .. } = &entry.kind {
+                each(&entry, digest);
             }
-            outcome
-        };
-        tidy().map_err(failed(&self.path.join(INCOMING)))
-    }
-
-    /// Removes the repository with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.
-    pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, DiskError> {
-        let is_empty = |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
-        let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
-            return Ok(false);
-        };
-        if !(is_empty(VERSIONS) && is_empty(INCOMING)) {
-            return Ok(false);
         }
-        let remove = || {
-            [INCOMING, VERSIONS].iter().try_for_each(|name| self.dir.remove_dir(Path::new(name)))?;
-            state.map_or(Ok(()), |state| {
-                unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(state)))
-            })?;
-            unless(io::ErrorKind::DirectoryNotEmpty, self.vfs.open_dir(parent)?.remove_dir(Path::new(name)))
-        };
-        remove().map(|()| true).map_err(failed(&self.path))
     }
 
-    /// Gives the directory `files` of the repository `hidden` the name `to` beside that repository, and removes the repository.
-    pub(crate) fn extract(&self, hidden: &Path, files: &Path, to: &Path) -> io::Result<()> {
-        self.dir.rename(&hidden.join(files), to, true)?;
-        self.dir.sync_dir(Path::new("")).and_then(|()| self.remove_tree(hidden))
-    }
-
-    fn remove_tree(&self, top: &Path) -> io::Result<()> {
-        let mut open = Vec::new();
-        let mut next = Some(top.to_owned());
-        loop {
-            match next.map(|path| (self.dir.attributes(&path), path)) {
-                Some((Ok(found), path)) if found.kind == EntryKind::Directory => {
-                    if found.mode & 0o700 != 0o700 {
-                        self.dir.set_attributes(&path, 0o700, None)?;
-                    }
-                    open.push((self.dir.list(&path)?, path));
+    /// Returns the digests that the large files of all versions should have, by device and inode. An upload would otherwise read
+    /// the weights of every kept model, because they all have the same size.
+    pub(crate) fn known_digests(&self) -> Result<BTreeMap<(u64, u64), Digest>, DiskError> {
+        let mut known = BTreeMap::new();
+        for version in self.versions()? {
+            self.for_each_file(version, |entry, digest| {
+                if matches!(entry.kind, Kind::File { size: LARGE.., .. })
+                    && let Ok(found) = self.dir.attributes(&installed(version).join(FILES).join(entry.path()))
+                {
+                    known.insert(found.id, Digest(*digest));
                 }
-                Some((found, path)) => {
-                    unless(io::ErrorKind::NotFound, found.and_then(|_| self.dir.remove_file(&path)))?;
-                }
-                None => open.pop().map_or(Ok(()), |(_, dir)| self.dir.remove_dir(&dir))?,
-            }
-            let Some((names, dir)) = open.last_mut() else { return Ok(()) };
-            next = names.next().map(|name| dir.join(name));
+            });
         }
+        Ok(known)
     }
 
     /// Reads a small file of the repository's owner.

@@ -1,25 +1,34 @@
 //! A repository with the link `current`, for one process at a time. All methods block.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
 use octopii_transfer::display_path;
-use octopii_vfs::{DirHandle, EntryKind, LockGuard, Vfs, read_file, write_file_durable};
+use octopii_vfs::{DirHandle, EntryKind, LockGuard, OpenMode, Vfs, read_file, write_file_durable};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::error::{Cause, DiskError, failed};
 use super::manifest::{Depth, summarize};
+use super::removal::Abandoned;
 use super::repository::{FILES, INCOMING, Repository, VERSIONS, installed, unless};
+use super::times::LATEST_TIME;
 use crate::certificates::now;
 
 /// Names the release. Octopii removes versions only from a directory with this file.
 pub const MARKER: &str = "octopii-release";
 const STATE: &str = "state";
+/// File with the version for which the command has last succeeded, once the state no longer names it.
+const GOOD: &str = "good";
 const CURRENT: &str = "current";
 const NEXT: &str = ".octopii-current";
+
+/// A file that a site removes when its disk is full. A switch needs a little space, and the way back must stay open.
+const RESERVE: &str = ".octopii-reserve";
+const RESERVE_BYTES: u64 = 64 << 10;
 
 /// Number of the latest current versions that stay, and the seconds for which every one stays. Programs can still run in them.
 const KEPT: usize = 3;
@@ -29,6 +38,7 @@ const GRACE: u64 = 600;
 pub(crate) struct Site {
     pub(crate) repository: Repository,
     state: Arc<Mutex<State>>,
+    good: Arc<Mutex<Option<u64>>>,
     /// Orders the updates. Readers of `state` do not wait for their syncs.
     updating: Arc<Mutex<()>>,
     _lock: Arc<Option<Box<dyn LockGuard>>>,
@@ -36,7 +46,7 @@ pub(crate) struct Site {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct State {
-    /// Random.
+    /// Random. Each follower process chooses a new one, because machines from one image have the same state.
     pub(crate) id: u64,
     /// Formation of the cluster of the versions, or 0.
     pub(crate) formation: u64,
@@ -48,6 +58,19 @@ pub(crate) struct State {
     pub(crate) unchecked: Option<u64>,
     /// The versions that have been current, the latest last, each with the time of the switch away from it.
     history: Vec<(u64, u64)>,
+}
+
+/// What a site keeps beside its current version and its last good one.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Retention {
+    /// These versions stay, or will arrive.
+    pub(crate) needed: Vec<u64>,
+    /// Stays if the limit allows it.
+    pub(crate) previous: Option<u64>,
+    /// Unfinished copies of this content are no leftovers.
+    pub(crate) unfinished: Vec<Content>,
+    /// Number of all versions. Without it, the recent ones stay.
+    pub(crate) limit: Option<usize>,
 }
 
 /// Returns whether all files of a version are missing. No version is empty.
@@ -91,7 +114,9 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let mut names = repository.dir.list(Path::new("")).map_err(failed(path))?;
                 let is_own = |name: &str| match name.trim_end_matches(".tmp") {
-                    VERSIONS | INCOMING | STATE | CURRENT | NEXT => is_reopened,
+                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE => {
+                        is_reopened
+                    }
                     own => own == MARKER || name == "lost+found",
                 };
                 if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
@@ -106,11 +131,13 @@ impl Site {
         repository.create_layout()?;
         let site = Self {
             state: Arc::new(Mutex::new(repository.load(STATE)?.unwrap_or_default())),
+            good: Arc::new(Mutex::new(repository.load(GOOD)?)),
             updating: Arc::default(),
             repository,
             _lock: Arc::new(lock),
         };
-        site.update(|state| state.id = if state.id == 0 { rand::random() } else { state.id }).map(|()| site)
+        site.fill_reserve();
+        Ok(site)
     }
 
     /// Does not block.
@@ -123,11 +150,30 @@ impl Site {
         let _turn = self.updating.lock();
         let mut state = self.state();
         change(&mut state);
-        if state != self.state() {
-            self.repository.store(STATE, &state)?;
-            *self.state.lock() = state;
+        let before = self.state();
+        if state == before {
+            return Ok(());
         }
+        if let Some(good) =
+            before.announced.filter(|it| state.announced.is_none() && *self.good.lock() != Some(*it))
+        {
+            self.with_reserve(|| self.repository.store(GOOD, &good))?;
+            *self.good.lock() = Some(good);
+        }
+        self.with_reserve(|| self.repository.store(STATE, &state))?;
+        *self.state.lock() = state;
         Ok(())
+    }
+
+    /// Returns the latest version for which the command after the switch has succeeded. A service can still run in it. Does not
+    /// block.
+    pub(crate) fn last_good(&self) -> Option<u64> {
+        self.state().announced.or(*self.good.lock())
+    }
+
+    /// Returns whether the link has recently led to a version. Does not block.
+    pub(crate) fn has_served(&self, version: u64) -> bool {
+        self.state.lock().history.iter().any(|(served, _)| *served == version)
     }
 
     /// Returns the version of the link.
@@ -203,24 +249,67 @@ impl Site {
             }
             dir.sync_dir(Path::new(""))
         };
-        switch().map_err(failed(&self.repository.path.join(CURRENT)))
+        self.with_reserve(|| switch().map_err(failed(&self.repository.path.join(CURRENT))))
     }
 
-    /// Removes the versions that are neither recent nor `wanted`.
-    pub(crate) fn prune(&self, wanted: &[(u64, Content)]) -> Result<(), DiskError> {
+    /// Removes the versions that nobody needs, and the old leftovers.
+    pub(crate) fn prune(&self, retention: &Retention) -> Result<(), DiskError> {
         // A switch can have failed before its sync. A power cut would then bring back a link to a removed version.
         self.repository.dir.sync_dir(Path::new("")).map_err(failed(&self.repository.path))?;
         let mut history = self.state().history;
         let older = history.len().saturating_sub(KEPT);
         history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
-        let recent = history.iter().map(|(version, _)| *version);
-        let kept: Vec<_> =
-            recent.chain(self.current()).chain(wanted.iter().map(|(version, _)| *version)).collect();
-        let others = self.repository.versions()?.into_iter().filter(|version| !kept.contains(version));
-        let cleared =
-            self.repository.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>());
+        let present = self.repository.versions()?;
+        let mut kept: BTreeSet<_> = retention.needed.iter().copied().collect();
+        kept.extend(self.current());
+        kept.extend(self.last_good());
+        let recent = history.iter().rev().map(|(version, _)| *version);
+        for version in retention.previous.into_iter().chain(recent).filter(|it| present.contains(it)) {
+            if retention.limit.is_none_or(|limit| kept.len() < limit) {
+                kept.insert(version);
+            }
+        }
+        let others = present.into_iter().filter(|version| !kept.contains(version));
+        let cleared = self.repository.clear(others, &retention.unfinished);
         // A full disk has room for the state only now.
-        cleared.and(self.update(|state| state.history = history))
+        let updated = self.update(|state| state.history = history);
+        self.fill_reserve();
+        cleared.and(updated)
+    }
+
+    /// Repeats a small `write` that has found the disk full, with the space of the reserve, and then of all unfinished copies.
+    fn with_reserve(&self, write: impl Fn() -> Result<(), DiskError>) -> Result<(), DiskError> {
+        let repository = &self.repository;
+        let is_full =
+            |written: &Result<(), DiskError>| written.as_ref().is_err_and(|it| it.cause == Cause::Full);
+        let mut written = write();
+        if is_full(&written) && repository.dir.remove_file(Path::new(RESERVE)).is_ok() {
+            written = write();
+        }
+        if is_full(&written) {
+            let tidied = repository.tidy(&[], Abandoned::All);
+            tidied.unwrap_or_else(|error| tracing::warn!("cannot remove a leftover: {}", error.message));
+            written = write();
+        }
+        written
+    }
+
+    /// Creates the reserve, unless that would take the last space of the disk.
+    fn fill_reserve(&self) {
+        let Repository { vfs, dir, path, .. } = &self.repository;
+        let reserve = Path::new(RESERVE);
+        let fill = || {
+            if dir.attributes(reserve).is_ok_and(|it| it.len > 0) || vfs.free_space(path)? < 2 * RESERVE_BYTES
+            {
+                return Ok(());
+            }
+            unless(io::ErrorKind::NotFound, dir.remove_file(reserve))?;
+            let file = dir.open(reserve, OpenMode::CreateNew)?;
+            file.allocate(RESERVE_BYTES).and_then(|()| file.set_len(RESERVE_BYTES))
+        };
+        if let Err(error) = fill() {
+            tracing::debug!("{} has no reserve for a full disk: {error}", display_path(path));
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use octopii_raft::ConsensusError;
-use octopii_raft::internal::releases::{Change, check_name};
+use octopii_raft::internal::releases::{Change, Origin, check_name};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 
@@ -13,33 +13,43 @@ use crate::release::exchange::call::{Steps, done, respond};
 use crate::release::exchange::transfers::label;
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::Repository;
-use crate::release::protocol::{CHANGE, READ, Read, View, WORK, Work};
+use crate::release::protocol::{
+    CHANGE, Demand, READ, ROOM, Read, ReleasedView, UPDATE, VIEW, View, WORK, Work,
+};
 use crate::release::requests::READ_WAIT;
 use crate::service::builtins::Builtins;
 use crate::service::{change_status, explain, query_status, require_administrator, status};
 
 impl Replicator {
     pub(crate) fn register(self: &Arc<Self>, router: &mut Builtins) {
-        router.add(READ, Right::Connect, self, async |replicator, context, read: Read| {
-            read.name.iter().try_for_each(|name| context.rights.check_release(name, false))?;
-            let mut view =
-                replicator.view(read).await.map_err(|status| explain(&replicator.consensus, status))?;
-            view.records.retain(|record| context.rights.check_release(&record.name, false).is_ok());
-            Ok(view)
+        router.add(VIEW, Right::Connect, self, async |replicator, context, read: Read| {
+            replicator.view_for(&context, read).await
         });
-        router.add(
-            CHANGE,
-            Right::Connect,
-            self,
-            async |replicator, context, (name, change): (String, Change)| {
-                let change = admit(&context, &name, change)?;
-                replicator.consensus.change_release(&name, change).await.map_err(|error| match error {
-                    // The usual message blames a state machine, which the user of releases does not know.
-                    ConsensusError::Rejected(why) => Status::new(Code::FailedPrecondition, why.reason()),
-                    error => change_status(error),
-                })
-            },
-        );
+        router.add(READ, Right::Connect, self, async |replicator, context, read: Read| {
+            replicator.view_for(&context, read).await.map(ReleasedView::from)
+        });
+        for method in [UPDATE, CHANGE] {
+            router.add(
+                method,
+                Right::Connect,
+                self,
+                async |replicator, context, (name, change): (String, Change)| {
+                    let change = admit(&context, &name, change)?;
+                    replicator.consensus.change_release(&name, change).await.map_err(|error| match error {
+                        // The usual message blames a state machine, which the user of releases does not know.
+                        ConsensusError::Rejected(why) => Status::new(Code::FailedPrecondition, why.reason()),
+                        error => change_status(error),
+                    })
+                },
+            );
+        }
+        router.add(ROOM, Right::Connect, self, async |replicator, context, demand: Demand| {
+            require_publisher(&context, &demand.name)?;
+            match demand.is_for_voters {
+                true => Ok(replicator.shortages_of_voters(&demand).await),
+                false => replicator.own_shortage(&demand).await.map(Vec::from_iter),
+            }
+        });
         let replicator = Arc::clone(self);
         router.require(WORK, Right::Connect).register_server_stream(
             WORK,
@@ -49,7 +59,18 @@ impl Replicator {
         );
     }
 
-    pub(crate) async fn view(&self, Read { name, known, has_followers }: Read) -> Result<View, Status> {
+    /// Returns the part of a view that the caller can read.
+    async fn view_for(&self, context: &Context, read: Read) -> Result<View, Status> {
+        read.name.iter().try_for_each(|name| context.rights.check_release(name, false))?;
+        let mut view = self.view(read).await.map_err(|status| explain(&self.consensus, status))?;
+        let can_read = |name: &str| context.rights.check_release(name, false).is_ok();
+        view.stored.records.retain(|record| can_read(&record.name));
+        view.stored.ledgers.retain(|name, _| can_read(name));
+        view.stored.origins.retain(|name, _| can_read(name));
+        Ok(view)
+    }
+
+    async fn view(&self, Read { name, known, has_followers }: Read) -> Result<View, Status> {
         let consensus = &self.consensus;
         let name = name.as_deref();
         name.map(check_name).transpose().map_err(|why| Status::new(Code::InvalidArgument, why))?;
@@ -71,16 +92,11 @@ impl Replicator {
             _ = self.endpoint.executor().timeout(READ_WAIT, waiting) => {}
         }
         consensus.current_revision().await.map_err(query_status)?;
-        let (_, records) = consensus.stored_releases(name).await.map_err(query_status)?;
-        let followers = match name.filter(|_| has_followers) {
-            Some(name) => consensus.stored_followers(name).await.map_err(query_status)?,
-            None => Vec::new(),
-        };
+        let stored = consensus.stored_details(name, has_followers).await.map_err(query_status)?;
         Ok(View {
             formation: consensus.formation().id.unwrap_or(0),
             members: status(consensus.node_id(), self.endpoint.local_addr(), Some(consensus)).members,
-            records,
-            followers: followers.into_iter().map(|follower| follower.report).collect(),
+            stored,
         })
     }
 
@@ -113,7 +129,7 @@ impl Replicator {
                 if self.transfers.blocking(&repository, is_adopted).await? {
                     return self.change(&name, Change::Hold { version, node }).await.map(|()| done());
                 }
-                let (room, claim) = self.claim_room(&repository, &known.content).await;
+                let (room, claim) = self.claim_room(&known.content).await;
                 let received = self
                     .transfers
                     .receive_upload(
@@ -148,12 +164,18 @@ impl Replicator {
 
 /// Returns the change that a caller can make.
 fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, Status> {
+    if let Change::Begin { content, created } = change {
+        change = Change::Publish { content, created, origin: Origin::default(), needs_ledger: false };
+    }
+    if let Change::Publish { origin, .. } = &mut change {
+        origin.node = context.peer.node_id;
+    }
     match &mut change {
-        Change::Report(report) => {
+        Change::Report(report) | Change::Follow { report, .. } => {
             context.rights.check_release(name, true)?;
             report.node = context.peer.node_id;
         }
-        Change::Hold { .. } | Change::Lack { .. } => {
+        Change::Hold { .. } | Change::Lack { .. } | Change::Leftovers { .. } => {
             return Err(Status::new(Code::PermissionDenied, "only a member itself records what it holds"));
         }
         Change::Pin | Change::Waive(_) => require_administrator(context)?,

@@ -49,7 +49,15 @@ pub(super) async fn start_node(
 
 /// Starts a client. Like a real one, it has another port after each start.
 pub(super) async fn connect(machine: &Machine, identity: &Identity) -> Result<Releases, Box<dyn Error>> {
-    connect_from(machine, identity, PORT + machine.boot() as u16, machine.vfs()).await
+    connect_with(machine, identity, TransferOptions::default()).await
+}
+
+pub(super) async fn connect_with(
+    machine: &Machine,
+    identity: &Identity,
+    options: TransferOptions,
+) -> Result<Releases, Box<dyn Error>> {
+    Ok(client(machine, identity, PORT + machine.boot() as u16).await?.releases_on(machine.vfs(), options))
 }
 
 pub(super) async fn connect_from(
@@ -58,15 +66,17 @@ pub(super) async fn connect_from(
     port: u16,
     vfs: Arc<dyn Vfs>,
 ) -> Result<Releases, Box<dyn Error>> {
+    Ok(client(machine, identity, port).await?.releases_on(vfs, TransferOptions::default()))
+}
+
+async fn client(machine: &Machine, identity: &Identity, port: u16) -> Result<Client, Box<dyn Error>> {
     let options = EndpointOptions {
         socket: Some(machine.bind(port).await?),
         rng_seed: Some(machine.rng_seed(&format!("quic {port}"))),
         ..EndpointOptions::default()
     };
     let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
-    let client =
-        Client::on_endpoint(endpoint, addresses(machine), Duration::from_secs(5), &Settings::default());
-    Ok(client.releases_on(vfs, TransferOptions::default()))
+    Ok(Client::on_endpoint(endpoint, addresses(machine), Duration::from_secs(5), &Settings::default()))
 }
 
 /// Follows the release. The hook takes a while, so that faults interrupt it, and sometimes fails once.

@@ -63,7 +63,7 @@ fn shelf(host: &str) -> &'static Path {
 }
 
 /// Returns the version of a follower's link.
-fn current(disk: &SimDisk) -> Option<u64> {
+pub(super) fn current(disk: &SimDisk) -> Option<u64> {
     let target = PathBuf::from(disk.vfs().open_dir(SITE.as_ref()).ok()?.read_link("current".as_ref()).ok()?);
     Some(target.iter().nth(1).and_then(|name| name.to_str()?.parse().ok()).expect("a link to a version"))
 }

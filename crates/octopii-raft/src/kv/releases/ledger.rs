@@ -1,0 +1,149 @@
+//! What cluster version 5 stores about a release. The bytes of a `Record` and a `Report` are released, so this lies beside them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use octopii_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The state of a release beside its record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    /// The latest rollout. It stays after its end, until an order sets the head or begins another one.
+    pub rollout: Option<Rollout>,
+    /// The latest head for which the command of a follower has succeeded.
+    pub good: Option<u64>,
+    /// Revision of the latest order, if that order ends the commands that followers run for other versions. Otherwise 0.
+    pub interrupted: u64,
+    /// Bytes of abandoned copies and of the remains of old versions, for each member that has some.
+    pub leftovers: BTreeMap<NodeId, u64>,
+}
+
+/// Who has published a version, and why.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// Node id in the certificate of the publisher.
+    pub node: NodeId,
+    /// The publisher's own name for itself.
+    pub publisher: Option<String>,
+    /// Text of the publisher.
+    pub note: Option<String>,
+}
+
+/// How many followers switch at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Batch {
+    /// This number, which must not be 0.
+    Count(u32),
+    /// This share of the followers that run at the start, from 1 to 100. It is rounded down, but at least one.
+    Percent(u8),
+}
+
+/// The options of a rollout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The size of a batch.
+    pub batch: Batch,
+    /// Whether a failure ends the rollout instead of halting it.
+    pub undoes_on_failure: bool,
+}
+
+/// A version on its way to the followers, batch by batch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    /// The revision that has begun it.
+    pub id: u64,
+    /// It becomes the head after the last batch.
+    pub version: u64,
+    /// Number of followers in a batch.
+    pub places: u32,
+    /// See [`Terms::undoes_on_failure`].
+    pub undoes_on_failure: bool,
+    /// Its state.
+    pub state: RolloutState,
+    /// The followers of the current batch that have not confirmed, by node id and follower id.
+    pub turns: BTreeSet<(NodeId, u64)>,
+    /// The failure that has halted or undone it.
+    pub reason: Option<String>,
+    /// The revision that has ended it, or 0.
+    pub ended: u64,
+}
+
+/// The state of a rollout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum RolloutState {
+    /// The followers check the version, or a batch switches.
+    Running,
+    /// A follower has failed. All followers stay where they are until the next order.
+    Halted,
+    /// A follower has failed, and the switched ones return to the current version.
+    Undone,
+    /// An `undo` has ended it, and the switched followers return to the current version.
+    Cancelled,
+    /// Every follower has confirmed, and the version has become the current one.
+    Done,
+}
+
+/// What a follower that takes turns says beside its report.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Id of the rollout that `standing` is about, or 0.
+    pub rollout: u64,
+    /// How far the follower has come in that rollout.
+    pub standing: Standing,
+    /// The latest version for which its command has succeeded.
+    pub good: Option<u64>,
+    /// Bytes of its abandoned copies and of the remains of old versions.
+    pub leftovers: u64,
+}
+
+/// How far a follower has come in a rollout.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// It fetches or checks the version, or runs a command.
+    #[default]
+    Busy,
+    /// It has checked the version, and runs no command.
+    Ready,
+    /// It has switched, and its command has succeeded.
+    Switched,
+    /// It cannot reach the version. Its report has the reason.
+    Failed,
+}
+
+impl Ledger {
+    /// Returns the rollout if it is running or halted.
+    pub fn open_rollout(&self) -> Option<&Rollout> {
+        self.rollout.as_ref().filter(|rollout| rollout.is_open())
+    }
+}
+
+impl Batch {
+    /// Fails unless a batch has room for a follower.
+    #[doc(hidden)]
+    pub fn check(self) -> Result<(), String> {
+        match self {
+            Self::Count(1..) | Self::Percent(1..=100) => Ok(()),
+            _ => Err("a batch is a number from 1, or a share from 1% to 100%".to_owned()),
+        }
+    }
+
+    /// Returns the size of a batch among this number of `machines`.
+    #[doc(hidden)]
+    pub fn places(self, machines: usize) -> u32 {
+        let places = match self {
+            Self::Count(count) => count,
+            Self::Percent(share) => u32::try_from(machines * usize::from(share) / 100).unwrap_or(u32::MAX),
+        };
+        places.max(1)
+    }
+}
+
+impl Rollout {
+    /// Returns whether it is running or halted. Followers then switch only in their turn.
+    pub fn is_open(&self) -> bool {
+        matches!(self.state, RolloutState::Running | RolloutState::Halted)
+    }
+}

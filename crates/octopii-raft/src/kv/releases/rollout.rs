@@ -1,0 +1,103 @@
+//! Decides which followers of a rollout switch next. Every member does that while it applies their reports, so a rollout
+//! needs neither its publisher nor a particular leader.
+//!
+//! A batch begins only when every follower has checked the version and none runs a command. A failed check therefore halts a
+//! rollout before any machine switches, and the commands of an earlier order cannot add to those of a batch.
+
+use std::collections::BTreeSet;
+
+use super::ledger::{Rollout, RolloutState, Standing, Terms};
+use super::{Follower, MAX_TEXT};
+
+/// What a rollout needs next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It waits for followers.
+    Continues,
+    /// It must halt or end, for this reason.
+    Failed(String),
+    /// The head can move.
+    Complete,
+}
+
+impl Rollout {
+    pub(super) fn new(id: u64, version: u64, terms: Terms, followers: &[Follower]) -> Self {
+        let mut rollout = Self {
+            id,
+            version,
+            places: 0,
+            undoes_on_failure: false,
+            state: RolloutState::Running,
+            turns: BTreeSet::new(),
+            reason: None,
+            ended: 0,
+        };
+        rollout.set_terms(terms, followers);
+        rollout
+    }
+
+    pub(super) fn set_terms(&mut self, terms: Terms, followers: &[Follower]) {
+        self.places = terms.batch.places(participants(followers).count());
+        self.undoes_on_failure = terms.undoes_on_failure;
+    }
+
+    /// Frees the places of the followers that have confirmed, and begins the next batch if that is due. A follower that has
+    /// left at this `revision` must be among the `followers`, as a stopped one.
+    pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) -> Verdict {
+        for follower in followers {
+            if self.standing_of(follower) == Standing::Switched {
+                self.turns.remove(&follower.report.key());
+            }
+        }
+        if let Some(reason) = followers.iter().find_map(|follower| self.failure_of(follower)) {
+            return failed(&reason);
+        }
+        // Followers behind a broken network would all switch at once when they return.
+        if revision != self.id && participants(followers).next().is_none() {
+            return failed("all followers have left");
+        }
+        if !self.turns.is_empty() {
+            return Verdict::Continues;
+        }
+        let mut waiting: Vec<_> =
+            participants(followers).filter(|it| self.standing_of(it) != Standing::Switched).collect();
+        if waiting.is_empty() {
+            return Verdict::Complete;
+        }
+        if waiting.iter().all(|it| self.standing_of(it) == Standing::Ready) {
+            // A machine with a failed command is out of service already, so its turn costs nothing.
+            waiting.sort_by_key(|it| (it.report.is_announced, &it.report.label));
+            self.turns = waiting.iter().take(self.places as usize).map(|it| it.report.key()).collect();
+        }
+        Verdict::Continues
+    }
+
+    pub(super) fn end(&mut self, state: RolloutState, revision: u64) {
+        self.state = state;
+        self.ended = revision;
+        self.turns.clear();
+    }
+
+    fn standing_of(&self, follower: &Follower) -> Standing {
+        let progress = follower.progress.filter(|progress| progress.rollout == self.id);
+        progress.map_or(Standing::Busy, |progress| progress.standing)
+    }
+
+    fn failure_of(&self, follower: &Follower) -> Option<String> {
+        let report = &follower.report;
+        if self.standing_of(follower) == Standing::Failed {
+            return Some(format!("{}: {}", report.label, report.error.as_deref().unwrap_or("it has failed")));
+        }
+        let has_died = report.has_stopped && self.turns.contains(&report.key());
+        has_died.then(|| format!("{} has stopped during its turn", report.label))
+    }
+}
+
+/// Returns the running followers that can wait for a turn. Those of 0.1.2 know only the head.
+fn participants(followers: &[Follower]) -> impl Iterator<Item = &Follower> {
+    followers.iter().filter(|it| it.progress.is_some() && !it.report.has_stopped)
+}
+
+fn failed(reason: &str) -> Verdict {
+    Verdict::Failed(reason[..reason.floor_char_boundary(2 * MAX_TEXT)].to_owned())
+}

@@ -1,0 +1,146 @@
+//! The two conversations of a follower with its cluster: it watches the release, and it reports its own state.
+
+use octopii_raft::internal::releases::{Change, Progress, Report};
+use octopii_rpc::{Code, Status};
+use octopii_transfer::display_path;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::orders::Orders;
+use super::{Follow, FollowEvent, RETRY};
+use crate::client::deny_if_revoked;
+use crate::release::exchange::call::is_transient;
+use crate::release::handle::{Known, RENEWAL, Releases};
+use crate::release::local::site::Site;
+use crate::release::protocol::View;
+
+/// What a follower says about itself.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Statement {
+    pub(super) report: Report,
+    pub(super) progress: Progress,
+}
+
+/// The way of one follower to its cluster.
+pub(super) struct Contact<'a> {
+    follow: &'a Follow,
+    /// The handle of the follower, with today's members behind its own nodes. Those can all be replaced while it runs.
+    widened: Mutex<Releases>,
+}
+
+impl Statement {
+    pub(super) fn into_change(self, replaces: Option<u64>) -> Change {
+        Change::Follow { report: self.report, progress: self.progress, replaces }
+    }
+}
+
+impl<'a> Contact<'a> {
+    pub(super) fn new(follow: &'a Follow) -> Self {
+        Self { follow, widened: Mutex::new(follow.releases.clone()) }
+    }
+
+    /// Returns the handle for the next request.
+    pub(super) fn releases(&self) -> Releases {
+        self.widened.lock().clone()
+    }
+
+    /// Passes each state of the release on to the follower with this `id`. Ends only with an error that needs an operator.
+    pub(super) async fn watch(&self, site: &Site, id: u64, orders: &watch::Sender<Option<Orders>>) -> Status {
+        let Follow { releases: own, name, runs_once, on_event, .. } = self.follow;
+        let key = (own.client.endpoint.node_id(), id);
+        let mut failures = 0;
+        loop {
+            let changed = orders.borrow().as_ref().map(|orders| orders.record.changed);
+            // A majority of the nodes must call a client revoked. Members that it cannot reach, as behind a forwarded port, would
+            // prevent that.
+            let releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
+            let (Known { record, ledger }, view) =
+                match releases.read(name, changed, false).await.map_err(deny_if_revoked) {
+                    Ok(read) => read,
+                    Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => return error,
+                    Err(error) => {
+                        failures += 1;
+                        if failures == 2 {
+                            on_event(FollowEvent::Warning(format!(
+                                "the cluster does not answer: {}",
+                                error.message
+                            )));
+                        }
+                        own.client.executor().sleep(RETRY.jittered(failures)).await;
+                        continue;
+                    }
+                };
+            failures = 0;
+            if !record.versions.is_empty()
+                && let Err(error) = self.check_formation(site, view.formation).await
+            {
+                return error;
+            }
+            self.learn_members(&view);
+            let has_turn = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
+            let now = Orders { record, ledger, has_turn };
+            orders.send_if_modified(|latest| latest.replace(now.clone()) != Some(now));
+        }
+    }
+
+    /// Each report also renews the lease of this follower, and repairs the effect of a late copy. The first one `replaces` the
+    /// entry of the process that had the directory before.
+    pub(super) async fn report(
+        &self,
+        mut statements: watch::Receiver<Statement>,
+        mut replaces: Option<u64>,
+    ) -> Status {
+        let Follow { releases, name, on_event, .. } = self.follow;
+        let mut failures = 0;
+        loop {
+            let change = statements.borrow_and_update().clone().into_change(replaces);
+            match self.releases().client.change_release(name, change).await {
+                Ok(_) => {
+                    failures = 0;
+                    replaces = None;
+                }
+                Err(error) if error.code == Code::PermissionDenied => return error,
+                Err(error) => {
+                    failures += 1;
+                    if failures == 2 && !is_transient(&error) {
+                        on_event(FollowEvent::Warning(format!(
+                            "the status lacks this follower: {}",
+                            error.message
+                        )));
+                    }
+                }
+            }
+            let pause = if failures == 0 { RENEWAL } else { RETRY.jittered(failures) };
+            releases.client.executor().timeout(pause, statements.changed()).await;
+        }
+    }
+
+    fn learn_members(&self, view: &View) {
+        let mut widened = self.follow.releases.clone();
+        // A member that follows asks itself.
+        if !widened.client.is_own_node {
+            widened.client.add_members(view);
+        }
+        *self.widened.lock() = widened;
+    }
+
+    /// Another cluster has the same numbers for other versions.
+    async fn check_formation(&self, site: &Site, formation: u64) -> Result<(), Status> {
+        match site.state().formation {
+            own if own == formation => Ok(()),
+            0 => {
+                let record = move |site: &Site| site.update(|it| it.formation = formation);
+                Ok(self.follow.releases.transfers.blocking(site, record).await?)
+            }
+            _ => {
+                let dir = display_path(&self.follow.dir);
+                let message = format!("{dir} has followed another cluster: choose a new directory");
+                Err(Status::new(Code::FailedPrecondition, message))
+            }
+        }
+    }
+}
+
+fn is_fatal(error: &Status) -> bool {
+    !is_transient(error) && error.code != Code::ResourceExhausted
+}

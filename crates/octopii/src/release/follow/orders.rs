@@ -1,0 +1,61 @@
+//! What the cluster wants from one follower.
+
+use octopii_raft::internal::releases::{Ledger, Record, Rollout, RolloutState};
+
+/// The state of the release, as it concerns this follower.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Orders {
+    pub(super) record: Record,
+    pub(super) ledger: Ledger,
+    /// Whether this follower is in the latest batch of an open rollout, and has not confirmed.
+    pub(super) has_turn: bool,
+}
+
+impl Orders {
+    /// Returns the rollout if it is running or halted.
+    pub(super) fn rollout(&self) -> Option<&Rollout> {
+        self.ledger.open_rollout()
+    }
+
+    pub(super) fn rolled_out(&self) -> Option<u64> {
+        self.rollout().map(|rollout| rollout.version)
+    }
+
+    /// Returns the version to which the link should lead. `None` if it should stay where it is.
+    pub(super) fn target(&self, has_link: bool) -> Option<u64> {
+        match self.rollout() {
+            None => self.record.head,
+            Some(rollout) if self.has_turn && rollout.state == RolloutState::Running => Some(rollout.version),
+            Some(_) if has_link => None,
+            Some(_) => self.ledger.good.or(self.record.head),
+        }
+    }
+
+    /// Returns whether the command after a switch can begin for this version. For the version of a rollout, that needs a turn.
+    pub(super) fn permits_command(&self, version: u64) -> bool {
+        match self.ledger.rollout.as_ref().filter(|rollout| rollout.version == version) {
+            Some(rollout) if rollout.is_open() => self.has_turn,
+            Some(_) => self.record.head == Some(version),
+            None => true,
+        }
+    }
+
+    /// Returns whether an order after the revision `known` ends a command that runs for this version.
+    pub(super) fn interrupts(&self, version: u64, known: u64) -> bool {
+        self.ledger.interrupted > known && self.rolled_out().or(self.record.head) != Some(version)
+    }
+
+    /// Returns whether the end of a rollout has set the head. Its followers have switched already.
+    pub(super) fn is_end_of_rollout(&self) -> bool {
+        let rollout = self.ledger.rollout.as_ref();
+        rollout.is_some_and(|it| it.state == RolloutState::Done && it.ended == self.record.moved)
+    }
+
+    /// Returns whether these orders put another version before `version`, for which the `earlier` ones have begun some work.
+    pub(super) fn overtakes(&self, earlier: &Self, version: u64, has_link: bool) -> bool {
+        let target = self.target(has_link);
+        let has_new_target = self.record.moved != earlier.record.moved || target != earlier.target(has_link);
+        let is_urgent = target.or(self.rolled_out()) == Some(version);
+        !self.record.versions.contains_key(&version) || (has_new_target && !is_urgent)
+    }
+}

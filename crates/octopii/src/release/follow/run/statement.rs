@@ -1,0 +1,97 @@
+//! Derives what a follower says about itself from its steps.
+
+use octopii_raft::internal::releases::{Progress, Report, Standing};
+
+use super::Run;
+use crate::release::follow::contact::Statement;
+use crate::release::follow::orders::Orders;
+use crate::release::follow::troubles::{Step, Trouble};
+use crate::release::replicator::shortened;
+
+impl Run<'_> {
+    /// Updates the statement from which the cluster knows the state of this follower. `steps` are those that are left.
+    pub(super) fn update_statement(&self, orders: &Orders, steps: &[(Step, u64)]) {
+        let record = &orders.record;
+        let error = self.error(orders, steps);
+        // An order for the version of the link verifies its files again, so the link alone proves nothing.
+        let switch = self.current.map(|current| (Step::Switch, current));
+        let has_switched_to_head =
+            self.current == record.head && switch.is_some_and(|step| self.done.contains(&step));
+        let is_announced = switch.is_some_and(|step| !self.troubles.contains_key(&step))
+            && self.site.state().announced == self.current;
+        let staged = record.staged.filter(|staged| self.done.contains(&(Step::Stage, *staged)));
+        // Only a result needs the order. Each further report would be an entry of the log.
+        let has_result = (is_announced && has_switched_to_head) || staged.is_some() || error.is_some();
+        let standing = orders.rollout().map(|rollout| (rollout.id, self.standing(rollout.version, steps)));
+        let (rollout, standing) = standing.unwrap_or_default();
+        let progress = Progress { rollout, standing, good: self.site.last_good(), leftovers: self.leftovers };
+        let refused = self.refused_versions(orders).collect();
+        self.statements.send_if_modified(|statement| {
+            let report = Report {
+                current: self.current,
+                is_announced,
+                staged,
+                ordered: if has_result { record.ordered } else { statement.report.ordered },
+                refused,
+                error: error.map(|text| shortened(&text)),
+                ..statement.report.clone()
+            };
+            std::mem::replace(statement, Statement { report, progress }) != *statement
+        });
+    }
+
+    /// Returns how far the follower has come with the `version` of a rollout.
+    fn standing(&self, version: u64, steps: &[(Step, u64)]) -> Standing {
+        if self.reported_troubles().any(|(own, trouble)| own == version && trouble.halts_rollout()) {
+            return Standing::Failed;
+        }
+        // Each of these steps can still lead to a command.
+        let is_pending = |step: &(Step, u64)| {
+            matches!(step.0, Step::Switch | Step::Repair | Step::Exec)
+                && !self.troubles.get(step).is_some_and(Trouble::halts_rollout)
+        };
+        if self.command.is_some()
+            || steps.iter().any(is_pending)
+            || !self.done.contains(&(Step::Stage, version))
+        {
+            return Standing::Busy;
+        }
+        let has_switched = self.current == Some(version) && self.site.state().announced == Some(version);
+        if has_switched { Standing::Switched } else { Standing::Ready }
+    }
+
+    fn error(&self, orders: &Orders, steps: &[(Step, u64)]) -> Option<String> {
+        let rolled_out = self.reported_troubles().find(|(version, _)| orders.rolled_out() == Some(*version));
+        if let Some((version, trouble)) = rolled_out.or_else(|| self.reported_troubles().next()) {
+            return Some(format!("version {version}: {}", trouble.error.message));
+        }
+        if self.is_linked_by_hand && self.target(orders).is_none() {
+            return Some(
+                "somebody else has changed the link current: the next put, use or undo moves it".to_owned(),
+            );
+        }
+        let outdated = self.command.as_ref().filter(|command| command.is_outdated)?.version;
+        let (_, current) = steps.iter().find(|(step, _)| *step == Step::Exec)?;
+        Some(format!(
+            "the command for version {outdated} still runs: `octopii release use {} {current} --interrupt` ends it",
+            self.follow.name
+        ))
+    }
+
+    /// Returns the failing steps with their versions. A prefetch is only an attempt to save time.
+    fn reported_troubles(&self) -> impl Iterator<Item = (u64, &Trouble)> {
+        let reported = self.troubles.iter().filter(|((step, _), _)| *step != Step::Prefetch);
+        reported.map(|((_, version), trouble)| (*version, trouble))
+    }
+
+    /// Returns the versions for which the follower has given a step up.
+    fn refused_versions(&self, orders: &Orders) -> impl Iterator<Item = u64> {
+        let given_up = self.reported_troubles().filter(|(_, trouble)| trouble.retry.is_none());
+        // A refusal of the head stands until its next attempt ends. Another order would otherwise make it the previous version.
+        let is_open = |step| !self.done.contains(&step) && !self.troubles.contains_key(&step);
+        let is_still_refused = |head: &u64| {
+            is_open((Step::Switch, *head)) && self.statements.borrow().report.refused.contains(head)
+        };
+        given_up.map(|(version, _)| version).chain(orders.record.head.filter(is_still_refused))
+    }
+}

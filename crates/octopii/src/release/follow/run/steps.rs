@@ -1,0 +1,224 @@
+//! What a follower does in each step.
+
+use octopii_raft::internal::releases::Content;
+use octopii_rpc::{Code, Status};
+
+use super::Run;
+use crate::release::follow::FollowEvent;
+use crate::release::follow::command::{Command, Ending};
+use crate::release::follow::orders::Orders;
+use crate::release::follow::troubles::{ATTEMPTS, Failure, Setback, Step};
+use crate::release::handle::Releases;
+use crate::release::local::error::DiskError;
+use crate::release::local::manifest::Depth;
+use crate::release::local::removal::whole_size;
+use crate::release::local::site::{Retention, Site, State};
+use crate::release::requests::Wanted;
+
+/// A version that is about to arrive.
+#[derive(Clone, Copy)]
+pub(super) struct Arrival {
+    content: Content,
+    /// Whether even the unfinished copies of other wanted versions give way to it.
+    is_urgent: bool,
+}
+
+impl Run<'_> {
+    pub(super) async fn take(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
+        if step == Step::Exec {
+            let known = orders.record.ordered;
+            self.command =
+                Some(Command::begin(&self.follow.exec, self.installed(version), known, self.orders.clone()));
+            return Ok(());
+        }
+        // Only an order for the head verifies the running version again, because a repair restarts its service.
+        let is_running = self.current == Some(version);
+        if !is_running || (step != Step::Stage && !self.done.contains(&(Step::Repair, version))) {
+            self.prepare(step, version, orders).await?;
+        }
+        match step {
+            Step::Switch => self.switch(version, orders).await?,
+            Step::Repair => self.current = Some(version),
+            Step::Stage if !is_running => {
+                (self.follow.on_event)(FollowEvent::Staged(self.installed(version)))
+            }
+            Step::Stage | Step::Exec | Step::Prefetch => {}
+        }
+        self.done.insert((step, version));
+        Ok(())
+    }
+
+    /// Records the result of the command, if that has ended. Only a success is recorded on the disk.
+    pub(super) async fn end_command(&mut self) -> Result<(), Status> {
+        let Some(ending) = self.command.as_ref().and_then(Command::ending) else { return Ok(()) };
+        let Some(Command { version, is_outdated, .. }) = self.command.take() else { return Ok(()) };
+        let failure = match ending {
+            Ending::Interrupted => {
+                let warning = format!("an order has ended the command for version {version}");
+                (self.follow.on_event)(FollowEvent::Warning(warning));
+                return Ok(());
+            }
+            Ending::Succeeded if is_outdated => return Ok(()),
+            Ending::Succeeded => match self.update(move |state| state.announced = Some(version)).await {
+                Ok(()) => {
+                    (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
+                    self.has_spoken = true;
+                    return Ok(());
+                }
+                Err(error) => Failure { error: error.into(), attempts: ATTEMPTS },
+            },
+            Ending::Failed(why) => {
+                // The first failure halts a rollout. Further attempts would add to the batch that continues it.
+                let is_rolled_out =
+                    self.orders.borrow().as_ref().and_then(Orders::rolled_out) == Some(version);
+                Failure::of_hook("command after the switch", why, if is_rolled_out { 1 } else { ATTEMPTS })
+            }
+        };
+        self.fail(Step::Exec, version, failure)
+    }
+
+    /// Removes the versions that neither the orders nor a running program can need. Leftovers go if the disk lacks room for an
+    /// `arrival`, or if they take more than they leave.
+    pub(super) async fn prune(&mut self, orders: &Orders, arrival: Option<Arrival>) {
+        let retention = self.retention(orders);
+        self.passed.retain(|version| orders.record.versions.contains_key(version));
+        let transfers = self.follow.releases.transfers.clone();
+        let prune = move |site: &Site| {
+            let repository = &site.repository;
+            let pruned = site.prune(&retention);
+            let (wanted, needed) = match arrival {
+                Some(Arrival { content, is_urgent: true }) => (vec![content], whole_size(&content)),
+                Some(Arrival { content, .. }) => (retention.unfinished, whole_size(&content)),
+                None => (retention.unfinished.clone(), repository.leftover_bytes(&retention.unfinished)?),
+            };
+            let tidied = transfers.make_room(repository, &wanted, needed);
+            let present = repository.versions()?;
+            Ok((pruned.and(tidied).err(), repository.leftover_bytes(&wanted)?, present))
+        };
+        let error = match self.follow.releases.transfers.blocking(&self.site, prune).await {
+            Ok((error, leftovers, present)) => {
+                // A version that comes back has lost what its check has prepared.
+                self.passed.retain(|version| present.contains(version));
+                self.leftovers = leftovers;
+                error
+            }
+            Err(error) => Some(error),
+        };
+        if let Some(error) = error.as_ref().filter(|error| self.pruning_error.as_ref() != Some(error)) {
+            (self.follow.on_event)(FollowEvent::Warning(format!("cannot remove an old version: {error}")));
+        }
+        self.pruning_error = error;
+    }
+
+    fn retention(&self, orders: &Orders) -> Retention {
+        let record = &orders.record;
+        let uploads = record.versions.iter().filter(|(_, it)| !it.is_committed && self.follow.keep.is_none());
+        let mut needed: Vec<_> = uploads.map(|(version, _)| *version).collect();
+        needed.extend(
+            [record.head, record.staged, orders.rolled_out(), self.target(orders)].into_iter().flatten(),
+        );
+        let unfinished =
+            needed.iter().filter_map(|version| Some(record.versions.get(version)?.content)).collect();
+        needed.extend(self.command.as_ref().map(|command| command.version));
+        Retention { needed, previous: record.previous, unfinished, limit: self.follow.keep }
+    }
+
+    /// Makes sure that a version is here, verified and checked.
+    async fn prepare(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
+        let content = orders.record.versions[&version].content;
+        let has_version = move |site: &Site| site.repository.has(version);
+        if !self.follow.releases.transfers.blocking(&self.site, has_version).await {
+            let is_urgent = step == Step::Switch || orders.rolled_out() == Some(version);
+            self.prune(orders, Some(Arrival { content, is_urgent })).await;
+        }
+        let obtained = self.unless_overtaken(version, orders, self.obtain(version, content)).await?;
+        let has_new_files = obtained.map_err(Setback::retried)?;
+        if has_new_files {
+            self.forget_hooks(version).await.map_err(Setback::retried)?;
+        }
+        self.check(step, version, orders).await
+    }
+
+    /// Makes both hooks due again. A repair has undone what they have changed, and a service can have read the damaged files.
+    async fn forget_hooks(&mut self, version: u64) -> Result<(), DiskError> {
+        self.passed.remove(&version);
+        let is_served = self.linked == Some(version);
+        let forget = move |state: &mut State| {
+            state.announced.take_if(|announced| *announced == version);
+            if is_served {
+                state.unchecked = Some(version);
+            }
+        };
+        self.update(forget).await
+    }
+
+    /// Runs the check of a version that is to become current, or that was repaired while it was. A refusal is final
+    /// until the next order.
+    async fn check(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
+        let is_repaired = self.site.state().unchecked == Some(version);
+        let is_candidate = self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
+        if (is_repaired || is_candidate) && !self.passed.contains(&version) {
+            let checking = (self.follow.check)(self.installed(version));
+            let checked = self.unless_overtaken(version, orders, checking).await?;
+            checked.map_err(|why| Setback::Failed(Failure::of_hook("check", why, 1)))?;
+            self.passed.insert(version);
+        }
+        if is_repaired {
+            self.update(|state| state.unchecked = None).await.map_err(Setback::retried)?;
+        }
+        Ok(())
+    }
+
+    /// Moves the link to a checked version, if that is still wanted.
+    async fn switch(&mut self, version: u64, orders: &Orders) -> Result<(), Setback> {
+        if self.orders.borrow().as_ref().is_some_and(|now| self.target(now) != Some(version)) {
+            return Err(Setback::Overtaken);
+        }
+        let head_revision = orders.record.moved.max(self.site.state().moved);
+        // The link can have moved even after an error.
+        let switching = move |site: &Site| (site.switch(version, head_revision), site.current());
+        let (switched, linked) = self.follow.releases.transfers.blocking(&self.site, switching).await;
+        self.note_link(linked);
+        switched.map_err(Setback::retried)?;
+        self.is_linked_by_hand = false;
+        self.done.insert((Step::Repair, version));
+        // A follower that starts at the right version runs no command, but names its version too.
+        if !self.has_spoken && self.site.state().announced == linked {
+            (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
+        }
+        self.has_spoken = true;
+        Ok(())
+    }
+
+    /// Returns whether the version has needed a transfer.
+    async fn obtain(&self, version: u64, content: Content) -> Result<bool, Status> {
+        let Releases { client, transfers, on_progress, .. } = self.contact.releases();
+        let repository = &self.site.repository;
+        let name = &self.follow.name;
+        let on_progress = on_progress.as_ref();
+        let wanted =
+            Wanted { repository, name, version, content, depth: Depth::Quick, room: u64::MAX, on_progress };
+        Box::pin(client.obtain(&transfers, wanted)).await.map_err(|mut error| {
+            if error.code == Code::ResourceExhausted && self.follow.keep.is_none() {
+                error.message += ", or let the follower keep fewer versions with --keep";
+            }
+            error
+        })
+    }
+
+    /// Drops `work` for a version when that has ended, or when a new order has put another one first.
+    async fn unless_overtaken<T>(
+        &self,
+        version: u64,
+        orders: &Orders,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Setback> {
+        let is_overtaken = |now: &Orders| now.overtakes(orders, version, self.linked.is_some());
+        let mut latest = self.orders.clone();
+        tokio::select! {
+            biased;
+            _ = latest.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => Err(Setback::Overtaken),
+            outcome = work => Ok(outcome),
+        }
+    }
+}

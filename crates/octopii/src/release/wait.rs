@@ -1,0 +1,215 @@
+//! Waits for the result of an order, from the reports of the followers.
+
+use std::time::Duration;
+
+use octopii_raft::internal::releases::{Follower, Record, Report, Rollout, RolloutState, Standing};
+use octopii_rpc::{Code, Status};
+
+use super::handle::{Known, Releases};
+use crate::release::exchange::call::is_transient;
+
+/// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error names.
+const POLL: Duration = Duration::from_millis(100);
+const MAX_NAMED: usize = 100;
+
+/// Why a wait has not succeeded.
+#[derive(Debug)]
+struct Unmet {
+    error: Status,
+    /// Whether waiting longer is useless.
+    is_final: bool,
+}
+
+impl Releases {
+    /// Waits until every follower has switched to the current `version` and has run its hook, or has checked the staged one.
+    /// Returns their number, which is at least one. For the version of a rollout, it first waits for the last batch.
+    ///
+    /// Fails with `FailedPrecondition` after `limit`, or when all others have given the version up. The message names them. It
+    /// also fails when the rollout halts, or when its followers have gone back.
+    pub async fn wait(&self, name: &str, version: u64, limit: Duration) -> Result<usize, Status> {
+        self.wait_expecting(name, version, limit, 1).await
+    }
+
+    /// Like [`wait`](Self::wait), but at least this number of `followers` must confirm. One that is down drops out of the status
+    /// after 30 s, and `wait` alone would not miss it.
+    pub async fn wait_expecting(
+        &self,
+        name: &str,
+        version: u64,
+        limit: Duration,
+        followers: usize,
+    ) -> Result<usize, Status> {
+        let executor = self.client.executor();
+        let end = self.client.executor().deadline(limit);
+        loop {
+            let is_late = executor.now() >= end;
+            match self.read(name, None, true).await {
+                Ok((known, view)) => match judge(&known, version, &view.stored.followers, followers) {
+                    Ok(()) => return Ok(view.stored.followers.len()),
+                    Err(Unmet { error, is_final }) if is_final || is_late => return Err(error),
+                    Err(_) => {}
+                },
+                Err(error) if is_late || !is_transient(&error) => {
+                    let message = format!("the state of the followers is unknown: {}", error.message);
+                    return Err(Status::new(
+                        if is_transient(&error) { Code::Unknown } else { error.code },
+                        message,
+                    ));
+                }
+                Err(_) => {}
+            }
+            if let Some(error) = executor.timeout(POLL, self.ended()).await {
+                return Err(error);
+            }
+        }
+    }
+}
+
+/// Fails unless all followers, and at least the `expected` number, have reached a version.
+fn judge(known: &Known, version: u64, followers: &[Follower], expected: usize) -> Result<(), Unmet> {
+    let record = &known.record;
+    let name = &record.name;
+    let is_head = record.head == Some(version);
+    // A later order for the same version has another result than its rollout.
+    let latest = known.ledger.rollout.as_ref().filter(|it| it.is_open() || it.ended == record.ordered);
+    match latest.filter(|rollout| rollout.version == version) {
+        Some(rollout) if rollout.state == RolloutState::Done => {}
+        Some(rollout) if rollout.state == RolloutState::Cancelled && is_head => {}
+        Some(rollout) => return Err(judge_rollout(record, rollout, followers)),
+        None => {}
+    }
+    let replaced = match known.ledger.open_rollout() {
+        Some(other) if is_head => {
+            Some(format!("is being replaced by the rollout of version {}", other.version))
+        }
+        _ if is_head || record.staged == Some(version) => None,
+        _ => Some("is neither current nor staged any more".to_owned()),
+    };
+    if let Some(replaced) = replaced {
+        let error = Status::new(Code::Aborted, format!("version {version} of {name} {replaced}"));
+        return Err(Unmet { error, is_final: true });
+    }
+    let others = lagging(record, version, followers);
+    let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&version);
+    let (state, verb) = if is_head { ("current", "switched to") } else { ("staged", "checked") };
+    let problem = match (others.len(), followers.len()) {
+        (0, 0) => "no follower runs: start `octopii release follow`".to_owned(),
+        (0, all) if all >= expected => return Ok(()),
+        (0, all) => format!(
+            "only {all} of the {expected} expected followers run: `octopii release status {name}` lists them"
+        ),
+        (some, all) => {
+            format!("{some} of {all} followers have not {verb} it: {}", describe(record, version, &others))
+        }
+    };
+    let is_final = !others.is_empty() && others.iter().all(has_given_up);
+    Err(unmet(format!("version {version} of {name} is {state}, but {problem}"), is_final))
+}
+
+/// Describes a rollout that has not made its version the current one.
+fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> Unmet {
+    let Rollout { version, reason, .. } = rollout;
+    let name = &record.name;
+    let subject = format!("the rollout of version {version} of {name}");
+    let reason = reason.as_ref().map_or(String::new(), |reason| format!(" ({reason})"));
+    match rollout.state {
+        RolloutState::Running => unmet(format!("{subject} goes on: {}", progress(rollout, followers)), false),
+        RolloutState::Halted => {
+            let advice = format!(
+                "`octopii release undo {name}` takes the switched followers back, and `octopii release use {name} \
+                 {version} --batch {}` continues",
+                rollout.places
+            );
+            unmet(format!("{subject} has halted{reason}: {advice}"), true)
+        }
+        state => {
+            let end = if state == RolloutState::Cancelled { "was cancelled" } else { "has failed" };
+            let Some(head) = record.head else {
+                return unmet(
+                    format!("{subject} {end}{reason}, and there is no version to go back to"),
+                    true,
+                );
+            };
+            let away = lagging(record, head, followers);
+            let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&head);
+            let result = match away.is_empty() {
+                true => format!("all followers are back at version {head}"),
+                false => format!("these are not back at version {head}: {}", describe(record, head, &away)),
+            };
+            unmet(format!("{subject} {end}{reason}, and {result}"), away.iter().all(has_given_up))
+        }
+    }
+}
+
+/// Says how far a running rollout has come, and what it waits for.
+fn progress(rollout: &Rollout, followers: &[Follower]) -> String {
+    let standing = |follower: &Follower| {
+        let progress = follower.progress?;
+        Some(if progress.rollout == rollout.id { progress.standing } else { Standing::Busy })
+    };
+    let switched = followers.iter().filter(|it| standing(it) == Some(Standing::Switched)).count();
+    let is_awaited = |it: &&Follower| match rollout.turns.is_empty() {
+        true => standing(it) == Some(Standing::Busy),
+        false => rollout.turns.contains(&it.report.key()),
+    };
+    let name = |Follower { report, .. }: &Follower| match &report.error {
+        Some(error) => format!("{} ({error})", report.label),
+        None => report.label.clone(),
+    };
+    let awaited: Vec<_> = followers.iter().filter(is_awaited).take(MAX_NAMED).map(name).collect();
+    let what = if rollout.turns.is_empty() { "check" } else { "command" };
+    format!(
+        "{switched} of {} followers have switched, and it waits for the {what} of {}",
+        followers.len(),
+        awaited.join(", ")
+    )
+}
+
+/// Returns the followers that have not confirmed the current or staged `version` since the latest order, by their labels.
+fn lagging<'a>(record: &Record, version: u64, followers: &'a [Follower]) -> Vec<&'a Report> {
+    let has_reached = |it: &Report| match record.head == Some(version) {
+        // An earlier report can come from a restored backup, or precede a switch to another version.
+        _ if it.ordered < record.ordered => false,
+        true => it.current == Some(version) && it.is_announced,
+        false => it.staged == Some(version),
+    };
+    let mut others: Vec<_> = followers.iter().map(|it| &it.report).filter(|it| !has_reached(it)).collect();
+    others.sort_by_key(|it| &it.label);
+    others
+}
+
+fn describe(record: &Record, version: u64, lagging: &[&Report]) -> String {
+    let describe =
+        |Report { label, current, error, ordered, is_announced, .. }: &Report| match (error, current) {
+            (Some(error), _) => format!("{label} ({error})"),
+            (None, _) if *ordered < record.ordered && *current == Some(version) && *is_announced => {
+                format!("{label} (has not answered)")
+            }
+            (None, Some(current)) if *current == version => format!("{label} (runs its command)"),
+            (None, Some(current)) => format!("{label} (at version {current})"),
+            (None, None) => format!("{label} (has no version)"),
+        };
+    lagging.iter().take(MAX_NAMED).map(|it| describe(it)).collect::<Vec<_>>().join(", ")
+}
+
+fn unmet(message: String, is_final: bool) -> Unmet {
+    Unmet { error: Status::new(Code::FailedPrecondition, message), is_final }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_from_before_the_order_proves_no_switch() {
+        let record = Record { head: Some(9), ordered: 50, ..Record::default() };
+        let known = Known { record, ..Known::default() };
+        let follower = |ordered| {
+            let report = Report { current: Some(9), is_announced: true, ordered, ..Report::default() };
+            Follower { lease: 1, report, progress: None }
+        };
+        let Unmet { error, is_final } = judge(&known, 9, &[follower(12)], 1).unwrap_err();
+        assert!(error.message.contains("has not answered") && !is_final, "{error}");
+        judge(&known, 9, &[follower(50)], 1).unwrap();
+    }
+}
