@@ -206,7 +206,7 @@ fn a_rollout_halts_shows_in_the_status_and_is_undone() {
     build(&home, "");
     failed(&run("release put site build --batch 50% --note oops --wait 60s"), 1, "has halted (web1: ");
     let status = succeeded(&run("release status site"));
-    for text in ["has halted", "halted by web1", "waits for its turn", "ci@", "oops"] {
+    for text in ["has halted", "cause: web1", "waits for its turn", "ci@", "oops"] {
         assert!(status.contains(text), "{status}");
     }
     let status = first(&run("release status site --json"));
@@ -238,9 +238,9 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     build(&home, "web2");
     failed(&send(&[]), 1, "1 of 3 hosts failed, so 1 have not switched");
     assert_eq!(pages(), ["web2", "web2", "one"]);
-    build(&home, "web1");
+    // The host that the earlier command has switched goes back too.
     failed(&send(&["--undo-on-failure"]), 1, "all have their earlier version");
-    assert_eq!(pages(), ["web2", "web2", "one"]);
+    assert_eq!(pages(), ["one"; 3]);
 
     fs::remove_file(home.path().join("build/page")).unwrap();
     fs::write(home.path().join("outside"), "two").unwrap();

@@ -31,8 +31,8 @@ use crate::release::local::source::{Selection, UnsafeLinks};
 const LOOK: &str = "release.look";
 /// A version, its content, and whether to switch to it instead of receiving it → steps.
 const WORK: &str = "release.work";
-/// Nothing → an optional [`WayBack`].
-const WAY_BACK: &str = "release.way_back";
+/// Nothing → up to two [`WayBack`]s, the latest first.
+const WAYS_BACK: &str = "release.ways_back";
 
 /// The name of every release without a cluster. No release of a cluster can have it.
 const NAME: &str = "send --release";
@@ -47,7 +47,7 @@ struct Found {
     equal: Option<u64>,
 }
 
-/// The version of a host for which its command has last succeeded.
+/// A version of a host for which its command has succeeded.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct WayBack {
     /// Its number on that host.
@@ -79,7 +79,7 @@ where
     let other = Arc::clone(&host);
     router.register(LOOK, move |context, content| Arc::clone(&other).look(context, content).boxed());
     let other = Arc::clone(&host);
-    router.register(WAY_BACK, move |context, (): ()| Arc::clone(&other).way_back(context).boxed());
+    router.register(WAYS_BACK, move |context, (): ()| Arc::clone(&other).ways_back(context).boxed());
     router.register_server_stream(WORK, move |context, work| Arc::clone(&host).work(context, work).boxed());
     router
 }
@@ -181,15 +181,24 @@ impl Host {
         Ok(())
     }
 
-    async fn way_back(self: Arc<Self>, context: Context) -> Result<Option<WayBack>, Status> {
+    async fn ways_back(self: Arc<Self>, context: Context) -> Result<Vec<WayBack>, Status> {
         let (transfers, site) = self.open(&context).await?;
         let find = |site: &Site| {
-            let version = site.last_good().or_else(|| site.current())?;
-            let content =
-                site.repository.manifest(&installed(version)).and_then(|manifest| summarize(&manifest));
-            Some(WayBack { version, content: content.ok()? })
+            let describe = |version| {
+                let manifest = site.repository.manifest(&installed(version)).ok()?;
+                Some(WayBack { version, content: summarize(&manifest).ok()? })
+            };
+            let latest = site.last_good().or_else(|| site.current());
+            latest.into_iter().chain(site.good_before()).map_while(describe).collect()
         };
         Ok(transfers.blocking(site, find).await)
+    }
+}
+
+impl WayBack {
+    /// Returns whether both have the same files. Their hosts can have different numbers for them.
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        self.content == other.content
     }
 }
 
@@ -281,9 +290,9 @@ impl Sender {
         self.switch_to(host, version, self.upload.content).await
     }
 
-    /// Returns the last good version of a host, if it has one.
-    pub async fn way_back(&self, host: SocketAddr) -> Result<Option<WayBack>, Status> {
-        self.node.rpc().call(host, WAY_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error.code {
+    /// Returns the last good version of a host and the one before it, as far as it has them.
+    pub async fn ways_back(&self, host: SocketAddr) -> Result<Vec<WayBack>, Status> {
+        self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error.code {
             Code::Unimplemented => {
                 Status::new(error.code, "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade it")
             }

@@ -224,7 +224,7 @@ impl Follow {
         let site = self.open_site(is_reopened).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.repository.path)));
         let own_id = last.as_ref().map(|last| last.borrow().report.id);
-        let (id, replaces) = self.take_id(&site, &label, own_id).await;
+        let (id, replaces) = self.take_id(&site, own_id).await;
         // A first report without the version would let the cluster remove it.
         let (current, linked) = transfers
             .blocking(&site, move |site| site.resume(is_reopened).map(|it| (it, site.current())))
@@ -249,13 +249,14 @@ impl Follow {
     /// Returns the id of this process, which is `own` or a new one, and the id of the process that had the site before.
     ///
     /// Nothing on a disk tells the machines from one image apart. The site keeps the id only so that the next process can take
-    /// this one out of the status. It is mixed with the label, so a machine under another name leaves its original alone.
-    async fn take_id(&self, site: &Site, label: &str, own: Option<u64>) -> (u64, Option<u64>) {
-        let mark = short_digest(&Digest::of(label.as_bytes()).0);
+    /// this one out of the status. It is mixed with the instance of the directory, so a clone gets an id that nobody has, and
+    /// leaves its original alone.
+    async fn take_id(&self, site: &Site, own: Option<u64>) -> (u64, Option<u64>) {
+        let instance = self.releases.transfers.blocking(site, Site::instance).await;
+        let mark = short_digest(&Digest::of(&instance).0);
         let id = own.unwrap_or_else(rand::random);
         let earlier = Some(site.state().id).filter(|stored| *stored != 0).map(|stored| mark ^ stored);
         let store = move |site: &Site| site.update(|state| state.id = mark ^ id);
-        // A follower on a full disk must still start.
         if !self.runs_once
             && let Err(error) = self.releases.transfers.blocking(site, store).await
         {

@@ -155,10 +155,14 @@ impl Put {
             .blocking(&releases.transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude, links))
             .await?;
         let Content { files, bytes, .. } = content;
-        let warnings = survey.warnings();
+        let mut warnings = survey.warnings();
         let (known, view) = releases.read(&name, None, false).await?;
         if let Some(version) = equal_version(&known, &view, &content) {
             let staged = intent.is_staged && known.record.head != Some(version);
+            let stored = view.stored.origins.get(&name).and_then(|origins| origins.get(&version));
+            if origin.note.is_some() && stored.is_none_or(|stored| stored.note != origin.note) {
+                warnings.push(format!("version {version} has this content already, and keeps its own note"));
+            }
             releases.order(known, version, intent).await?;
             return Ok(Published { version, is_new: false, staged, files, bytes, sent_bytes: 0, warnings });
         }

@@ -133,7 +133,7 @@ fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> 
             let away = lagging(record, head, followers);
             let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&head);
             let result = match away.is_empty() {
-                true => format!("all followers are back at version {head}"),
+                true => format!("all running followers are back at version {head}"),
                 false => format!("these are not back at version {head}: {}", describe(record, head, &away)),
             };
             unmet(format!("{subject} {end}{reason}, and {result}"), away.iter().all(has_given_up))

@@ -81,13 +81,13 @@ fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
         RolloutState::Running => vec![progress],
         RolloutState::Halted => vec![
             progress,
-            format!("halted by {reason}"),
+            format!("cause: {reason}"),
             format!(
                 "`octopii release undo {name}` goes back, and `octopii release use {name} {version} --batch {}` continues",
                 rollout.batch()
             ),
         ],
-        RolloutState::Undone => vec![format!("the rollout of {version} was undone by {reason}")],
+        RolloutState::Undone => vec![format!("the rollout of {version} was undone: {reason}")],
         RolloutState::Cancelled => vec![format!("the rollout of {version} was cancelled")],
         _ => Vec::new(),
     }

@@ -27,7 +27,7 @@ struct Host {
     version: u64,
     sent_bytes: u64,
     /// Known only with `--undo-on-failure`.
-    way_back: Option<WayBack>,
+    ways_back: Vec<WayBack>,
 }
 
 /// The second half of the command.
@@ -86,10 +86,29 @@ async fn prepare(
     let describe = async |peer: &(String, SocketAddr), upload: Result<(u64, u64), Status>| {
         let (label, addr) = peer.clone();
         let (version, sent_bytes) = upload?;
-        let way_back = if needs_way_back { sender.way_back(addr).await? } else { None };
-        Ok(Host { label, addr, version, sent_bytes, way_back })
+        let ways_back = if needs_way_back { sender.ways_back(addr).await? } else { Vec::new() };
+        Ok(Host { label, addr, version, sent_bytes, ways_back })
     };
     join_all(peers.iter().zip(uploads).map(|(peer, upload)| describe(peer, upload))).await
+}
+
+impl Host {
+    /// Returns the last good version before this command, if that is another one than the new version.
+    fn own_way_back(&self) -> Option<WayBack> {
+        self.ways_back.first().copied().filter(|way| way.version != self.version)
+    }
+
+    /// A host that an earlier command has switched goes back only together with another one of `all`. It can have run the version
+    /// for weeks, and a new host that fails must not take it away.
+    fn way_back(&self, all: &[Self]) -> Result<WayBack, String> {
+        let is_shared =
+            |way: &&WayBack| all.iter().filter_map(Self::own_way_back).any(|it| it.has_content_of(way));
+        match self.own_way_back().or_else(|| self.ways_back.iter().skip(1).find(is_shared).copied()) {
+            Some(way) => Ok(way),
+            None if self.ways_back.is_empty() => Err("it has no earlier version to go back to".to_owned()),
+            None => Err("it stays, because it had this version before the command".to_owned()),
+        }
+    }
 }
 
 impl Switch<'_> {
@@ -149,8 +168,7 @@ impl Switch<'_> {
     async fn take_back(&mut self, hosts: &[Host]) -> Result<String, Failure> {
         let sender = self.sender;
         let go_back = async |host: &Host| {
-            let way = host.way_back.filter(|way| way.version != host.version);
-            let way = way.ok_or_else(|| "it has no earlier version to go back to".to_owned())?;
+            let way = host.way_back(hosts)?;
             sender
                 .go_back(host.addr, way)
                 .await

@@ -229,7 +229,7 @@ function releaseItem({ name, current, versions, without_majority, missing, follo
     element("span", { class: "name" }, name),
     ...facts.filter(([isShown]) => isShown).flatMap(([, text, kind]) => [" · ", element("span", { class: kind }, text)]),
     ...(publisher ? [element("p", { class: "muted" }, "Published by ", element("bdi", {}, publisher), ...(note ? [": ", element("bdi", {}, note)] : []))] : []),
-    ...(rollout?.reason ? [element("p", { class: "muted" }, "Stopped by ", element("bdi", {}, rollout.reason))] : []),
+    ...(rollout?.reason ? [element("p", { class: "muted" }, "Cause: ", element("bdi", {}, rollout.reason))] : []),
     ...errors.map(([label, error]) => element("p", { class: "muted" }, element("bdi", {}, label), ": ", element("bdi", {}, error))));
 }
 

@@ -134,6 +134,8 @@ impl Release {
         revision: u64,
     ) -> Result<(), Rejected> {
         terms.batch.check().map_err(Rejected::new)?;
+        // Otherwise, a wait would take the checks of the staged version for the success of a rollout that was replaced.
+        self.record.staged.take_if(|staged| *staged == version);
         let is_running = self.is_rolling_out();
         match &mut self.ledger.rollout {
             // A repeated command must not forget who has a turn.

@@ -22,11 +22,11 @@ impl Orders {
     }
 
     /// Returns the version to which the link should lead. `None` if it should stay where it is.
-    pub(super) fn target(&self, has_link: bool) -> Option<u64> {
+    pub(super) fn target(&self, keeps_link: bool) -> Option<u64> {
         match self.rollout() {
             None => self.record.head,
             Some(rollout) if self.has_turn && rollout.state == RolloutState::Running => Some(rollout.version),
-            Some(_) if has_link => None,
+            Some(_) if keeps_link => None,
             Some(_) => self.ledger.good.or(self.record.head),
         }
     }
@@ -45,16 +45,28 @@ impl Orders {
         self.ledger.interrupted > known && self.rolled_out().or(self.record.head) != Some(version)
     }
 
+    /// Returns whether the latest order is an `undo` that has ended a rollout.
+    pub(super) fn is_cancellation(&self) -> bool {
+        let rollout = self.ledger.rollout.as_ref();
+        rollout.is_some_and(|it| it.state == RolloutState::Cancelled && it.ended == self.record.ordered)
+    }
+
     /// Returns whether the end of a rollout has set the head. Its followers have switched already.
-    pub(super) fn is_end_of_rollout(&self) -> bool {
+    pub(super) fn is_head_of_rollout(&self) -> bool {
         let rollout = self.ledger.rollout.as_ref();
         rollout.is_some_and(|it| it.state == RolloutState::Done && it.ended == self.record.moved)
     }
 
+    pub(super) fn is_rolling_out(&self) -> bool {
+        self.rollout().is_some_and(|rollout| rollout.state == RolloutState::Running)
+    }
+
     /// Returns whether these orders put another version before `version`, for which the `earlier` ones have begun some work.
-    pub(super) fn overtakes(&self, earlier: &Self, version: u64, has_link: bool) -> bool {
-        let target = self.target(has_link);
-        let has_new_target = self.record.moved != earlier.record.moved || target != earlier.target(has_link);
+    pub(super) fn overtakes(&self, earlier: &Self, version: u64, keeps_link: bool) -> bool {
+        let target = self.target(keeps_link);
+        let has_new_target = self.record.moved != earlier.record.moved
+            || target != earlier.target(keeps_link)
+            || self.rolled_out() != earlier.rolled_out();
         let is_urgent = target.or(self.rolled_out()) == Some(version);
         !self.record.versions.contains_key(&version) || (has_new_target && !is_urgent)
     }

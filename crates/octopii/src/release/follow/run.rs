@@ -10,6 +10,7 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,6 +27,9 @@ use crate::release::local::site::{Site, State};
 
 /// Interval in which an idle follower looks at its link.
 const LINK_CHECK: Duration = Duration::from_secs(5);
+
+/// Time for which a follower waits for its orders, before it runs a command that is due from an earlier process.
+const FIRST_CONTACT: Duration = Duration::from_secs(2);
 
 /// The state of a running follower.
 pub(super) struct Run<'a> {
@@ -100,6 +104,8 @@ impl<'a> Run<'a> {
     /// Returns `None` if the directory is gone.
     pub(super) async fn run(mut self) -> Result<Option<Installed>, Status> {
         let executor = self.follow.releases.client.executor();
+        // A command that is still due can be for a version that the cluster has withdrawn since.
+        executor.timeout(FIRST_CONTACT, self.orders.wait_for(Option::is_some).map(drop)).await;
         loop {
             self.end_command().await?;
             if !self.follow.runs_once && !self.look_at_site().await {
@@ -112,6 +118,8 @@ impl<'a> Run<'a> {
 
             let due_at = |step: &(Step, u64)| match self.troubles.get(step) {
                 _ if !self.can_begin(*step) => None,
+                // Each attempt of a command that hangs would delay the rollout of its fix.
+                Some(_) if step.0 == Step::Exec && orders.is_rolling_out() => None,
                 Some(trouble) => trouble.retry,
                 None => Some(executor.now()),
             };
@@ -189,7 +197,7 @@ impl<'a> Run<'a> {
             Some(before) if before == now => return Ok(orders),
             // The hook can have run before the first contact, and those attempts count.
             None => {}
-            Some(before) if before.moved != now.moved && !orders.is_end_of_rollout() => {
+            Some(before) if before.moved != now.moved && !orders.is_head_of_rollout() => {
                 self.done.clear();
                 self.troubles.clear();
                 self.is_linked_by_hand = false;
@@ -198,6 +206,7 @@ impl<'a> Run<'a> {
             Some(_) => {
                 self.done.retain(|(step, _)| *step == Step::Repair);
                 self.troubles.retain(|(step, _), _| matches!(step, Step::Repair | Step::Exec));
+                self.is_linked_by_hand &= !orders.is_cancellation();
             }
         }
         self.begin_order(&orders)?;
@@ -268,9 +277,14 @@ impl<'a> Run<'a> {
 
     /// Returns the version to which the link should lead now.
     fn target(&self, orders: &Orders) -> Option<u64> {
-        let target = orders.target(self.linked.is_some())?;
+        let target = orders.target(self.keeps_link(orders))?;
         let is_ordered = !self.is_linked_by_hand || orders.has_turn || self.linked == Some(target);
         is_ordered.then_some(target)
+    }
+
+    /// Returns whether the link stays during a rollout. A follower that runs once gets no turn, so it must not stay behind.
+    fn keeps_link(&self, orders: &Orders) -> bool {
+        self.linked.is_some() && (!self.follow.runs_once || self.linked == orders.rolled_out())
     }
 
     /// Returns whether a step need not wait for the running command. That can be a migration, so only the way back is open.

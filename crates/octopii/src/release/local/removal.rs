@@ -82,8 +82,8 @@ impl Repository {
         for Leftover { place, modified, is_rest } in self.leftovers(wanted)? {
             let is_old = newer_copies >= MAX_PARTIAL || modified < now() as i64 - PARTIAL_TTL;
             newer_copies += usize::from(!is_rest);
-            if (is_rest || is_old || abandoned == Abandoned::All) && !self.is_receiving(&place) {
-                outcome = outcome.and(self.remove_tree(&place));
+            if is_rest || is_old || abandoned == Abandoned::All {
+                outcome = outcome.and(self.remove_leftover(&place));
             }
         }
         outcome
@@ -130,10 +130,12 @@ impl Repository {
         Ok(leftovers)
     }
 
-    fn is_receiving(&self, place: &Path) -> bool {
-        let is_locked =
-            |dir: &Path| self.dir.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
-        is_locked(place) || is_locked(&place.join(FILES))
+    /// Removes a leftover, unless a transfer has it. The locks keep a new transfer from counting on files that are about to go.
+    fn remove_leftover(&self, place: &Path) -> Result<(), DiskError> {
+        let locks = [place, &place.join(FILES)].map(|dir| self.dir.lock_dir(dir));
+        let is_receiving =
+            locks.iter().any(|it| matches!(it, Err(e) if e.kind() == io::ErrorKind::WouldBlock));
+        if is_receiving { Ok(()) } else { self.remove_tree(place) }
     }
 
     /// Removes the repository with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
@@ -23,8 +23,12 @@ pub const MARKER: &str = "octopii-release";
 const STATE: &str = "state";
 /// File with the version for which the command has last succeeded, once the state no longer names it.
 const GOOD: &str = "good";
+/// Empty file which says that a full disk has kept changes out of the state.
+const UNSAVED: &str = ".octopii-unsaved";
 const CURRENT: &str = "current";
 const NEXT: &str = ".octopii-current";
+
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// A file that a site removes when its disk is full. A switch needs a little space, and the way back must stay open.
 const RESERVE: &str = ".octopii-reserve";
@@ -39,8 +43,8 @@ pub(crate) struct Site {
     pub(crate) repository: Repository,
     state: Arc<Mutex<State>>,
     good: Arc<Mutex<Option<u64>>>,
-    /// Orders the updates. Readers of `state` do not wait for their syncs.
-    updating: Arc<Mutex<()>>,
+    /// Orders the updates, and says whether the disk lacks one. Readers of `state` do not wait for their syncs.
+    updating: Arc<Mutex<bool>>,
     _lock: Arc<Option<Box<dyn LockGuard>>>,
 }
 
@@ -71,6 +75,11 @@ pub(crate) struct Retention {
     pub(crate) unfinished: Vec<Content>,
     /// Number of all versions. Without it, the recent ones stay.
     pub(crate) limit: Option<usize>,
+}
+
+/// Returns the version that a path below the site lies in.
+fn version_in(path: &Path) -> Option<u64> {
+    path.strip_prefix(VERSIONS).ok()?.iter().next()?.to_str()?.parse().ok()
 }
 
 /// Returns whether all files of a version are missing. No version is empty.
@@ -114,7 +123,7 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let mut names = repository.dir.list(Path::new("")).map_err(failed(path))?;
                 let is_own = |name: &str| match name.trim_end_matches(".tmp") {
-                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE => {
+                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE | UNSAVED => {
                         is_reopened
                     }
                     own => own == MARKER || name == "lost+found",
@@ -129,10 +138,16 @@ impl Site {
             Err(e) => return Err(failed(&marker)(e)),
         }
         repository.create_layout()?;
+        let mut state: State = repository.load(STATE)?.unwrap_or_default();
+        let mut good = repository.load(GOOD)?;
+        let is_unsaved = repository.dir.attributes(Path::new(UNSAVED)).is_ok();
+        if is_unsaved {
+            good = state.announced.take().or(good);
+        }
         let site = Self {
-            state: Arc::new(Mutex::new(repository.load(STATE)?.unwrap_or_default())),
-            good: Arc::new(Mutex::new(repository.load(GOOD)?)),
-            updating: Arc::default(),
+            state: Arc::new(Mutex::new(state)),
+            good: Arc::new(Mutex::new(good)),
+            updating: Arc::new(Mutex::new(is_unsaved)),
             repository,
             _lock: Arc::new(lock),
         };
@@ -145,30 +160,58 @@ impl Site {
         self.state.lock().clone()
     }
 
-    /// Changes the state durably.
+    /// Changes the state durably. On a full disk, only this process knows the change until a later call can store it. After a
+    /// crash, the command is then due in any case.
     pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), DiskError> {
-        let _turn = self.updating.lock();
-        let mut state = self.state();
-        change(&mut state);
+        let mut is_unsaved = self.updating.lock();
         let before = self.state();
-        if state == before {
+        let mut state = before.clone();
+        change(&mut state);
+        if state == before && !*is_unsaved {
             return Ok(());
         }
-        if let Some(good) =
-            before.announced.filter(|it| state.announced.is_none() && *self.good.lock() != Some(*it))
-        {
-            self.with_reserve(|| self.repository.store(GOOD, &good))?;
-            *self.good.lock() = Some(good);
+        let earlier_good = *self.good.lock();
+        let good = before.announced.filter(|_| state.announced.is_none()).or(earlier_good);
+        let store = || {
+            if let Some(good) = good.filter(|_| *is_unsaved || good != earlier_good) {
+                self.repository.store(GOOD, &good)?;
+            }
+            self.repository.store(STATE, &state)
+        };
+        let is_full = match self.with_reserve(store) {
+            Err(error) if error.cause == Cause::Full => true,
+            stored => stored.map(|()| false)?,
+        };
+        if is_full != *is_unsaved {
+            self.mark_unsaved(is_full).map_err(failed(&self.repository.path.join(UNSAVED)))?;
+            *is_unsaved = is_full;
         }
-        self.with_reserve(|| self.repository.store(STATE, &state))?;
+        *self.good.lock() = good;
         *self.state.lock() = state;
         Ok(())
+    }
+
+    /// An empty file needs no more space than the link.
+    fn mark_unsaved(&self, is_unsaved: bool) -> io::Result<()> {
+        let dir = &self.repository.dir;
+        let mark = Path::new(UNSAVED);
+        match is_unsaved {
+            true => unless(io::ErrorKind::AlreadyExists, dir.open(mark, OpenMode::CreateNew).map(drop))?,
+            false => unless(io::ErrorKind::NotFound, dir.remove_file(mark))?,
+        }
+        dir.sync_dir(Path::new(""))
     }
 
     /// Returns the latest version for which the command after the switch has succeeded. A service can still run in it. Does not
     /// block.
     pub(crate) fn last_good(&self) -> Option<u64> {
         self.state().announced.or(*self.good.lock())
+    }
+
+    /// Returns the last good version before the one that [`last_good`](Self::last_good) returns, as far as it is known.
+    pub(crate) fn good_before(&self) -> Option<u64> {
+        let good = *self.good.lock();
+        good.filter(|good| self.last_good() != Some(*good))
     }
 
     /// Returns whether the link has recently led to a version. Does not block.
@@ -179,8 +222,24 @@ impl Site {
     /// Returns the version of the link.
     pub(crate) fn current(&self) -> Option<u64> {
         let target = self.repository.dir.read_link(Path::new(CURRENT)).ok()?;
-        let version = Path::new(&target).parent()?.file_name()?.to_str()?.parse().ok()?;
-        (installed(version).join(FILES) == target).then_some(version)
+        let exact =
+            |target: &Path| version_in(target).filter(|version| installed(*version).join(FILES) == target);
+        exact(target.as_ref()).or_else(|| exact(&self.resolve_link()?))
+    }
+
+    /// Returns where the link really leads, if that is below the site. An operator can have written it in any form.
+    fn resolve_link(&self) -> Option<PathBuf> {
+        let Repository { vfs, path, .. } = &self.repository;
+        Some(vfs.canonicalize(&path.join(CURRENT)).ok()?.strip_prefix(path).ok()?.to_owned())
+    }
+
+    /// Returns what distinguishes this directory from its copies, also on other machines. It changes at each start of a Linux
+    /// machine, because the clones of a disk have the same inodes.
+    pub(crate) fn instance(&self) -> Vec<u8> {
+        let Repository { vfs, dir, .. } = &self.repository;
+        let (device, inode) = dir.attributes(Path::new("")).map(|found| found.id).unwrap_or_default();
+        let boot = read_file(&**vfs, Path::new(BOOT_ID), 64).unwrap_or_default();
+        [&device.to_le_bytes()[..], &inode.to_le_bytes(), &boot].concat()
     }
 
     /// Returns the version of the link, unless its files are missing. The command after the switch is then due again. If the
@@ -261,7 +320,7 @@ impl Site {
         history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
         let present = self.repository.versions()?;
         let mut kept: BTreeSet<_> = retention.needed.iter().copied().collect();
-        kept.extend(self.current());
+        kept.extend(self.current().or_else(|| version_in(&self.resolve_link()?)));
         kept.extend(self.last_good());
         let recent = history.iter().rev().map(|(version, _)| *version);
         for version in retention.previous.into_iter().chain(recent).filter(|it| present.contains(it)) {
@@ -316,6 +375,45 @@ impl Site {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn link_goes_back_on_a_disk_that_stays_full() {
+        /// Another program takes every block that becomes free.
+        #[derive(Debug, Default)]
+        struct Filled(std::sync::atomic::AtomicBool);
+
+        impl octopii_vfs::VfsLayer for Filled {
+            fn inner(&self) -> &dyn Vfs {
+                &octopii_vfs::RealVfs
+            }
+
+            fn open(&self, path: &Path, mode: OpenMode) -> io::Result<octopii_vfs::FileHandle> {
+                match self.0.load(std::sync::atomic::Ordering::Relaxed) && mode != OpenMode::Read {
+                    true => Err(io::ErrorKind::StorageFull.into()),
+                    false => octopii_vfs::RealVfs.open(path, mode),
+                }
+            }
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Filled::default());
+        let open = || Site::open(&(Arc::clone(&disk) as Arc<dyn Vfs>), dir.path(), "site", false).unwrap();
+        let site = open();
+        site.switch(1, 0).and_then(|()| site.update(|state| state.announced = Some(1))).unwrap();
+        disk.0.store(true, std::sync::atomic::Ordering::Relaxed);
+        site.switch(2, 0).and_then(|()| site.update(|state| state.announced = Some(2))).unwrap();
+        site.switch(1, 0).unwrap();
+        drop(site);
+        // The service runs version 2, although the stored state still names version 1.
+        let site = open();
+        assert_eq!((site.current(), site.state().announced), (Some(1), None));
+
+        site.update(|state| state.announced = Some(1)).unwrap();
+        disk.0.store(false, std::sync::atomic::Ordering::Relaxed);
+        site.update(|_| ()).unwrap();
+        drop(site);
+        assert_eq!(open().state().announced, Some(1));
+    }
 
     /// A follower records its cluster while its command after the switch ends.
     #[test]

@@ -169,7 +169,7 @@ fn failed_rollout_is_taken_back_by_itself() {
                 let error = world.releases.wait("site", version, SOON).await.unwrap_err();
                 assert!(error.message.contains(cause), "{error}");
                 assert!(
-                    error.message.ends_with(&format!("all followers are back at version {first}")),
+                    error.message.ends_with(&format!("all running followers are back at version {first}")),
                     "{error}"
                 );
                 assert_eq!(served(world, 4), ["good"; 4]);
@@ -319,5 +319,60 @@ fn wait_can_expect_a_number_and_versions_have_their_origin() {
         assert_eq!(keeping_none.await.unwrap_err().code, Code::InvalidArgument);
         let staged = world.releases.put("site", world.path("build")).stage().switch_options(batches(1));
         assert_eq!(staged.await.unwrap_err().code, Code::InvalidArgument);
+    });
+}
+
+#[test]
+fn rollout_of_a_fix_interrupts_a_hanging_hook_for_good() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let fixing = async |_| {
+            world.put("hanging").await;
+            until("the hooks", || hooks.runs("hanging") == [0, 1]).await;
+            let fix = roll_out(world, "fix", batches(1).interrupt()).await;
+            assert_eq!(world.releases.wait("site", fix, SOON).await, Ok(2));
+            assert_eq!(hooks.runs("hanging"), [0, 1]);
+        };
+        hooks.beside(world, 2, fixing).await;
+    });
+}
+
+#[test]
+fn rollout_replaces_one_that_hangs_in_its_check() {
+    run(1, async |world| {
+        let first = world.put("good").await;
+        world.releases.follow("site", world.path("cron")).once().await.unwrap();
+        let follow = world.follow().check(async |version| match &*text_of(&version) {
+            "hanging" => std::future::pending().await,
+            _ => Ok(()),
+        });
+        let replacing = async {
+            world.releases.wait("site", first, SOON).await.unwrap();
+            let second = world.put("2").await;
+            world.releases.wait("site", second, SOON).await.unwrap();
+            let hanging = roll_out(world, "hanging", batches(1)).await;
+            until("the check", || world.path(&format!("srv/versions/{hanging}")).exists()).await;
+            // A directory that is behind does not wait for a turn that it cannot get.
+            let once = world.releases.follow("site", world.path("cron")).once();
+            assert_eq!(once.await.unwrap().version(), second);
+            let fix = roll_out(world, "fix", batches(1)).await;
+            world.releases.wait("site", fix, SOON).await.unwrap();
+        };
+        world.beside(follow, replacing).await;
+    });
+}
+
+#[test]
+fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let overriding = async |first| {
+            let staging = world.releases.put("site", world.write("build/a", "hanging")).stage();
+            let version = staging.await.unwrap().version();
+            world.releases.switch_with("site", version, None, batches(1)).await.unwrap();
+            world.releases.switch_to("site", first, None).await.unwrap();
+            assert_eq!(world.releases.wait("site", version, SOON).await.unwrap_err().code, Code::Aborted);
+        };
+        hooks.beside(world, 1, overriding).await;
     });
 }

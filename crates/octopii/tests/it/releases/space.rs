@@ -127,20 +127,24 @@ fn leftovers_of_a_member_show_and_give_way_to_another_release() {
 #[test]
 fn live_upload_never_gives_way() {
     run_on_small_disk(async |world| {
+        let repository = world.configs[0].data_dir.join("releases/site");
+        write_files(world, "other", 0..6);
+        world.releases.put("other", world.path("other")).await.unwrap();
+        // Between two attempts, only its record protects an upload.
         write_files(world, "slow", 0..1);
-        write_files(world, "large", 0..10);
-        let slow = world.releases.put("site", world.path("slow")).plan(&super::slowly(30_000));
-        let incoming = world.configs[0].data_dir.join("releases/site/incoming");
-        let rival = async {
-            let uploads = || std::fs::read_dir(&incoming).into_iter().flatten().flatten().map(|it| it.path());
-            until("the upload", || uploads().count() == 1).await;
-            let mark = uploads().next().unwrap().join("mark");
-            std::fs::write(&mark, noise(2 * FILE)).unwrap();
-            let error = world.releases.put("other", world.path("large")).await.unwrap_err();
-            assert_eq!(error.code, Code::ResourceExhausted);
-        };
-        let (published, ()) = tokio::join!(slow.into_future(), rival);
-        published.unwrap();
+        let slow = world.releases.put("site", world.path("slow")).plan(&super::slowly(10_000));
+        let uploads = || std::fs::read_dir(repository.join("incoming")).into_iter().flatten().flatten();
+        tokio::select! {
+            ended = slow.into_future() => panic!("{ended:?}"),
+            () = until("the upload", || uploads().count() == 1) => {}
+        }
+        let live = uploads().next().unwrap().path();
+        let abandoned = abandon_copy(&repository, 3);
+        for _ in 0..2 {
+            write_files(world, "other", 0..1);
+            world.releases.put("other", world.path("other")).await.unwrap();
+        }
+        assert!(live.exists() && !abandoned.exists());
     });
 }
 

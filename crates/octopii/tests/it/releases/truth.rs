@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use octopii::identity::{PeerRole, Rights, local_authority};
-use octopii::release::{Batch, Follow, SwitchOptions};
+use octopii::release::{Batch, Follow, Release, SwitchOptions};
 use octopii::vfs::RealVfs;
 use octopii::{Client, IdentitySource};
 
@@ -71,19 +71,19 @@ fn clones_count_each_and_a_restart_counts_once() {
         };
         let first = world.put("1").await;
         world.beside(follow("one"), world.releases.wait("site", first, SOON)).await.unwrap();
-        assert!(
-            Command::new("cp")
-                .arg("-a")
-                .args([world.path("one"), world.path("two")])
-                .status()
-                .unwrap()
-                .success()
-        );
-        let publishing = async {
-            let next = world.put("2").await;
-            assert_eq!(world.releases.wait_expecting("site", next, SOON, 2).await, Ok(2));
+        let cloning = async {
+            let second = world.put("2").await;
+            assert_eq!(world.releases.wait("site", second, SOON).await, Ok(1));
+            let copied = Command::new("cp").arg("-a").args([world.path("one"), world.path("two")]).status();
+            assert!(copied.unwrap().success());
+            let publishing = async {
+                let has_clone = |it: &Release| it.followers().iter().any(|it| it.error().is_some());
+                assert_eq!(world.until("the clone", has_clone).await.followers().len(), 2);
+            };
+            fs::remove_file(world.path("two/current/a")).unwrap();
+            world.beside(follow("two").check(async |_| Err("no".to_owned())), publishing).await;
         };
-        Box::pin(world.beside(follow("one"), world.beside(follow("two"), publishing))).await;
+        Box::pin(world.beside(follow("one"), cloning)).await;
     });
 }
 
@@ -96,7 +96,7 @@ fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
             world.releases.wait("site", first, SOON).await.unwrap();
             let second = world.put("2").await;
             world.releases.wait("site", second, SOON).await.unwrap();
-            symlink(format!("versions/{first}/files"), world.path("srv/mine")).unwrap();
+            symlink(world.path(&format!("srv/versions/{first}/files/")), world.path("srv/mine")).unwrap();
             fs::rename(world.path("srv/mine"), world.path("srv/current")).unwrap();
             let release = world.until("the truth", |it| it.followers()[0].current() == Some(first)).await;
             assert!(release.followers()[0].error().unwrap().contains("has changed the link"));

@@ -42,13 +42,18 @@ impl Run<'_> {
 
     /// Returns how far the follower has come with the `version` of a rollout.
     fn standing(&self, version: u64, steps: &[(Step, u64)]) -> Standing {
-        if self.reported_troubles().any(|(own, trouble)| own == version && trouble.halts_rollout()) {
+        let has_failed = |step| self.troubles.get(&(step, version)).is_some_and(Trouble::halts_rollout);
+        if has_failed(Step::Stage)
+            || has_failed(Step::Switch)
+            || self.troubles.contains_key(&(Step::Exec, version))
+        {
             return Standing::Failed;
         }
         // Each of these steps can still lead to a command.
-        let is_pending = |step: &(Step, u64)| {
-            matches!(step.0, Step::Switch | Step::Repair | Step::Exec)
-                && !self.troubles.get(step).is_some_and(Trouble::halts_rollout)
+        let is_pending = |step: &(Step, u64)| match step.0 {
+            Step::Switch | Step::Repair => !self.troubles.get(step).is_some_and(Trouble::halts_rollout),
+            Step::Exec => !self.troubles.contains_key(step),
+            Step::Stage | Step::Prefetch => false,
         };
         if self.command.is_some()
             || steps.iter().any(is_pending)

@@ -52,7 +52,14 @@ impl Run<'_> {
     pub(super) async fn end_command(&mut self) -> Result<(), Status> {
         let Some(ending) = self.command.as_ref().and_then(Command::ending) else { return Ok(()) };
         let Some(Command { version, is_outdated, .. }) = self.command.take() else { return Ok(()) };
+        let rolled_out = self.orders.borrow().as_ref().and_then(Orders::rolled_out);
+        // The first failure halts a rollout. Further attempts would add to the batch that continues it.
+        let attempts = if rolled_out == Some(version) { 1 } else { ATTEMPTS };
         let failure = match ending {
+            // The link stays until the turn of this follower, and the command must not begin again.
+            Ending::Interrupted if rolled_out.is_some() && !self.follow.runs_once => {
+                Failure::of_hook("command after the switch", "an order has ended it", 1)
+            }
             Ending::Interrupted => {
                 let warning = format!("an order has ended the command for version {version}");
                 (self.follow.on_event)(FollowEvent::Warning(warning));
@@ -65,14 +72,9 @@ impl Run<'_> {
                     self.has_spoken = true;
                     return Ok(());
                 }
-                Err(error) => Failure { error: error.into(), attempts: ATTEMPTS },
+                Err(error) => Failure { error: error.into(), attempts },
             },
-            Ending::Failed(why) => {
-                // The first failure halts a rollout. Further attempts would add to the batch that continues it.
-                let is_rolled_out =
-                    self.orders.borrow().as_ref().and_then(Orders::rolled_out) == Some(version);
-                Failure::of_hook("command after the switch", why, if is_rolled_out { 1 } else { ATTEMPTS })
-            }
+            Ending::Failed(why) => Failure::of_hook("command after the switch", why, attempts),
         };
         self.fail(Step::Exec, version, failure)
     }
@@ -213,7 +215,7 @@ impl Run<'_> {
         orders: &Orders,
         work: impl Future<Output = T>,
     ) -> Result<T, Setback> {
-        let is_overtaken = |now: &Orders| now.overtakes(orders, version, self.linked.is_some());
+        let is_overtaken = |now: &Orders| now.overtakes(orders, version, self.keeps_link(orders));
         let mut latest = self.orders.clone();
         tokio::select! {
             biased;
