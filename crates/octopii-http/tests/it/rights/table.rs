@@ -147,6 +147,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
 }
 
 fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
+    use Request::{Failing, Json};
     let read = |name: Value| Json(json!({ "name": name, "known": null, "has_followers": true }));
     let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
     let mut rows = Vec::new();
@@ -174,6 +175,7 @@ fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
 }
 
 fn release_changes(content: &Value) -> Vec<(Request, &'static str)> {
+    use Request::{Failing, Json};
     let report = json!({
         "node": 0, "id": 0, "label": "", "current": null, "is_announced": false, "staged": null, "ordered": 0,
         "refused": [], "error": null, "has_stopped": false,

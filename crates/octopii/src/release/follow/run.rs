@@ -10,7 +10,6 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -105,7 +104,7 @@ impl<'a> Run<'a> {
     pub(super) async fn run(mut self) -> Result<Option<Installed>, Status> {
         let executor = self.follow.releases.client.executor();
         // A command that is still due can be for a version that the cluster has withdrawn since.
-        executor.timeout(FIRST_CONTACT, self.orders.wait_for(Option::is_some).map(drop)).await;
+        executor.timeout(FIRST_CONTACT, self.orders.changed()).await;
         loop {
             self.end_command().await?;
             if !self.follow.runs_once && !self.look_at_site().await {

@@ -47,7 +47,7 @@ impl Hooks {
         let follow = world.with(&Rights::default().with_follow("site")).follow("site", world.path(&name));
         let hooks = self.clone();
         let follow = follow.label(name).exec(move |version| hooks.clone().exec(number, text_of(&version)));
-        follow.check(async move |version| match text_of(&version) == format!("refused by {number}") {
+        follow.check_with(async move |version| match text_of(&version) == format!("refused by {number}") {
             true => Err("it is refused".to_owned()),
             false => Ok(()),
         })
@@ -241,7 +241,8 @@ fn undo_moves_the_link_at_once_and_ends_a_hook_only_on_request() {
             let is_waiting = |error: &str| error.contains("--interrupt");
             world.until("the link", |it| it.followers()[0].error().is_some_and(is_waiting)).await;
             assert_eq!(served(world, 1), ["good"]);
-            assert_eq!((hooks.0.lock().running, hooks.runs("good").len()), (1, 1));
+            assert_eq!(hooks.0.lock().running, 1);
+            assert_eq!(hooks.runs("good"), [0]);
 
             world
                 .releases
@@ -249,7 +250,8 @@ fn undo_moves_the_link_at_once_and_ends_a_hook_only_on_request() {
                 .await
                 .unwrap();
             world.releases.wait("site", first, SOON).await.unwrap();
-            assert_eq!((hooks.0.lock().most_at_once, hooks.runs("good").len()), (1, 2));
+            assert_eq!(hooks.0.lock().most_at_once, 1);
+            assert_eq!(hooks.runs("good"), [0, 0]);
 
             world.releases.switch_to("site", hanging, None).await.unwrap();
             until("the next hook", || hooks.runs("hanging").len() == 2).await;

@@ -23,7 +23,7 @@ fn counting(world: &World, runs: &Arc<AtomicU32>) -> Follow {
 #[test]
 fn staging_and_rollouts_repair_no_running_version() {
     run(1, async |world| {
-        let runs = Arc::default();
+        let runs = Arc::new(AtomicU32::new(0));
         let first = world.put("1").await;
         let staging = async {
             world.releases.wait("site", first, SOON).await.unwrap();
@@ -47,7 +47,7 @@ fn staging_and_rollouts_repair_no_running_version() {
 #[test]
 fn rewritten_bytecode_is_no_damage() {
     run(1, async |world| {
-        let runs = Arc::default();
+        let runs = Arc::new(AtomicU32::new(0));
         world.write("build/__pycache__/app.cpython-311.pyc", "stale");
         world.put("1").await;
         counting(world, &runs).once().await.unwrap();
@@ -90,7 +90,7 @@ fn clones_count_each_and_a_restart_counts_once() {
 #[test]
 fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
     run(1, async |world| {
-        let runs = Arc::default();
+        let runs = Arc::new(AtomicU32::new(0));
         let first = world.put("1").await;
         let meddling = async {
             world.releases.wait("site", first, SOON).await.unwrap();
