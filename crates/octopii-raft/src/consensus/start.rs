@@ -152,6 +152,7 @@ async fn open(
         AnyStateMachine::OnDisk(machine) => (None, Some(machine)),
     };
     let executor = &storage.executor;
+    let wal = storage.wal.clone();
     let begun = Instant::now();
     let mut is_replaced = false;
     let (log, snapshots, on_disk) = loop {
@@ -173,7 +174,8 @@ async fn open(
             _ => return Err(damage.into()),
         };
         tracing::warn!("{damage}; requesting a snapshot from the other members");
-        recovery.replace(&path).await.map_err(|reason| StartError::NoReplacement { damage, reason })?;
+        let replaced = recovery.replace(&path, &wal).await;
+        replaced.map_err(|reason| StartError::NoReplacement { damage, reason })?;
         is_replaced = true;
     };
     let machine = on_disk.or(in_memory).expect("a state machine has one of both kinds");

@@ -40,6 +40,27 @@ async fn damaged_store_is_replaced_by_another_member() {
     }
 }
 
+/// The checkpoint lists only the first node, as after a restore.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_store_is_replaced_by_a_member_that_has_joined_after_the_checkpoint() {
+    let mut cluster = Cluster::new(compacting());
+    let first = cluster.start(1).await;
+    form(std::slice::from_ref(&first)).await;
+    fill(&first, 0..50).await;
+    eventually("a purged log", || first.consensus.status().purged.is_some()).await;
+    first.stop().await;
+    cluster.config = RaftConfig::default();
+    let first = cluster.start(1).await;
+    let second = cluster.start(2).await;
+    first.consensus.add_learner(2, second.addr()).await.unwrap();
+    check(&second, 0..50).await;
+    let status = first.consensus.status();
+    assert!(status.snapshot < status.last_log, "a checkpoint lists the second node: {status:?}");
+    first.stop().await;
+    std::fs::remove_dir_all(cluster.dir_of(1).join("state/store")).unwrap();
+    check(&cluster.start(1).await, 0..50).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_cannot_read_its_snapshot_hands_over() {
     let mut cluster = Cluster::new(compacting());

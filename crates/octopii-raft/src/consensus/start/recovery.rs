@@ -3,6 +3,7 @@
 //! The log and the vote of this node are intact, so the node keeps its id. It lacks the entries that its log
 //! has purged. These entries are committed, so the state of every member that has applied them contains them.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,10 +13,13 @@ use octopii_rpc::Client;
 use octopii_transfer::Transfer;
 use octopii_transport::{Endpoint, NodeId};
 use octopii_vfs::Vfs;
+use octopii_wal::WriteAheadLog;
+use openraft::EntryPayload;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::error::SnapshotError;
+use crate::log::new_cluster::read_from;
 use crate::network::message::{self, Request, RequestHeader, SnapshotReply, SnapshotRequest};
 use crate::protocol::member::Member;
 use crate::protocol::types::{LogId, SnapshotMeta};
@@ -41,16 +45,19 @@ pub(crate) struct SnapshotRecovery {
 }
 
 impl SnapshotRecovery {
-    /// Asks the members that `damaged` lists, until one of them has sent a replacement. `damaged` is a snapshot,
-    /// or the record of a checkpoint. Returns the reason if none has within `bootstrap_timeout`.
-    pub(crate) async fn replace(&self, damaged: &Path) -> Result<(), String> {
+    /// Asks the other members, until one of them has sent a replacement. `damaged` is a snapshot, or the record of a
+    /// checkpoint. Returns the reason if none has within `bootstrap_timeout`.
+    pub(crate) async fn replace(&self, damaged: &Path, wal: &WriteAheadLog) -> Result<(), String> {
         let executor = self.endpoint.executor();
         let vfs = Arc::clone(&self.vfs);
         let path = damaged.to_owned();
         let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
         let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
         let last = position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
-        let mut members = meta.membership.nodes;
+        let wal = wal.clone();
+        let changed = executor.blocking(move || members_after(&wal, last)).await;
+        let changed = changed.map_err(|e| format!("the members in the log cannot be read: {e}"))?;
+        let mut members = changed.unwrap_or(meta.membership.nodes);
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
             return Err("the cluster has no other member".to_owned());
@@ -107,6 +114,22 @@ impl SnapshotRecovery {
             .blocking(move || accept_replacement(&*vfs, &dir, reply.meta, &path, last));
         moving.await.map_err(|e| e.to_string())
     }
+}
+
+/// Returns the latest members in the log, if they have changed after the entry `last`. Blocks.
+///
+/// A checkpoint can be much older than a change. After a restore, it lists only the first node.
+fn members_after(wal: &WriteAheadLog, last: LogId) -> io::Result<Option<BTreeMap<NodeId, Member>>> {
+    let mut members = None;
+    read_from(wal, None, |entry| {
+        if let EntryPayload::Membership(membership) = &entry.payload
+            && entry.log_id > last
+        {
+            members = Some(membership.nodes().map(|(id, member)| (*id, member.clone())).collect());
+        }
+        Ok(())
+    })?;
+    Ok(members)
 }
 
 /// Moves a received snapshot to its final name. Fails if the snapshot is damaged or does not contain entry
