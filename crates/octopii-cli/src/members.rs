@@ -1,14 +1,15 @@
 //! The members of a cluster, and their status.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
-use octopii::internal::{Report, Verdict};
+use octopii::internal::{Report, Survey, Verdict};
 use octopii::raft::{Member, NodeStatus};
-use octopii::{Address, Client, Code, Status};
+use octopii::{Address, Client, Code, NodeId, Status};
 use tokio::time::timeout;
 
 use crate::exit::Failure;
@@ -40,15 +41,56 @@ impl ClusterStatus {
         Ok(Self { answers, members })
     }
 
-    /// Asks the nodes that have answered for their reports, and judges them. Nodes of earlier releases have none.
+    /// Lets the members judge their cluster, and returns the reports of the nodes that have answered. Nodes of earlier
+    /// releases have none.
     pub(crate) async fn judge(&self, client: &Client) -> (Verdict, Vec<Report>) {
+        let reports = self.reports(client).await;
+        // Without a survey, the verdict misses some faults. That suffices for a warning.
+        let survey = self.survey(client, &BTreeSet::new()).await.unwrap_or_default();
+        (self.verdict(survey.as_ref(), &reports), reports)
+    }
+
+    pub(crate) async fn reports(&self, client: &Client) -> Vec<Report> {
         let answering = self.answers.iter().filter(|(_, answer)| answer.is_ok());
         let reports =
             ask_all(answering.map(|(addr, _)| client.report_of(addr).boxed_local()).collect(), true);
-        let reports: Vec<_> = reports.await.into_values().flatten().collect();
+        reports.await.into_values().flatten().collect()
+    }
+
+    /// Lets one member survey the others: if possible one of those that are `committing`, and the leader. Returns `None` if all
+    /// that answer run an earlier release.
+    pub(crate) async fn survey(
+        &self,
+        client: &Client,
+        committing: &BTreeSet<NodeId>,
+    ) -> Result<Option<Survey>, Status> {
+        let mut nodes: Vec<_> = self.answering_at().filter(|(_, node)| node.is_active()).collect();
+        // A member that is cut off knows nothing of the others.
+        nodes.retain(|(_, node)| committing.is_empty() || committing.contains(&node.node_id));
+        nodes.sort_by_key(|(_, node)| Reverse((node.term, node.role == "leader", node.committed)));
+        let mut outcome = Ok(None);
+        for (addr, _) in nodes {
+            match client.survey_at(addr).await {
+                Ok(survey) => return Ok(Some(survey)),
+                Err(status) if status.code == Code::Unimplemented => {}
+                Err(status) => outcome = Err(status),
+            }
+        }
+        outcome
+    }
+
+    pub(crate) fn verdict(&self, survey: Option<&Survey>, reports: &[Report]) -> Verdict {
         let active: Vec<_> = self.answers.values().flatten().filter(|node| node.is_active()).collect();
         let is_down = |id| active.iter().all(|node| node.node_id != id);
-        (Verdict::new(&self.members, &active, &reports, &is_down), reports)
+        match survey {
+            Some(survey) => Verdict::surveyed(survey, &self.members, &active, reports),
+            None => Verdict::new(&self.members, &active, reports, &is_down),
+        }
+    }
+
+    /// Returns the nodes that have answered, each with the address at which it has.
+    pub(crate) fn answering_at(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
+        self.answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
     }
 }
 

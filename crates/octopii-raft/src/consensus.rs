@@ -9,6 +9,7 @@ pub(crate) mod service;
 pub(crate) mod start;
 pub(crate) mod status;
 mod stored_types;
+pub(crate) mod survey;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ use crate::consensus::request::queries::Query;
 use crate::consensus::start::bootstrap::bootstrap;
 use crate::consensus::start::earlier_cluster::wait_for_call;
 use crate::consensus::status::{PeerProgress, Role, Status};
+use crate::consensus::survey::Survey;
 use crate::core::{Raft, shutdown};
 use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
@@ -104,6 +106,8 @@ struct Inner {
     removal: Arc<Removal>,
     /// Start and result of the latest request for an upgrade. Concurrent callers share one.
     last_upgrade: tokio::sync::Mutex<Option<(Instant, Result<(), ConsensusError>)>>,
+    /// Start and result of the latest survey. Concurrent callers share one.
+    last_survey: tokio::sync::Mutex<Option<(Instant, Survey)>>,
     /// Reason why the cluster has not formed yet.
     obstacle: Mutex<Option<BootstrapError>>,
     /// Dropping the set ends these tasks.
@@ -373,15 +377,16 @@ impl Consensus {
     pub fn stats(&self) -> Stats {
         let Inner { leader, machine, removal, config, log, .. } = &*self.inner;
         let counters = &leader.network.counters;
-        let revision = machine.applied().borrow().revision;
+        let applied = *machine.applied().borrow();
         Stats {
             has_quorum: background::events::has_quorum(&leader.operations.local, removal, config),
             leader_changes: counters.leader_changes.load(std::sync::atomic::Ordering::Relaxed),
-            revision,
+            revision: applied.revision,
             proposals: counters.proposals.stats(),
             queries: counters.queries.stats(),
             syncs: log.syncs(),
             store_bytes: machine.is_on_disk.then(|| machine.stored_bytes()),
+            store_unsaved_bytes: machine.is_on_disk.then_some(applied.unsaved_bytes),
             store_room: machine.is_on_disk.then(|| machine.room.own().max(0).unsigned_abs()),
         }
     }

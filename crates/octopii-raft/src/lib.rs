@@ -32,6 +32,7 @@ mod network;
 mod protocol;
 mod released_text;
 mod snapshot;
+mod standing;
 mod state_machine;
 mod stats;
 mod store;

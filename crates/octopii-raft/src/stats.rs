@@ -28,6 +28,9 @@ pub struct Stats {
     pub syncs: Histogram,
     /// Disk space of the store in bytes, as of its last checkpoint. `None` for a state machine in memory.
     pub store_bytes: Option<u64>,
+    /// Approximate size in bytes of the changes since that checkpoint. They are durable in the log. `None` for a state machine
+    /// in memory.
+    pub store_unsaved_bytes: Option<u64>,
     /// Free disk space beyond the reserve of the store, in bytes. At 0, the store refuses to grow. `None` for a state machine
     /// in memory.
     pub store_room: Option<u64>,

@@ -133,6 +133,11 @@ pub(crate) trait StoreView: Send + Sync {
     fn size(&self) -> Size {
         Size::default()
     }
+
+    /// Returns whether any read of this content has failed, or its verification.
+    fn has_failed(&self) -> bool {
+        false
+    }
 }
 
 /// Returns the lowest key above `key`.

@@ -105,6 +105,10 @@ pub enum EventKind {
     DiskLow,
     /// The disk has enough free space again.
     DiskRecovered,
+    /// The cluster version is known, has risen, or is held back by a member.
+    ClusterVersion,
+    /// This node cannot read a part of its store.
+    Damaged,
 }
 
 impl EventKind {
@@ -121,12 +125,22 @@ impl EventKind {
             Self::Revoked => "revoked",
             Self::DiskLow => "disk_low",
             Self::DiskRecovered => "disk_recovered",
+            Self::ClusterVersion => "cluster_version",
+            Self::Damaged => "damaged",
         }
     }
 
     /// Returns whether events of this kind are logged as warnings.
     pub fn is_warning(self) -> bool {
-        matches!(self, Self::QuorumLost | Self::Removed | Self::Unreachable | Self::Revoked | Self::DiskLow)
+        matches!(
+            self,
+            Self::QuorumLost
+                | Self::Removed
+                | Self::Unreachable
+                | Self::Revoked
+                | Self::DiskLow
+                | Self::Damaged
+        )
     }
 }
 

@@ -1,5 +1,6 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
 
+pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
 pub use octopii_transfer::internal::{MIXED, OWN_COPY, ViewError, rules};

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use octopii_raft::internal::watch::Publisher;
-use octopii_raft::internal::{Formation, StoreCaller};
+use octopii_raft::internal::{Formation, StoreCaller, Survey};
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::Advice;
 use octopii_rpc::internal::dial_status;
@@ -43,6 +43,8 @@ pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
 pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
 pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
+/// Lets the members probe each other, and returns the [`Survey`]. Needs no quorum.
+pub(crate) const SURVEY: &str = "octopii.survey";
 /// Returns whether the inbox takes the files of one sender at the same time, and in any order.
 pub(crate) const ANY_ORDER: &str = "octopii.any_order";
 
@@ -220,6 +222,9 @@ fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &C
             Err(_) => consensus.current_revision().await.map(drop).map_err(query_status),
         }
     });
+    router.add(SURVEY, Right::Connect, consensus, async |consensus, _, (): ()| {
+        consensus.survey().await.map_err(query_status)
+    });
     let state = (consensus.clone(), endpoint.clone());
     router.add(
         MEMBER,
@@ -250,6 +255,7 @@ fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &C
     router
         .describe_response::<()>(MEMBER)
         .describe_response::<Formation>(FORMATION)
+        .describe_response::<Survey>(SURVEY)
         .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)
         .describe_response::<()>(CHECK_COMMIT);
 }

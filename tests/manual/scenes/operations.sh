@@ -1,3 +1,4 @@
 #~ (leader|follower) .*
+#~ (?<=cluster version: )\d+
 #? cluster status
 eval "$(form-cluster)"

@@ -1,5 +1,6 @@
 #~ (leader|follower|candidate) .*
 #~ (?<=learner|achable) .*
+#~ (?<=cluster version: )\d+
 #? cluster status
 eval "$(form-cluster)"
 octopii kv put limits/api 100

@@ -2,11 +2,11 @@ eval "$(form-cluster)"
 octopii kv put limits/api 50
 #> systemctl start
 octopii kv put limits/api 100
-#> kv get limits/api
-await 'octopii kv get limits/api --node 10.0.0.1:4701'
 #> sed -i
+test "$(octopii kv get limits/api --node 10.0.0.1:4701)" = 100
 for n in 2 3; do
-    await "octopii cluster transfer-leader $((n % 3 + 1))"
+    octopii cluster status --wait 1m --may-stop $n
+    await "octopii cluster transfer-leader $((n % 3 + 1)) --wait"
     ssh node$n systemctl stop octopii
     octopii kv put restarted $n
     ssh node$n systemctl start octopii

@@ -1,6 +1,7 @@
 #~ process \d+
 #~ (leader|follower) .*
 #~ (?<=unreachable).*
+#~ (?<=cluster version: )\d+
 #? cluster status
 
 #> mkdir site

@@ -97,7 +97,14 @@ impl RightsArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the members with their progress, disk and traffic, and what needs attention; fails unless one cluster can commit a write
-    Status,
+    Status {
+        /// Repeat the check until it succeeds, for up to this time
+        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        wait: Option<Duration>,
+        /// Also fail unless the others can elect a leader and take writes without this member
+        #[arg(long, value_name = "ID")]
+        may_stop: Option<NodeId>,
+    },
     /// Add a running empty node as a learner: it receives the log but does not vote
     Add {
         id: NodeId,
@@ -162,7 +169,12 @@ pub(crate) enum ClusterCommand {
         yes: bool,
     },
     /// Transfer leadership to another voter that works
-    TransferLeader { id: NodeId },
+    TransferLeader {
+        id: NodeId,
+        /// Wait for the election, up to --timeout, and fail unless this voter ends up leading
+        #[arg(long)]
+        wait: bool,
+    },
     /// Create the authority of a new cluster, which issues identities, and the identity of an operator
     Init {
         /// File for the authority (mode 0600). Everyone who can read it can admit nodes

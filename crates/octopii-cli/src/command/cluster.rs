@@ -1,6 +1,7 @@
 //! `octopii cluster`.
 
 mod backup;
+mod leadership;
 mod status;
 
 use std::path::Path;
@@ -27,7 +28,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
     let mut client = || args.target.client(cx);
     let mut lost = Vec::new();
     let change = match args.command {
-        ClusterCommand::Status => return status::show(&client()?, output).await,
+        ClusterCommand::Status { wait, may_stop } => {
+            return status::show(&client()?, output, wait, may_stop).await;
+        }
         ClusterCommand::Init { authority, operator } => return init(output, &authority, &operator),
         ClusterCommand::Rotate { issuer } => return rotate(&client()?, output, issuer).await,
         ClusterCommand::Revoke { id, certificate, authority, yes } => {
@@ -65,12 +68,20 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             let client = client()?;
             let cluster = ClusterStatus::query(&client).await?;
             let old = status::member_id(&cluster, old)?;
-            let new = new.map_or_else(|| status::spare(&cluster, old), Ok)?;
+            let new = match new {
+                Some(new) => new,
+                None => status::spare(&client, &cluster, old).await?,
+            };
             lost = if force { client.releases().give_up(old).await? } else { lost };
             MembershipChange::Replace { old, new }
         }
         ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
-        ClusterCommand::TransferLeader { id } => MembershipChange::TransferLeader { to: id },
+        ClusterCommand::TransferLeader { id, wait: false } => MembershipChange::TransferLeader { to: id },
+        ClusterCommand::TransferLeader { id, wait: true } => {
+            leadership::transfer_and_wait(&client()?, id, args.target.timeout).await?;
+            output.result("ok", &json!({ "ok": true }));
+            return Ok(());
+        }
     };
     // Two clients would have the same node id.
     cx.close().await;

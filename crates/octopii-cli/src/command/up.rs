@@ -137,6 +137,11 @@ fn describe(output: Output, cluster: &LocalCluster) {
         _ => String::new(),
     };
     output.line(format_args!(
+        "The status page is at http://{}/, and takes the token in {}.",
+        cluster.http[&1],
+        display_path(&cluster.dir.join(TOKEN_FILE))
+    ));
+    output.line(format_args!(
         "Try, in another terminal:\n  octopii kv{hint} put greeting hello\n  octopii kv{hint} get greeting\n  \
          octopii cluster{hint} status\n  curl -H \"Authorization: Bearer $(cat {})\" http://{}/v1/kv/greeting\nCtrl-C stops the nodes. Their data stays in {}.",
         quoted(cluster.dir.join(TOKEN_FILE).as_os_str()),

@@ -263,6 +263,38 @@ fn status_lists_missing_voters() {
     assert!(printed.contains(&format!("node 2 at {}", cluster.node(2))), "{printed}");
 }
 
+#[test]
+fn status_says_when_a_member_may_stop() {
+    let mut cluster = Cluster::start();
+    let all = cluster.all();
+    let status = |cluster: &Cluster, options: &str| {
+        cluster.home.run(&format!("cluster status --node {all} {options}").split(' ').collect::<Vec<_>>())
+    };
+    let shown = succeeded(&status(&cluster, "--wait 60s --may-stop 3"));
+    assert!(shown.ends_with("voters that may still fail: 1\nnode 3 may stop\n"), "{shown}");
+    assert!(shown.contains("\ncluster version: "), "{shown}");
+    failed(&status(&cluster, "--wait 1h --may-stop 7"), 1, "node 7 is not a member");
+
+    cluster.nodes.remove(&3);
+    succeeded(&status(&cluster, "--wait 60s --may-stop 3"));
+    let refused = status(&cluster, "--wait 1s --may-stop 2");
+    failed(&refused, 1, "without node 2: node 3 does not answer");
+    assert_eq!(stdout(&refused).matches("ADDRESS").count(), 1, "only the last check is printed");
+    cluster.start_node(3);
+    succeeded(&status(&cluster, "--wait 60s --may-stop 2"));
+}
+
+#[test]
+fn transfer_of_the_leadership_can_be_awaited() {
+    let cluster = Cluster::start();
+    let next = cluster.leader() % 3 + 1;
+    let all = cluster.all();
+    let transfer =
+        ["cluster", "transfer-leader", "--wait", &next.to_string(), "--timeout=60s", "--node", &all];
+    // On a busy machine, another voter can win.
+    assert!((0..10).any(|_| cluster.home.run(&transfer).status.success() && cluster.status(next)["role"] == "leader"));
+}
+
 /// The cluster uses only host names, as in environments with changing IP addresses. The names are typed,
 /// stored and shown.
 #[test]

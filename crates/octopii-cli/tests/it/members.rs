@@ -64,6 +64,30 @@ fn status_fails_if_no_write_commits() {
     failed(&status, 1, "cannot commit a write");
 }
 
+/// Only node 3 listens on TCP, so the command reaches no other member, as through a forwarded port.
+#[test]
+fn status_through_one_member_is_that_of_the_cluster() {
+    let (home, [one, two, three]) = (Home::new(), addresses());
+    let _nodes = [
+        alone(&home, "1", &one),
+        ready(&home, "node2", &["--id", "2", "--bind", &two]),
+        ready(&home, "node3", &["--id", "3", "--bind", &three, "--tcp"]),
+    ];
+    for (id, addr) in [("2", &two), ("3", &three)] {
+        succeeded(&home.run(&["cluster", "add", id, addr, "--node", &one]));
+        succeeded(&home.run(&["cluster", "promote", id, "--node", &one]));
+    }
+    let status = ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
+    let shown = succeeded(&home.run(&status));
+    assert!(shown.contains("node 2 answers the members, but this command does not reach it"), "{shown}");
+    assert!(shown.contains("may still fail: 1") && !shown.contains("cluster replace"), "{shown}");
+
+    let [four] = addresses();
+    let _spare = ready(&home, "node4", &["--id", "4", "--bind", &four]);
+    succeeded(&home.run(&["cluster", "add", "4", &four, "--node", &one]));
+    succeeded(&home.run(&["cluster", "replace", "2", "--transport=tcp", "--node", &three]));
+}
+
 #[test]
 fn node_with_a_new_address_moves_itself() {
     let (home, [one, two, moved, moved_first]) = (Home::new(), addresses());

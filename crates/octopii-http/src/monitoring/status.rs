@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::Json;
 use axum::extract::State;
 use futures_util::future::{join, join_all};
-use octopii::internal::{Report, Verdict};
+use octopii::internal::{Report, Survey, Verdict};
 use octopii::metrics::{ConsensusMetrics, Event, Histogram, ReleaseMetrics, RunningTransfer};
 use octopii::raft::NodeStatus;
 use octopii::{Address, NodeId, OctopiiNode};
@@ -21,8 +21,11 @@ use crate::app::App;
 use crate::caller::Caller;
 use crate::error::ApiError;
 
-/// Time for the answer of a member, in addition to two round trips. A dead member delays the page by this much.
+/// Time for the answer of a member, in addition to two round trips.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Time for the survey, which is less than the page waits for an answer. A dead member delays a survey by a second.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum number of transfers that the page lists.
 const MAX_TRANSFERS: usize = 50;
@@ -43,7 +46,8 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
         .await;
         (status.filter(|it| it.node_id == id), report.filter(|it| it.node_id == id))
     }));
-    let answers = answers.await;
+    let (answers, survey) = join(answers, timeout(SURVEY_TIMEOUT, node.survey())).await;
+    let survey = survey.ok().flatten();
     let metrics = node.metrics().await;
     let (own, report) = &metrics.answers;
     let statuses: Vec<_> = answers.iter().flat_map(|(status, _)| status).chain([own]).collect();
@@ -67,7 +71,7 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
         "http_responses": report.traffic.http_responses.iter().sum::<u64>(),
         "running": transfers.running.len(),
         "transfers": transfers.running.iter().take(MAX_TRANSFERS).map(transfer).collect::<Value>(),
-        "cluster": metrics.consensus.as_ref().map(|consensus| cluster(consensus, own, &statuses, &reports)),
+        "cluster": metrics.consensus.as_ref().map(|consensus| cluster(consensus, own, &statuses, &reports, survey.as_ref())),
         "releases": releases.map(|it| release(it, caller.can_read_release(&it.name))).collect::<Value>(),
         "events": node.monitor().events().iter().map(event).collect::<Value>(),
     })))
@@ -95,10 +99,18 @@ fn cluster(
     own: &NodeStatus,
     statuses: &[&NodeStatus],
     reports: &[Report],
+    survey: Option<&Survey>,
 ) -> Value {
     let answer = |id| statuses.iter().find(|answer| answer.node_id == id);
-    let verdict =
-        Verdict::new(&own.members, statuses, reports, &|id| !answer(id).is_some_and(|it| it.is_active()));
+    let verdict = match survey {
+        Some(survey) => Verdict::surveyed(survey, &own.members, statuses, reports),
+        None => {
+            Verdict::new(&own.members, statuses, reports, &|id| !answer(id).is_some_and(|it| it.is_active()))
+        }
+    };
+    // Until the first checkpoint, all keys are only in the log.
+    let store_bytes =
+        stats.store_bytes.zip(stats.store_unsaved_bytes).map(|(saved, unsaved)| saved + unsaved);
     let paths = reports.iter().find(|report| report.node_id == own.node_id).map(|report| &report.over_tcp);
     let members = own.members.iter().map(|member| {
         let report = reports.iter().find(|report| report.node_id == member.id);
@@ -106,7 +118,7 @@ fn cluster(
             "id": member.id.to_string(),
             "addr": member.addr.to_string(),
             "voter": member.voter,
-            "answers": answer(member.id).is_some(),
+            "answers": verdict.standing.running.contains(&member.id),
             "version": answer(member.id).map(|it| &it.version),
             "path": paths.and_then(|paths| paths.get(&member.id)).map(|is_tcp| if *is_tcp { "TCP" } else { "UDP" }),
             "lag": verdict.lag.get(&member.id),
@@ -118,17 +130,20 @@ fn cluster(
     json!({
         "leader": status.leader.map(|id| id.to_string()),
         "term": status.term,
-        "has_quorum": stats.has_quorum,
+        // A leader without a majority still calls its followers.
+        "has_quorum": stats.has_quorum && verdict.may_fail.is_some(),
+        "version": verdict.version.as_ref().map(ToString::to_string),
         "is_removed": status.role == octopii::raft::Role::Removed,
         "stopped": status.stopped,
         "members": members.collect::<Value>(),
         "revision": stats.revision,
         "reads": stats.queries.latency.count(),
         "watches": watches.watches,
-        "store_bytes": stats.store_bytes,
+        "store_bytes": store_bytes,
         "is_full": stats.store_room == Some(0),
         "refuses_writes": verdict.refusal.is_some(),
         "may_fail": verdict.may_fail,
+        "ailments": verdict.ailments(),
         "warnings": verdict.warnings,
         "write_latency": histogram(&stats.proposals.latency),
         "sync_latency": histogram(&stats.syncs),

@@ -88,6 +88,9 @@ fn routes_follow_a_cluster_until_it_loses_its_quorum() {
     until(|| column("lag"), |lags| *lags == json!([0, 0, 0]));
     until(|| column("disk_free"), |free| free.as_array().unwrap().iter().all(Value::is_u64));
     until(|| port.status()["cluster"]["may_fail"].clone(), |spare| *spare == 1);
+    let shown = until(|| port.status()["cluster"].clone(), |cluster| cluster["ailments"] == json!([]));
+    assert!(shown["store_bytes"].as_u64() > Some(0), "the key is only in the log, but counts: {shown}");
+    assert!(shown["version"].is_string(), "{shown}");
     for series in [
         "quic\",direction=\"sent",
         "quic\",direction=\"received",

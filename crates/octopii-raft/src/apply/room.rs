@@ -26,6 +26,9 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 /// Age at which a follower repeats its measurement before it takes entries. Another program can fill the disk at any time.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(1);
 
+/// End of a refusal. It is true for a command, whose refusal the cluster has committed, but not in a report of the leader.
+pub const STILL_WORKING: &str = ". Reads, deletions and backups still work";
+
 /// Says that a follower lacks entries because it has no room.
 pub(crate) fn behind(node: NodeId) -> String {
     format!(
@@ -147,8 +150,7 @@ impl Room {
         let (left, node) = needed.fold((left(&accounts.own), own_id), Ord::min);
         if left < 0 {
             return Err(format!(
-                "the disk of node {node} is almost full, so the store cannot grow: delete keys, or free at least {} MiB there. \
-                 Reads, deletions and backups still work",
+                "the disk of node {node} is almost full, so the store cannot grow: delete keys, or free at least {} MiB there{STILL_WORKING}",
                 left.unsigned_abs().div_ceil(1 << 20)
             ));
         }

@@ -56,6 +56,8 @@ pub(crate) struct SharedMachine {
     /// Changes after a command that has called `StateWriter::signal`, and after a snapshot.
     pub(crate) signals: watch::Sender<()>,
     pub(crate) snapshot_written: Notify,
+    /// Wakes one task after a change of the number of the cluster version.
+    pub(crate) version_changed: Notify,
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
     pub(crate) kind: MachineKind,
@@ -156,6 +158,7 @@ impl SharedMachine {
             observers: Mutex::default(),
             signals: watch::Sender::new(()),
             snapshot_written: Notify::new(),
+            version_changed: Notify::new(),
             blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
             has_failed: AtomicBool::new(false),
         })
@@ -232,6 +235,11 @@ impl SharedMachine {
     /// Returns the cluster version as of the last applied entry.
     pub(crate) fn version(&self) -> Arc<ClusterVersion> {
         Arc::clone(&self.version.lock())
+    }
+
+    /// Returns whether a read or the verification of the store has failed. A restart or a snapshot repairs the store.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.latest_checkpoint.lock().as_ref().is_some_and(|latest| latest.stored.has_failed())
     }
 
     /// Returns the versions that this program supports.
@@ -332,7 +340,10 @@ impl SharedMachine {
         let changed = change(state);
         match &changed {
             Ok(_) => {
-                *self.version.lock() = Arc::clone(&state.header.version);
+                let before = std::mem::replace(&mut *self.version.lock(), Arc::clone(&state.header.version));
+                if before.number != state.header.version.number {
+                    self.version_changed.notify_one();
+                }
                 if let Some(disk) = state.on_disk()
                     && std::mem::take(&mut disk.concerns_renewals)
                 {

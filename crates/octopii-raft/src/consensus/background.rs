@@ -13,3 +13,4 @@ pub(crate) mod round_trip;
 pub(crate) mod silent_members;
 pub(crate) mod space;
 pub(crate) mod timers;
+pub(crate) mod version;

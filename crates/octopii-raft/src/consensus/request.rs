@@ -8,4 +8,4 @@ pub(crate) mod queries;
 pub(crate) mod read_index;
 pub(crate) mod schedule;
 mod upgrade;
-mod working_members;
+pub(crate) mod working_members;

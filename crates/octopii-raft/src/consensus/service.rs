@@ -20,6 +20,7 @@ use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::Timers;
 use crate::consensus::status::cause;
+use crate::consensus::survey::{self, MemberView};
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
 use crate::network::append_order::AppendOrder;
@@ -95,6 +96,7 @@ impl Service {
         register!(message::CHECK, check_commands);
         register!(message::ROOM, room);
         register!(message::RESTART_TIMERS, restart_timers);
+        register!(message::VIEW, view);
         router
     }
 
@@ -294,6 +296,11 @@ impl Service {
     async fn version(&self, _: Context, (): ()) -> Response<message::VersionReply> {
         let support = self.machine.support();
         Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
+    }
+
+    async fn view(&self, _: Context, (): ()) -> Response<MemberView> {
+        let view = survey::view(&self.local, &self.network).await;
+        view.map_err(|error| Status::new(Code::Unavailable, error.to_string()))
     }
 
     async fn machine_kind(&self, _: Context, (): ()) -> Response<String> {

@@ -26,7 +26,7 @@ use crate::apply::state::{OpenMachine, SharedMachine};
 use crate::consensus::background::dead_leader::DeadLeader;
 use crate::consensus::background::round_trip::monitor_round_trips;
 use crate::consensus::background::{
-    compaction, events, full_members, heartbeat, silent_members, space, timers,
+    compaction, events, full_members, heartbeat, silent_members, space, timers, version,
 };
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::consensus::request::leader_operations::LeaderOperations;
@@ -263,6 +263,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         config,
         removal,
         last_upgrade: tokio::sync::Mutex::default(),
+        last_survey: tokio::sync::Mutex::default(),
         obstacle: Mutex::default(),
         tasks,
         _server: server,
@@ -297,6 +298,7 @@ fn background_tasks(
         Box::pin(dead_leader.run(Arc::clone(removal))),
         Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(removal))),
         Box::pin(events::run(local.clone(), network.clone(), Arc::clone(removal))),
+        Box::pin(version::run(network.clone(), local.member(local.node_id).is_some())),
         Box::pin(stop_second_cluster(local.clone(), log.clone())),
         Box::pin(compaction::run(local.raft.clone(), network.clone())),
         Box::pin(Arc::clone(removal).watch()),

@@ -59,6 +59,8 @@ pub(crate) const ROOM: &str = "raft.room";
 pub(crate) const RESTART_TIMERS: &str = "raft.restart_timers";
 /// Asks a voter whether the process of the leader has ended: the vote of that leader → [`LeaderGoneReply`].
 pub(crate) const LEADER_GONE: &str = "raft.leader_gone";
+/// Asks a member to probe the others: `()` → its `MemberView`.
+pub(crate) const VIEW: &str = "raft.view";
 
 /// The last entry of a voter that finds the leader gone. `None` if the voter does not.
 pub(crate) type LeaderGoneReply = Option<WireLogId>;

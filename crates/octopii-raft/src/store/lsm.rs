@@ -318,6 +318,10 @@ struct LsmView {
 }
 
 impl StoreView for LsmView {
+    fn has_failed(&self) -> bool {
+        self.verifier.has_failed()
+    }
+
     fn size(&self) -> Size {
         Size { total: self.keyspace.disk_space(), tables: table_bytes(&self.keyspace.tree) }
     }

@@ -28,6 +28,8 @@ use super::{HOW_TO_REPAIR, REPLACED, damaged};
 /// Verifies a store, and records its failures. Dropping it ends the verification.
 pub(super) struct Verifier {
     marker: PathBuf,
+    has_failed: AtomicBool,
+    /// Whether the marker is on the disk.
     is_marked: Mutex<bool>,
     is_replaced: Arc<AtomicBool>,
 }
@@ -38,7 +40,12 @@ impl Verifier {
     }
 
     fn with_marker(marker: PathBuf) -> Arc<Self> {
-        Arc::new(Self { marker, is_marked: Mutex::default(), is_replaced: Arc::default() })
+        Arc::new(Self {
+            marker,
+            has_failed: AtomicBool::new(false),
+            is_marked: Mutex::default(),
+            is_replaced: Arc::default(),
+        })
     }
 
     /// Returns a verifier for the next content of the store. The files of this one are about to be deleted.
@@ -93,8 +100,13 @@ impl Verifier {
         }
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
     /// Makes the next start wait for the whole verification.
     pub(super) fn record_failure(&self) {
+        self.has_failed.store(true, Ordering::Relaxed);
         let mut is_marked = self.is_marked.lock();
         if !*is_marked {
             match write_file_durable(&RealVfs, &self.marker, &[]) {

@@ -18,4 +18,5 @@ mod replication;
 mod snapshots;
 mod space;
 mod store;
+mod survey;
 mod versions;

@@ -44,6 +44,10 @@ async fn version_rises_only_when_every_member_supports_it() {
     // On a busy machine, a member can miss a request.
     let obstacles = [obstacle().await, obstacle().await, obstacle().await];
     assert!(obstacles.contains(&"node 3 runs an older release of Octopii".to_owned()), "{obstacles:?}");
+    let has_logged =
+        |node: &Node, text| node.endpoint.monitor().events().iter().any(|it| it.message.contains(text));
+    let held_back = "keeps version 2: node 3 runs an older release";
+    eventually("an event", || nodes.iter().any(|node| has_logged(node, held_back))).await;
     drop(server);
     older.close(Duration::from_secs(1)).await;
     let obstacle = obstacle().await;
@@ -53,6 +57,7 @@ async fn version_rises_only_when_every_member_supports_it() {
 
     nodes[0].consensus.remove(3).await.unwrap();
     eventually("the upgrade", || nodes.each_ref().map(version) == [4, 4]).await;
+    eventually("events", || nodes.iter().all(|node| has_logged(node, "has risen from 2"))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,16 +1,21 @@
 //! Judges the health of a cluster. The command, the metrics and the status page all show this verdict.
 //!
-//! A scrape sends no requests, so only the leader's metrics judge the whole cluster.
+//! A [`Survey`] has what the members see of each other. A scrape sends no requests, and members of earlier releases take
+//! no survey. The verdict then rests on the leader's report, which lacks the links between followers.
+
+mod rise;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use octopii_raft::internal::{Cut, MAX_LAG, STILL_WORKING, Standing, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 
-use crate::Client;
+use self::rise::Rise;
 use crate::service::health::{HEALTH, Report, earliest};
-use crate::service::{Member, NodeStatus};
+use crate::service::{Member, NodeStatus, SURVEY};
+use crate::{Client, OctopiiNode};
 
 /// Maximum number of tokens, and of certificates, that get a warning of their own.
 const NAMED_TOKENS: usize = 5;
@@ -34,101 +39,228 @@ pub struct Verdict {
     pub expiring_certificates: usize,
     /// All findings as sentences with their next step, the most urgent first.
     pub warnings: Vec<String>,
-    voters: BTreeSet<NodeId>,
-    working: BTreeSet<NodeId>,
+    /// The condition of the members.
+    pub standing: Standing,
+    /// Members that a member has found silent. The caller may miss others that work.
+    pub silent: BTreeSet<NodeId>,
+    /// Members that another member has reached at their address.
+    pub dialled: BTreeSet<NodeId>,
+    /// The cluster version. `None` without a survey.
+    pub version: Option<Rise>,
 }
 
 impl Verdict {
-    /// Judges the answers of some nodes. `is_down` names the members that the caller has asked in vain. A node of an
-    /// earlier release has a status, but no report.
+    /// Judges the answers of some nodes, without a survey. `is_down` names the members that the caller has asked in vain. A
+    /// node of an earlier release has a status, but no report.
     pub fn new(
         members: &[Member],
         statuses: &[&NodeStatus],
         reports: &[Report],
         is_down: &dyn Fn(NodeId) -> bool,
     ) -> Self {
-        let leader = statuses.iter().filter(|node| node.role == "leader").max_by_key(|node| node.term);
-        let lacks = |member: &Member| Some((member.id, leader?.last_log?.saturating_sub(member.matched?)));
-        let lag = leader.iter().flat_map(|leader| &leader.members).filter_map(lacks).collect();
-        // A deposed leader may not know it yet, so only the one with the latest term counts.
-        let of_leader = reports.iter().find(|it| leader.is_some_and(|leader| leader.node_id == it.node_id));
-        let refusal = of_leader.and_then(|it| it.troubles.refusal.clone());
-        let is_silent = |id| is_down(id) || of_leader.is_some_and(|it| it.troubles.silent.contains(&id));
+        let leader = latest_leader(statuses);
+        let lag = leader.map(lag_behind).unwrap_or_default();
+        let of_leader = leader_report(statuses, reports);
+        let silent = of_leader.map(|it| it.troubles.silent.clone()).unwrap_or_default();
+        let running: BTreeSet<_> = members
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| !is_down(*id) && !silent.contains(id))
+            .collect();
+        let is_behind = |id: &NodeId| leader.is_some() && lag.get(id).is_none_or(|lag| *lag > MAX_LAG);
+        let standing = Standing {
+            voters: vec![members.iter().filter(|member| member.voter).map(|member| member.id).collect()],
+            behind: running.iter().copied().filter(is_behind).collect(),
+            running,
+            ..Standing::default()
+        };
+        Self { silent, ..Self::judge(standing, lag, members, reports, of_leader) }
+    }
+
+    /// Like [`new`](Self::new), but the members have said which of them work.
+    pub fn surveyed(
+        survey: &Survey,
+        members: &[Member],
+        statuses: &[&NodeStatus],
+        reports: &[Report],
+    ) -> Self {
+        let of_leader = leader_report(statuses, reports);
+        let ids = members.iter().map(|member| member.id);
+        // A leader of an earlier release has its figures only in its status.
+        let lag = match latest_leader(statuses) {
+            Some(leader) if survey.lag.is_empty() => lag_behind(leader),
+            _ => survey.lag.clone(),
+        };
+        Self {
+            silent: ids.filter(|id| !survey.standing.running.contains(id)).collect(),
+            dialled: survey.dialled.clone(),
+            version: Some(Rise::new(survey, members)),
+            ..Self::judge(survey.standing.clone(), lag, members, reports, of_leader)
+        }
+    }
+
+    /// Adds what the `reports` know to the `standing`, and draws the conclusions.
+    fn judge(
+        mut standing: Standing,
+        lag: BTreeMap<NodeId, u64>,
+        members: &[Member],
+        reports: &[Report],
+        of_leader: Option<&Report>,
+    ) -> Self {
         let is_member = |id: &NodeId| members.iter().any(|member| member.id == *id);
         let revoked: BTreeSet<_> =
             reports.iter().flat_map(|it| it.revoked.clone()).filter(is_member).collect();
         let short: BTreeMap<_, _> =
             reports.iter().flat_map(|it| it.troubles.short.clone()).filter(|(id, _)| is_member(id)).collect();
-        let full: BTreeSet<_> = short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id).collect();
-        let voters: BTreeSet<_> =
-            members.iter().filter(|member| member.voter).map(|member| member.id).collect();
-        let working: BTreeSet<_> =
-            voters.difference(&revoked).copied().filter(|id| !is_silent(*id)).collect();
-        // A full voter keeps the quorum, but the store cannot grow while commits depend on it.
-        let needed = voters.len() / 2 + 1;
-        let may_fail =
-            (working.len() >= needed).then(|| working.difference(&full).count().saturating_sub(needed));
+        standing.running.retain(|id| !revoked.contains(id));
+        standing.full.extend(short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id));
+        // The leader cannot know whether reads work.
+        let refusal = of_leader.and_then(|it| it.troubles.refusal.as_deref());
+        let refusal = refusal.map(|why| why.trim_end_matches(STILL_WORKING).to_owned());
+        let certificates = earliest(reports.iter().flat_map(|it| it.expiring_certificates.clone()));
+        let has_names = |it: &&Report| it.expiring.first().is_some_and(|(_, name)| name.is_some());
+        let with_tokens = reports.iter().find(has_names).or(of_leader).or(reports.first());
 
         let mut warnings =
             Vec::from_iter(refusal.iter().map(|why| format!("the store refuses writes: {why}")));
         warnings.extend(revoked.iter().map(|id| {
             format!("node {id} is revoked, so it cannot take part: `octopii cluster replace {id}`, or `octopii cluster remove {id}`")
         }));
-        warnings.extend(short.iter().map(|(id, room)| match room {
-            ..0 => format!("the disk of node {id} is full: free some space there, or delete keys"),
-            _ => format!(
-                "the disk of node {id} has room for only {} MiB more: free some space there",
-                room >> 20
-            ),
+        warnings.extend(member_warnings(&standing, &lag));
+        warnings.extend(short.iter().filter(|(id, _)| !standing.full.contains(id)).map(|(id, room)| {
+            format!("the disk of node {id} has room for only {} MiB more: free some space there", room >> 20)
         }));
-        let certificates = earliest(reports.iter().flat_map(|it| it.expiring_certificates.clone()));
-        warnings.extend(certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
-            0 => format!("the certificate of node {id} has expired: issue a new one"),
-            hours => format!("the certificate of node {id} expires within {hours} h: issue a new one"),
-        }));
-        if certificates.len() > NAMED_TOKENS {
-            warnings.push(format!("{} certificates expire within 7 days", certificates.len()));
-        }
-        let has_names = |it: &&Report| it.expiring.first().is_some_and(|(_, name)| name.is_some());
-        let expiring = reports
-            .iter()
-            .find(has_names)
-            .or(of_leader)
-            .or(reports.first())
-            .map_or(&[][..], |it| &it.expiring);
-        warnings.extend(expiring.iter().take(NAMED_TOKENS).map(|(left, name)| {
-            let token = name.as_ref().map_or("an HTTP token".to_owned(), |(id, name)| {
-                format!("the HTTP token {id:016x} {name:?}")
-            });
-            format!(
-                "{token} expires within {} h: replace it with `octopii http-token create`",
-                left.div_ceil(3600)
-            )
-        }));
-        if expiring.len() > NAMED_TOKENS {
-            warnings.push(format!(
-                "{} HTTP tokens expire within 7 days: see `octopii http-token list`",
-                expiring.len()
-            ));
-        }
+        warnings.extend(certificate_warnings(&certificates));
+        warnings.extend(with_tokens.into_iter().flat_map(token_warnings));
         Self {
-            may_fail,
+            may_fail: standing.may_fail(),
             refusal,
             revoked,
-            full,
+            full: standing.full.clone(),
             lag,
-            expiring_tokens: expiring.len(),
+            expiring_tokens: with_tokens.map_or(0, |it| it.expiring.len()),
             expiring_certificates: certificates.len(),
             warnings,
-            voters,
-            working,
+            standing,
+            silent: BTreeSet::new(),
+            dialled: BTreeSet::new(),
+            version: None,
         }
     }
 
     /// Returns the voters that work and the number of all voters, if the former are no majority without the voter `id`.
     pub fn lacks_quorum_without(&self, id: NodeId) -> Option<(usize, usize)> {
-        let left = self.working.iter().filter(|voter| **voter != id).count();
-        (self.voters.contains(&id) && left <= self.voters.len() / 2).then_some((left, self.voters.len()))
+        let voters: BTreeSet<_> = self.standing.voters.iter().flatten().collect();
+        let left = self.standing.running_voters().iter().filter(|voter| **voter != id).count();
+        (voters.contains(&id) && left <= voters.len() / 2).then_some((left, voters.len()))
+    }
+
+    /// Returns in a few words why members do not count, except silent ones. The most urgent reason comes first.
+    pub fn ailments(&self) -> Vec<String> {
+        let Standing { damaged, full, behind, cuts, unchecked, .. } = &self.standing;
+        let mut ailments = Vec::new();
+        for (ids, ailment) in [
+            (&self.revoked, "is revoked"),
+            (damaged, "has a damaged store"),
+            (full, "has a full disk"),
+            (behind, "is behind"),
+        ] {
+            ailments.extend(ids.iter().map(|id| format!("node {id} {ailment}")));
+        }
+        ailments.extend(cuts.iter().map(|Cut { from, to }| format!("node {from} does not reach node {to}")));
+        ailments.extend(unchecked.iter().map(|id| format!("node {id} has not reported its links")));
+        ailments
+    }
+}
+
+/// A deposed leader may not know it yet, so only the one with the latest term counts.
+fn latest_leader<'a>(statuses: &[&'a NodeStatus]) -> Option<&'a NodeStatus> {
+    statuses.iter().copied().filter(|node| node.role == "leader").max_by_key(|node| node.term)
+}
+
+fn lag_behind(leader: &NodeStatus) -> BTreeMap<NodeId, u64> {
+    let lacks = |member: &Member| Some((member.id, leader.last_log?.saturating_sub(member.matched?)));
+    leader.members.iter().filter_map(lacks).collect()
+}
+
+fn leader_report<'a>(statuses: &[&NodeStatus], reports: &'a [Report]) -> Option<&'a Report> {
+    let leader = latest_leader(statuses)?;
+    reports.iter().find(|report| report.node_id == leader.node_id)
+}
+
+/// Explains why members that run do not count.
+fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for id in &standing.damaged {
+        warnings.push(format!(
+            "node {id} has found damage in its store: read its log, and restart it to repair the store"
+        ));
+    }
+    for id in &standing.full {
+        warnings.push(format!("the disk of node {id} is full: free some space there, or delete keys"));
+    }
+    for id in &standing.behind {
+        let entries = lag.get(id).map(|lag| format!(" by {lag} entries")).unwrap_or_default();
+        warnings.push(format!(
+            "node {id} is behind{entries}, and does not count until it has caught up: read its log if that lasts"
+        ));
+    }
+    for &Cut { from, to } in &standing.cuts {
+        let is_mutual = standing.cuts.contains(&Cut { from: to, to: from });
+        let finding = match is_mutual {
+            true if from > to => continue,
+            true => format!("node {from} and node {to} do not reach each other"),
+            false => format!("node {from} does not reach node {to}"),
+        };
+        warnings
+            .push(format!("{finding}: check their addresses, and the network and the firewall between them"));
+    }
+    for id in &standing.unchecked {
+        warnings.push(format!(
+            "node {id} has not said which members it reaches, so it does not count: ask another node"
+        ));
+    }
+    warnings
+}
+
+/// `certificates` has each node with the seconds that it has left, the most urgent first.
+fn certificate_warnings(certificates: &[(NodeId, u64)]) -> Vec<String> {
+    let named = certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
+        0 => format!("the certificate of node {id} has expired: issue a new one"),
+        hours => format!("the certificate of node {id} expires within {hours} h: issue a new one"),
+    });
+    let mut warnings = Vec::from_iter(named);
+    if certificates.len() > NAMED_TOKENS {
+        warnings.push(format!("{} certificates expire within 7 days", certificates.len()));
+    }
+    warnings
+}
+
+fn token_warnings(Report { expiring, .. }: &Report) -> Vec<String> {
+    let named = expiring.iter().take(NAMED_TOKENS).map(|(left, name)| {
+        let token = name
+            .as_ref()
+            .map_or("an HTTP token".to_owned(), |(id, name)| format!("the HTTP token {id:016x} {name:?}"));
+        format!(
+            "{token} expires within {} h: replace it with `octopii http-token create`",
+            left.div_ceil(3600)
+        )
+    });
+    let mut warnings = Vec::from_iter(named);
+    if expiring.len() > NAMED_TOKENS {
+        warnings.push(format!(
+            "{} HTTP tokens expire within 7 days: see `octopii http-token list`",
+            expiring.len()
+        ));
+    }
+    warnings
+}
+
+impl OctopiiNode {
+    /// Lets the members probe each other. `None` unless consensus runs on this node.
+    #[doc(hidden)]
+    pub async fn survey(&self) -> Option<Survey> {
+        self.consensus().ok()?.survey().await.ok()
     }
 }
 
@@ -139,17 +271,24 @@ impl Client {
         let body = self.ask_one(node, HEALTH, Bytes::new()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
+
+    /// Lets one node survey the members. A node of an earlier release answers with [`Code::Unimplemented`].
+    #[doc(hidden)]
+    pub async fn survey_at(&self, node: &Address) -> Result<Survey, Status> {
+        let body = self.ask_one(node, SURVEY, Bytes::new()).await?;
+        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Voters 1 to 5, and the learner 6. The leader has never heard from node 5.
+    /// Voters 1 to 5, and the learner 6. The leader has never heard from node 6.
     fn leader(node_id: NodeId, term: u64) -> NodeStatus {
         let addr: std::net::SocketAddr = ([127, 0, 0, 1], 1).into();
         let member =
-            |id| Member { id, addr: addr.into(), voter: id < 6, matched: (id != 5).then_some(294 + id) };
+            |id| Member { id, addr: addr.into(), voter: id < 6, matched: (id != 6).then_some(294 + id) };
         NodeStatus {
             node_id,
             addr,
@@ -187,6 +326,48 @@ mod tests {
     }
 
     #[test]
+    fn lagging_voter_is_not_spare_without_a_survey_either() {
+        let mut status = leader(1, 2);
+        status.members[1].matched = Some(150);
+        status.members[2].matched = None;
+        let verdict = Verdict::new(&status.members, &[&status], &[], &|id| id == 6);
+        assert_eq!(verdict.may_fail, Some(0));
+        assert!(verdict.warnings[0].starts_with("node 2 is behind by 150 entries"), "{verdict:?}");
+    }
+
+    #[test]
+    fn survey_decides_although_the_caller_reaches_no_leader() {
+        let members = leader(1, 2).members;
+        let standing =
+            Standing { voters: vec![(1..=5).collect()], running: (1..=5).collect(), ..Standing::default() };
+        let mut survey = Survey { standing, ..Survey::default() };
+        let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
+        assert_eq!((verdict.may_fail, verdict.silent), (Some(2), [6].into()));
+        survey.standing.cuts = [Cut { from: 2, to: 3 }, Cut { from: 3, to: 2 }].into();
+        survey.standing.damaged = [4].into();
+        let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
+        assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
+        assert!(verdict.warnings[0].starts_with("node 4 has found damage"), "{verdict:?}");
+        assert!(verdict.warnings[1].starts_with("node 2 and node 3 do not reach each other"), "{verdict:?}");
+    }
+
+    #[test]
+    fn leader_of_an_earlier_release_supplies_the_lag() {
+        let status = leader(1, 2);
+        assert_eq!(Verdict::surveyed(&Survey::default(), &status.members, &[&status], &[]).lag[&2], 4);
+    }
+
+    #[test]
+    fn refusal_promises_no_reads() {
+        let status = leader(1, 2);
+        let mut report = Report { node_id: 1, ..Report::default() };
+        report.troubles.refusal =
+            Some("the disk is full. Reads, deletions and backups still work".to_owned());
+        let verdict = Verdict::new(&status.members, &[&status], &[report], &|id| id == 6);
+        assert_eq!(verdict.warnings, ["the store refuses writes: the disk is full"]);
+    }
+
+    #[test]
     fn only_a_needed_voter_ends_the_quorum() {
         let verdict = judge(&[4, 5], |_| {});
         assert_eq!([3, 4, 6, 7].map(|id| verdict.lacks_quorum_without(id)), [Some((2, 5)), None, None, None]);
@@ -194,13 +375,13 @@ mod tests {
 
     #[test]
     fn unknown_lag_is_no_figure() {
-        assert_eq!(judge(&[], |_| {}).lag, [(1, 5), (2, 4), (3, 3), (4, 2), (6, 0)].into());
+        assert_eq!(judge(&[], |_| {}).lag, [(1, 5), (2, 4), (3, 3), (4, 2), (5, 1)].into());
     }
 
     #[test]
     fn most_urgent_certificates_are_named() {
         let verdict =
-            judge(&[], |it| it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600))));
+            judge(&[6], |it| it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600))));
         assert!(verdict.warnings[0].contains("node 9 expires within 1 h"), "{verdict:?}");
         assert!(verdict.warnings[4].contains("node 5 expires within 5 h"), "{verdict:?}");
         assert_eq!(earliest([(1, 9), (2, 5), (1, 3), (2, 7)].into_iter()), [(1, 3), (2, 5)]);
@@ -210,7 +391,7 @@ mod tests {
     fn many_tokens_are_counted_and_only_operators_learn_their_names() {
         let tokens =
             |it: &mut Report| it.expiring = (1..=9).map(|n| (n, Some((n, "app".to_owned())))).collect();
-        let named = judge(&[], tokens);
+        let named = judge(&[6], tokens);
         assert_eq!((named.expiring_tokens, named.warnings.len()), (9, 6));
         assert!(named.warnings[0].contains("0000000000000001 \"app\" expires within 1 h"), "{named:?}");
         let hidden = judge(&[], |it| {

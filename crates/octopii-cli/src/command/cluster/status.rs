@@ -1,39 +1,59 @@
 //! `octopii cluster status`.
 
+mod advice;
 mod health;
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
-use octopii::internal::{Report, Verdict};
-use octopii::raft::{Member, NodeStatus};
+use octopii::internal::Report;
+use octopii::raft::NodeStatus;
 use octopii::{Address, Client, NodeId};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
+use self::health::Health;
 use crate::args::MemberName;
 use crate::exit::{Failure, one_line};
 use crate::members::ClusterStatus;
 use crate::output::{CommandLine, Output, bytes};
 
-pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure> {
-    let mut cluster = ClusterStatus::query(client).await?;
-    let (mut verdict, mut reports) = cluster.judge(client).await;
-    let nodes: Vec<_> = cluster.answering_at().collect();
-    let health = health::check(client, &nodes, &cluster.members, &verdict.revoked).await;
-    // The check has waited for an election.
-    if health.is_ok() && cluster.answering().all(|node| node.role != "leader") {
-        cluster = ClusterStatus::query(client).await?;
-        (verdict, reports) = cluster.judge(client).await;
+/// Pause between two checks of `--wait`. Each one commits an entry.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Checks the cluster, again until it passes or the time `wait` is over. Prints the last check.
+pub(super) async fn show(
+    client: &Client,
+    output: Output,
+    wait: Option<Duration>,
+    may_stop: Option<NodeId>,
+) -> Result<(), Failure> {
+    let begun = Instant::now();
+    loop {
+        let health = Health::examine(client).await;
+        if let (Some(id), Ok(Health { cluster, outcome: Ok(()), .. })) = (may_stop, &health)
+            && cluster.members.iter().all(|member| member.id != id)
+        {
+            let status = CommandLine::new("cluster status").same_peers();
+            return Err(Failure::failed(format!("node {id} is not a member: use an id from `{status}`")));
+        }
+        let checked = health.as_ref().map_err(Failure::clone).and_then(|health| health.check(may_stop));
+        if checked.is_err() && wait.is_some_and(|wait| begun.elapsed() < wait) {
+            sleep(PAUSE).await;
+            continue;
+        }
+        print(&health?, output);
+        checked?;
+        if let Some(id) = may_stop {
+            output.line(format_args!("node {id} may stop"));
+        }
+        return Ok(());
     }
-    verdict.may_fail = verdict.may_fail.filter(|_| health.is_ok());
-    let voters = cluster.members.iter().filter(|member| member.voter);
-    let answering = voters.clone().filter(|voter| cluster.answering().any(|node| node.node_id == voter.id));
-    let lacks_quorum = health.is_err() && 2 * answering.count() <= voters.count();
-    if lacks_quorum {
-        // Nothing is committed any more, so a dead member would seem up to date.
-        verdict.lag.retain(|id, _| cluster.answering().any(|node| node.node_id == *id));
-    }
-    table(&cluster, &verdict, &reports, lacks_quorum, output);
-    for Report { node_id, over_tcp, .. } in &reports {
+}
+
+fn print(health: &Health, output: Output) {
+    let Health { cluster, reports, verdict, .. } = health;
+    table(health, output);
+    for Report { node_id, over_tcp, .. } in reports {
         let others: Vec<_> =
             over_tcp.iter().filter(|(_, is)| **is).map(|(id, _)| format!("node {id}")).collect();
         if !others.is_empty() {
@@ -41,7 +61,10 @@ pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure>
         }
     }
     let uses_tcp = reports.iter().flat_map(|report| report.over_tcp.values()).any(|is_tcp| *is_tcp);
-    if uses_tcp && cluster.answers.values().any(Result::is_err) {
+    let runs_at = |addr: &Address| {
+        cluster.members.iter().any(|it| it.addr == *addr && verdict.standing.running.contains(&it.id))
+    };
+    if uses_tcp && cluster.answers.iter().any(|(addr, answer)| answer.is_err() && !runs_at(addr)) {
         output.line("where UDP does not pass, a node without --tcp is unreachable although it runs");
     }
     verdict.warnings.iter().for_each(|warning| output.line(warning));
@@ -52,18 +75,24 @@ pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure>
             CommandLine::new("cluster add").arg(node.node_id).arg(addr).same_peers()
         ));
     }
-    let committing = health?;
-    for member in cluster.members.iter().filter(|member| !verdict.revoked.contains(&member.id)) {
-        cluster.advice(member, &committing).into_iter().for_each(|advice| output.line(advice));
+    if let Some(status) = &health.survey_error {
+        output
+            .line(format_args!("the members were not checked, so none counts as spare: {}", status.message));
     }
-    verdict
-        .may_fail
-        .into_iter()
-        .for_each(|spare| output.line(format_args!("voters that may still fail: {spare}")));
-    Ok(())
+    if health.outcome.is_ok() {
+        let members = cluster.members.iter().filter(|member| !verdict.revoked.contains(&member.id));
+        members
+            .filter_map(|member| advice::for_member(health, member))
+            .for_each(|advice| output.line(advice));
+    }
+    let Some(spare) = verdict.may_fail else { return };
+    if let Some(version) = &verdict.version {
+        output.line(format_args!("cluster version: {version}"));
+    }
+    output.line(format_args!("voters that may still fail: {spare}"));
 }
 
-fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_quorum: bool, output: Output) {
+fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output: Output) {
     output.line(row([
         "NODE",
         "ADDRESS",
@@ -106,6 +135,12 @@ fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_q
         [object["disk_free"], object["sent_bytes"], object["received_bytes"]] = sizes.map(|size| json!(size));
         object["revoked"] = json!(is_revoked);
         object["disk_full"] = json!(is_full);
+        let standing = &verdict.standing;
+        for (name, ids) in
+            [("runs", &standing.running), ("behind", &standing.behind), ("damaged", &standing.damaged)]
+        {
+            object[name] = json!(id.is_some_and(|id| ids.contains(&id)));
+        }
         object["formation"] =
             json!(report.and_then(|report| report.formation).map(|id| format!("{id:016x}")));
         let paths = report.iter().flat_map(|report| &report.over_tcp);
@@ -113,19 +148,17 @@ fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_q
         // Scripts take each line for a node, so the verdict has no line of its own.
         object["cluster"] = json!({
             "may_fail": verdict.may_fail, "refuses_writes": verdict.refusal.is_some(), "warnings": verdict.warnings,
+            "version": verdict.version.as_ref().map(|version| version.current),
+            "held_back_by": verdict.version.as_ref().map(|version| version.held_back_by()),
         });
         let [free, sent, received] = sizes.map(|size| size.map_or_else(|| "-".to_owned(), bytes));
-        let role = if lacks_quorum && role == "leader" { "no quorum" } else { &role };
+        let role = if !has_majority && role == "leader" { "no quorum" } else { &role };
         let role = if is_revoked { "revoked" } else { role };
         output.result(
             row([&shown_id, &addr, role, &term, &last_log, &applied, &number(lag), &free, &sent, &received]),
             &object,
         );
     }
-}
-
-fn is_loopback(addr: &Address) -> bool {
-    addr.ip().is_some_and(|addr| addr.ip().is_loopback())
 }
 
 fn row([node, addr, role, term, last_log, applied, lag, free, sent, received]: [&str; 10]) -> String {
@@ -156,101 +189,25 @@ pub(super) fn member_id(cluster: &ClusterStatus, name: MemberName) -> Result<Nod
 }
 
 /// Returns the running learner that is best suited to replace `old`.
-pub(super) fn spare(cluster: &ClusterStatus, old: NodeId) -> Result<NodeId, Failure> {
-    let is_spare = |id| id != old && cluster.members.iter().any(|member| member.id == id && !member.voter);
-    let best = cluster.answering().filter(|node| is_spare(node.node_id)).max_by_key(|node| node.applied);
+pub(super) async fn spare(client: &Client, cluster: &ClusterStatus, old: NodeId) -> Result<NodeId, Failure> {
+    let (verdict, _) = cluster.judge(client).await;
+    let learners = cluster.members.iter().filter(|member| !member.voter).map(|member| member.id);
+    let spares = learners.filter(|id| *id != old && verdict.standing.running.contains(id));
+    let best = spares.min_by_key(|id| verdict.lag.get(id).copied().unwrap_or(u64::MAX));
     let none = || {
         Failure::failed(format!(
             "no learner runs: start a new node with `octopii node --join TOKEN --replace {old}`"
         ))
     };
-    best.map(|node| node.node_id).ok_or_else(none)
+    best.ok_or_else(none)
 }
 
 impl ClusterStatus {
-    fn answering(&self) -> impl Iterator<Item = &NodeStatus> {
-        self.answers.values().flatten()
-    }
-
-    fn answering_at(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
-        self.answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
-    }
-
     /// Returns nodes that could join: they do not belong to a cluster, but there is one.
     fn non_members(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
         // A new member has no membership until it has received its snapshot.
         let is_unknown = |id| !self.members.is_empty() && self.members.iter().all(|member| member.id != id);
         self.answering_at()
             .filter(move |(_, status)| status.role == "no member" && is_unknown(status.node_id))
-    }
-
-    /// Returns the next step for a member that does not work as a voter. Writes succeed through `committing`.
-    fn advice(
-        &self,
-        Member { id, addr, voter, .. }: &Member,
-        committing: &BTreeSet<NodeId>,
-    ) -> Option<String> {
-        let is_at_its_address =
-            self.answers.get(addr).is_none_or(|answer| answer.as_ref().is_ok_and(|node| node.node_id == *id));
-        let command = |words| CommandLine::new(words).arg(id).same_peers();
-        Some(match self.answering_at().find(|(_, node)| node.node_id == *id) {
-            None if *voter => {
-                format!("node {id} does not answer: start it, or `{}`", command("cluster replace"))
-            }
-            None => format!("node {id} does not answer: start it, or `{}`", command("cluster remove")),
-            Some((_, node)) if node.role == "stopped" => {
-                format!("node {id} has stopped: read its log, and start it again")
-            }
-            Some((_, node)) if *voter && node.members.is_empty() => {
-                format!(
-                    "node {id} runs without its data: start it with its data directory, or `{}`",
-                    command("cluster replace")
-                )
-            }
-            // That is a forwarded port.
-            Some((found, _)) if !is_at_its_address && is_loopback(found) && !is_loopback(addr) => {
-                return None;
-            }
-            Some((found, _)) if !is_at_its_address => {
-                format!(
-                    "node {id} has moved: `{}`",
-                    CommandLine::new("cluster move").arg(id).arg(found).same_peers()
-                )
-            }
-            Some((_, node)) if node.is_active() && !committing.contains(id) => {
-                format!(
-                    "node {id} does not reach the leader: check the network and the firewall between the members"
-                )
-            }
-            Some(_) if *voter => return None,
-            Some(_) => format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote")),
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use octopii::{Code, Status};
-
-    use super::*;
-
-    #[test]
-    fn forwarded_port_is_no_move() {
-        let advice = |listed: &str, found: &str| {
-            let member = Member { id: 1, addr: listed.parse().unwrap(), voter: true, matched: None };
-            let status = json!({
-                "node_id": 1, "addr": listed, "version": "", "role": "leader", "term": 1, "members": [member],
-            });
-            let answers = [
-                (member.addr.clone(), Err(Status::new(Code::Unavailable, "no answer"))),
-                (found.parse().unwrap(), Ok(serde_json::from_value(status).unwrap())),
-            ];
-            ClusterStatus { answers: answers.into(), members: vec![member.clone()] }
-                .advice(&member, &[1].into())
-        };
-        assert_eq!(advice("192.0.2.1:4701", "127.0.0.1:4701"), None);
-        for (listed, found) in [("192.0.2.1:4701", "192.0.2.2:4701"), ("127.0.0.1:4701", "127.0.0.1:4702")] {
-            assert!(advice(listed, found).unwrap().contains("has moved"));
-        }
     }
 }

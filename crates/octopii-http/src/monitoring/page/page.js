@@ -129,7 +129,7 @@ function show(status) {
   fill("members", cluster?.members.map((member) => memberRow(member, status)) ?? []);
   fill("transfers", transfers(status));
   $("published").hidden = status.releases.length === 0;
-  fill("releases", status.releases.map(releaseItem));
+  fill("releases", status.releases.map((release) => releaseItem(release, cluster.has_quorum)));
   fill("plots", PLOTS.filter((plot) => cluster || !plot.needsCluster).map(figure));
   const events = status.events.slice(-SHOWN_EVENTS).reverse().map(eventItem);
   fill("events", events.length ? events : [element("li", { class: "muted" }, "None since the start")]);
@@ -151,8 +151,7 @@ function state({ cluster, node }) {
   if (!cluster.has_quorum) return [`No quorum: ${answering} of ${voters.length} voters answer`, "bad"];
   if (cluster.leader === null) return ["Electing a leader", "bad"];
   if (cluster.refuses_writes) return ["The store refuses writes", "bad"];
-  const ailing = cluster.members.find((member) => member.is_revoked || member.is_full);
-  if (ailing) return [`Node ${ailing.id} ${ailing.is_revoked ? "is revoked" : "has a full disk"}`, "bad"];
+  if (cluster.ailments.length) return [cluster.ailments[0].replace(/^n/, "N"), "bad"];
   const silent = cluster.members.filter((member) => !member.answers).map((member) => member.id);
   if (silent.length === 0) return [`Healthy, node ${cluster.leader} leads`, "good"];
   return [`No answer from node ${silent.join(", ")}`, "bad"];
@@ -166,6 +165,7 @@ function facts({ cluster, ...status }) {
     "Up for": uptime((status.now - status.started) / 1000),
     "Connections": status.connections,
     "Voters that may fail": cluster?.may_fail,
+    "Cluster version": cluster?.version,
     "Term": cluster?.term,
     "Revision": cluster?.revision.toLocaleString(),
     "Watches": cluster?.watches,
@@ -212,7 +212,7 @@ function transfers(status) {
   return items.length ? items : [element("li", { class: "muted" }, "None in progress")];
 }
 
-function releaseItem({ name, current, versions, without_majority, missing, followers: [ok, behind, failing], errors, rollout, publisher, note }) {
+function releaseItem({ name, current, versions, without_majority, missing, followers: [ok, behind, failing], errors, rollout, publisher, note }, hasQuorum) {
   const facts = [
     [true, current === null ? "no current version" : `version ${current}`, ""],
     [rollout?.state === "running", `${rollout?.version} is rolling out, ${rollout?.batch} at a time`, ""],
@@ -222,7 +222,8 @@ function releaseItem({ name, current, versions, without_majority, missing, follo
     [true, `${versions} kept`, "muted"],
     [without_majority, `${without_majority} without a majority of holders`, "bad"],
     [missing, `${missing} missing on this node`, "bad"],
-    [ok + behind + failing, `${ok} of ${ok + behind + failing} followers up to date`, behind + failing ? "" : "good"],
+    [ok + behind + failing, `${ok} of ${ok + behind + failing} followers up to date`, behind + failing || !hasQuorum ? "" : "good"],
+    [!hasQuorum, "may be outdated without a quorum", "bad"],
     [failing, `${failing} failing`, "bad"],
   ];
   return element("li", {},

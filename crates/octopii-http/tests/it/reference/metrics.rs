@@ -43,7 +43,10 @@ const DETAILS: &[(&str, &str)] = &[
     ("release_versions_missing", "It is above 0 while a new version spreads."),
     ("release_versions_without_majority", "A member that is down still counts as a holder."),
     ("revision", "It rises with each write."),
-    ("spare_voters", "Silent, revoked and full voters count as failed. Only the leader reports it."),
+    (
+        "spare_voters",
+        "Silent, revoked, full and lagging voters count as failed. Only the leader reports it. Unlike `cluster status`, it misses damage, and cuts between followers.",
+    ),
     ("store_bytes", "Recent writes are only in the log until the next checkpoint."),
     ("store_refuses_writes", "Only the leader reports it."),
     ("transfer_bytes_total", "Unchanged files and resumed parts do not count."),

@@ -19,6 +19,7 @@ use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::removal::Removal;
 use crate::protocol::types::{StoredMembership, TypeConfig};
+use crate::store::HOW_TO_REPAIR;
 
 type Metrics = openraft::RaftMetrics<TypeConfig>;
 
@@ -38,6 +39,7 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         leader_since: Instant::now(),
         last_contact: Instant::now(),
         has_lost_quorum: false,
+        is_damaged: false,
         membership: None,
         lagging: BTreeSet::new(),
     };
@@ -116,6 +118,7 @@ struct Observer<'a> {
     leader_since: Instant,
     last_contact: Instant,
     has_lost_quorum: bool,
+    is_damaged: bool,
     /// `None` until this node has caught up. The memberships before that are history.
     membership: Option<Arc<StoredMembership>>,
     /// On the leader: members that are new or were silent, until they have caught up.
@@ -131,6 +134,15 @@ impl Observer<'_> {
         self.observe_quorum(metrics, silence);
         self.observe_membership(metrics);
         self.observe_members(metrics);
+        self.observe_store();
+    }
+
+    fn observe_store(&mut self) {
+        let is_damaged = self.network.machine.is_damaged();
+        if is_damaged && !self.is_damaged {
+            self.record(EventKind::Damaged, format!("a part of the store cannot be read. {HOW_TO_REPAIR}"));
+        }
+        self.is_damaged = is_damaged;
     }
 
     fn observe_leader(&mut self, metrics: &Metrics) {

@@ -1,4 +1,4 @@
-//! Hands the leadership to another voter if the leader stops, cannot read a snapshot, or has a stuck state machine.
+//! Hands the leadership to another voter if the leader stops, cannot read a snapshot, or has a stuck log or state machine.
 //!
 //! A stuck leader still sends heartbeats and commits entries, but it answers no proposal.
 
@@ -67,22 +67,26 @@ async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOpera
 pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     // The next leader can still answer the requests that have waited that long.
     let limit = (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
-    let mut waiting = None;
-    let mut since = Instant::now();
+    let mut applying = Stall::new();
+    let mut storing = Stall::new();
     let mut paused_until = Instant::now();
     let mut pause = DAMAGE_PAUSE;
     loop {
         heartbeat.notified().await;
         let applied = operations.network.machine.applied().borrow().index;
-        let committed = operations.local.raft.metrics().borrow_watched().cluster_committed.map(|id| id.index);
-        let now_waiting = (applied < committed).then_some(applied);
-        if now_waiting.is_none() || now_waiting != waiting {
-            waiting = now_waiting;
-            since = Instant::now();
-        }
+        let (committed, stored) = {
+            let metrics = operations.local.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let stored = metrics.replication.as_ref().and_then(|all| *all.get(&metrics.id)?);
+            (metrics.cluster_committed.map(|id| id.index), stored.map(|id| id.index))
+        };
+        applying.observe(applied, committed);
+        storing.observe(stored, committed);
         let damaged_at = *operations.network.snapshot_damaged_at.lock();
-        let (fault, beyond) = if since.elapsed() > limit {
+        let (fault, beyond) = if applying.since.elapsed() > limit {
             (format!("the state machine has applied nothing for {limit:?}"), applied)
+        } else if storing.since.elapsed() > limit {
+            (format!("the log has stored nothing for {limit:?}"), stored)
         } else if damaged_at.is_some_and(|at| at >= paused_until && at.elapsed() < limit) {
             paused_until = Instant::now() + pause;
             pause = 2 * pause;
@@ -99,7 +103,28 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
                 _ => tracing::warn!("{fault}, so node {to} takes over as the leader"),
             }
         }
-        since = Instant::now();
+        applying = Stall::new();
+        storing = Stall::new();
+    }
+}
+
+/// Measures how long a position has stayed behind the committed entries without moving.
+struct Stall {
+    /// The position, while it is behind.
+    waiting: Option<Option<u64>>,
+    since: Instant,
+}
+
+impl Stall {
+    fn new() -> Self {
+        Self { waiting: None, since: Instant::now() }
+    }
+
+    fn observe(&mut self, position: Option<u64>, committed: Option<u64>) {
+        let waiting = (position < committed).then_some(position);
+        if waiting.is_none() || waiting != self.waiting {
+            *self = Self { waiting, since: Instant::now() };
+        }
     }
 }
 

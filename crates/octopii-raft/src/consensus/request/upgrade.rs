@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii_rpc::{Code, Status};
-use octopii_transport::NodeId;
+use octopii_transport::{EventKind, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
@@ -39,7 +39,9 @@ impl LeaderOperations {
                 Attempt::Done(Upgraded { obstacle: Some(obstacle), .. })
                     if logged.as_ref() != Some(&obstacle) =>
                 {
-                    tracing::info!("the cluster keeps its version: {obstacle}");
+                    let number = machine.version().number;
+                    let message = format!("the cluster keeps version {number}: {obstacle}");
+                    self.network.endpoint.monitor().record(EventKind::ClusterVersion, message);
                     logged = Some(obstacle);
                 }
                 _ => {}

@@ -15,7 +15,7 @@ use crate::network::message;
 use crate::protocol::wire::WireVote;
 
 /// Maximum lag of a working member in entries. A learner that lags more cannot be promoted.
-pub(super) const MAX_LAG: u64 = 100;
+pub const MAX_LAG: u64 = 100;
 
 /// Pause between two requests to a member.
 const PAUSE: Duration = Duration::from_millis(100);

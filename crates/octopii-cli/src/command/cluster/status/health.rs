@@ -1,43 +1,114 @@
 //! Decides whether the nodes that answer are one cluster that can commit a write.
+//!
+//! Only a write that fails shows that there is no quorum. The command may reach a single member of a healthy cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::FutureExt;
+use octopii::internal::{Report, Verdict};
 use octopii::raft::{Member, NodeStatus};
-use octopii::{Address, Client, NodeId};
+use octopii::{Address, Client, NodeId, Status};
 
 use crate::exit::Failure;
-use crate::members::ask_all;
+use crate::members::{ClusterStatus, ask_all};
 
 /// A node, with the address at which it has answered.
 type Node<'a> = (&'a Address, &'a NodeStatus);
 
-/// Fails unless `nodes` belong to one cluster, and it commits a write. Returns the nodes through which it does.
-pub(super) async fn check(
-    client: &Client,
-    nodes: &[Node<'_>],
-    members: &[Member],
-    revoked: &BTreeSet<NodeId>,
-) -> Result<BTreeSet<NodeId>, Failure> {
-    let active: Vec<_> = nodes
-        .iter()
-        .copied()
-        .filter(|(_, node)| node.is_active() && !revoked.contains(&node.node_id))
-        .collect();
-    check_one_cluster(client, &active).await?;
-    check_quorum(&active, members, revoked)?;
-    let checks = active.iter().map(|(addr, _)| client.check_commit_at(*addr).boxed_local());
-    let checks = ask_all(checks.collect(), false).await;
-    let committing: BTreeSet<_> =
-        checks.iter().filter(|(_, check)| check.is_ok()).map(|(at, _)| active[*at].1.node_id).collect();
-    if !committing.is_empty() {
-        return Ok(committing);
+/// One examination of a cluster.
+pub(super) struct Health {
+    pub(super) cluster: ClusterStatus,
+    pub(super) reports: Vec<Report>,
+    pub(super) verdict: Verdict,
+    /// Why the members have not been surveyed, unless they run an earlier release.
+    pub(super) survey_error: Option<Status>,
+    /// Why the test write has failed, for each node through which it has.
+    pub(super) failed_writes: BTreeMap<NodeId, String>,
+    /// Whether most voters run, or a write has proved it.
+    pub(super) has_majority: bool,
+    /// Fails unless one cluster commits a write.
+    pub(super) outcome: Result<(), Failure>,
+}
+
+impl Health {
+    /// Fails only if no node answers.
+    pub(super) async fn examine(client: &Client) -> Result<Self, Failure> {
+        let mut cluster = ClusterStatus::query(client).await?;
+        let mut reports = cluster.reports(client).await;
+        let revoked = cluster.verdict(None, &reports).revoked;
+        let is_active = |(_, node): &Node<'_>| node.is_active() && !revoked.contains(&node.node_id);
+        let active: Vec<_> = cluster.answering_at().filter(is_active).collect();
+        let one_cluster = check_one_cluster(client, &active).await;
+        // The write comes first, so that the survey sees which members store it.
+        let Writes { committing, failed } = write_through(client, &active).await;
+        let has_leader = active.iter().any(|(_, node)| node.role == "leader");
+        if !committing.is_empty() && !has_leader {
+            // The write may have waited for an election.
+            cluster = ClusterStatus::query(client).await?;
+            reports = cluster.reports(client).await;
+        }
+        let survey = cluster.survey(client, &committing).await;
+        let mut verdict = cluster.verdict(survey.as_ref().ok().and_then(Option::as_ref), &reports);
+        let quorum = match committing.is_empty() {
+            true => Err(explain_outage(&cluster, &verdict, &failed)),
+            false => Ok(()),
+        };
+        let has_majority = quorum.is_ok() || lacks_majority(&cluster, &verdict).is_none();
+        let outcome = one_cluster.and(quorum);
+        verdict.may_fail = outcome.is_ok().then(|| verdict.may_fail.filter(|_| survey.is_ok()).unwrap_or(0));
+        if !has_majority {
+            // Nothing is committed any more, so a dead member would seem up to date.
+            verdict.lag.retain(|id, _| verdict.standing.running.contains(id));
+        }
+        let survey_error = survey.err();
+        Ok(Self { cluster, reports, verdict, survey_error, failed_writes: failed, has_majority, outcome })
     }
-    let cause = checks.into_values().find_map(Result::err).map(|status| status.message).unwrap_or_default();
-    Err(Failure::failed(format!(
-        "no quorum: enough voters answer, but they cannot commit a write ({cause}). Check the network and the firewall between \
-         the members, and their disks"
-    )))
+
+    /// Fails unless the cluster works, also without the member `may_stop`.
+    pub(super) fn check(&self, may_stop: Option<NodeId>) -> Result<(), Failure> {
+        self.outcome.clone()?;
+        let Some(id) = may_stop else { return Ok(()) };
+        if let Some(status) = &self.survey_error {
+            return Err(Failure::failed(format!(
+                "it is unknown whether node {id} may stop, because the members were not checked: {}",
+                status.message
+            )));
+        }
+        if self.verdict.standing.may_stop(id) {
+            return Ok(());
+        }
+        let running = &self.verdict.standing.running;
+        let voters = self.cluster.members.iter().filter(|member| member.voter && member.id != id);
+        let missing =
+            voters.filter(|voter| !running.contains(&voter.id) && !self.verdict.revoked.contains(&voter.id));
+        let mut causes: Vec<_> = missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
+        causes.extend(self.verdict.ailments());
+        let remedy = match causes.is_empty() {
+            true => "the cluster has too few voters. Add another one first".to_owned(),
+            false => format!("{}. Resolve that first", causes.join(", ")),
+        };
+        Err(Failure::failed(format!("writes could stop without node {id}: {remedy}")))
+    }
+}
+
+/// Outcomes of a test write through each node.
+struct Writes {
+    committing: BTreeSet<NodeId>,
+    failed: BTreeMap<NodeId, String>,
+}
+
+async fn write_through(client: &Client, nodes: &[Node<'_>]) -> Writes {
+    let checks = nodes.iter().map(|(addr, _)| client.check_commit_at(*addr).boxed_local());
+    let mut checks = ask_all(checks.collect(), false).await;
+    let mut writes = Writes { committing: BTreeSet::new(), failed: BTreeMap::new() };
+    for (at, (_, node)) in nodes.iter().enumerate() {
+        match checks.remove(&at) {
+            Some(Ok(())) => writes.committing.extend([node.node_id]),
+            Some(Err(status)) => writes.failed.extend([(node.node_id, status.message)]),
+            None => writes.failed.extend([(node.node_id, "it takes too long".to_owned())]),
+        }
+    }
+    writes
 }
 
 async fn check_one_cluster(client: &Client, nodes: &[Node<'_>]) -> Result<(), Failure> {
@@ -71,30 +142,44 @@ fn leads_without(node: &NodeStatus, other: &NodeStatus) -> bool {
         && node.members.iter().all(|member| member.id != other.node_id)
 }
 
-/// Fails if the `active` voters are not a majority.
-fn check_quorum(active: &[Node<'_>], members: &[Member], revoked: &BTreeSet<NodeId>) -> Result<(), Failure> {
-    if members.is_empty() {
-        return Err(Failure::failed(
+/// Says why no write commits, as far as there is evidence.
+fn explain_outage(cluster: &ClusterStatus, verdict: &Verdict, failed: &BTreeMap<NodeId, String>) -> Failure {
+    if cluster.members.is_empty() {
+        return Failure::failed(
             "the nodes that answer belong to no cluster: start all initial members, or name a member with --node",
+        );
+    }
+    let Some(down) = lacks_majority(cluster, verdict) else {
+        let cause = failed.values().next().map(|cause| format!(" ({cause})")).unwrap_or_default();
+        let ailments = verdict.ailments();
+        let evidence = match ailments.is_empty() {
+            true => "Read the logs of the members".to_owned(),
+            false => format!("Resolve this: {}", ailments.join(", ")),
+        };
+        return Failure::failed(format!(
+            "no quorum: enough voters answer, but they cannot commit a write{cause}. {evidence}"
         ));
-    }
-    let works = |id| active.iter().any(|(_, node)| node.node_id == id);
-    let (up, down): (Vec<_>, Vec<_>) =
-        members.iter().filter(|member| member.voter).partition(|member| works(member.id));
-    let voters = up.len() + down.len();
-    if up.len() > voters / 2 {
-        return Ok(());
-    }
-    let step = |Member { id, addr, .. }: &Member| match revoked.contains(id) {
+    };
+    let voters = cluster.members.iter().filter(|member| member.voter).count();
+    let step = |Member { id, addr, .. }: &&Member| match verdict.revoked.contains(id) {
         true => format!("node {id} is revoked"),
         false => format!("start node {id} at {addr}"),
     };
-    let down: Vec<_> = down.into_iter().map(step).collect();
-    Err(Failure::failed(format!(
-        "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If they are lost for good, use \
-         `octopii cluster recover`",
-        up.len(),
+    Failure::failed(format!(
+        "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If they run, check the network to them. Only \
+         if they are lost for good, use `octopii cluster recover`",
+        voters - down.len(),
         voters / 2 + 1,
-        down.join(", ")
-    )))
+        down.iter().map(step).collect::<Vec<_>>().join(", ")
+    ))
+}
+
+/// Returns the voters that neither the members nor the command reach, if the others are no majority.
+fn lacks_majority<'a>(cluster: &'a ClusterStatus, verdict: &Verdict) -> Option<Vec<&'a Member>> {
+    let answers = |id| cluster.answering_at().any(|(_, node)| node.node_id == id && node.is_active());
+    let works =
+        |id| (verdict.standing.running.contains(&id) || answers(id)) && !verdict.revoked.contains(&id);
+    let (up, down): (Vec<_>, Vec<_>) =
+        cluster.members.iter().filter(|member| member.voter).partition(|member| works(member.id));
+    (up.len() <= down.len()).then_some(down)
 }

@@ -1,0 +1,25 @@
+//! Turns the cluster version into events, because its rise ends the way back to an older release.
+
+use octopii_transport::EventKind;
+
+use crate::network::member_client::Network;
+
+/// Runs until it is cancelled. `is_member` is whether this node has started with a membership.
+pub(crate) async fn run(network: Network, is_member: bool) {
+    let record = |message: String| network.endpoint.monitor().record(EventKind::ClusterVersion, message);
+    let mut known = network.machine.version().number;
+    if is_member {
+        record(format!("the cluster version is {known}"));
+    }
+    loop {
+        network.machine.version_changed.notified().await;
+        let now = network.machine.version().number;
+        if now > known {
+            record(format!(
+                "the cluster version has risen from {known} to {now}: a release without this version can no longer start on \
+                 this data, or join"
+            ));
+        }
+        known = now;
+    }
+}

@@ -1,0 +1,285 @@
+//! Asks the members what they see of each other.
+//!
+//! Followers do not talk to each other while a leader lives, so only a probe shows whether they could elect the next one.
+//! A survey runs only on request, and leaves no task behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use octopii_rpc::{Code, Status};
+use octopii_transport::NodeId;
+use openraft::async_runtime::watch::WatchReceiver;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::{Consensus, SHUTTING_DOWN};
+use crate::consensus::request::working_members::MAX_LAG;
+use crate::consensus::status::{cause, peer_progress};
+use crate::error::ConsensusError;
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
+use crate::network::message::{self, VersionReply};
+use crate::protocol::member::Member;
+use crate::protocol::version;
+use crate::protocol::wire::WireVote;
+use crate::standing::{Cut, Standing};
+
+/// Pause before a probe is repeated. The first one can fail on a connection from before a restart.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What the members have told one of them. Nodes exchange it in bincode, so further fields need a new method.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The condition of the members.
+    pub standing: Standing,
+    /// Members that another member has reached at their address.
+    pub dialled: BTreeSet<NodeId>,
+    /// Entries that each member lacks, as far as the leader knows.
+    pub lag: BTreeMap<NodeId, u64>,
+    /// Version that the cluster uses.
+    pub cluster_version: u32,
+    /// Newest cluster version that each running member supports.
+    pub supports: BTreeMap<NodeId, u32>,
+}
+
+/// What one member sees.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct MemberView {
+    /// The answer of each member, including this one. `None` if there was none.
+    contacts: BTreeMap<NodeId, Option<Contact>>,
+    /// Members without room. Only the leader knows that of others.
+    full: BTreeSet<NodeId>,
+    is_damaged: bool,
+    cluster_version: u32,
+    replication: Option<Replication>,
+}
+
+/// The answer to a probe.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Contact {
+    supports: u32,
+    /// Last entry that the member has applied. A member of 0.1.0 does not tell.
+    applied: Option<u64>,
+}
+
+/// What only the leader sees.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Replication {
+    term: u64,
+    lag: BTreeMap<NodeId, u64>,
+    behind: BTreeSet<NodeId>,
+}
+
+/// The answer of a member to the request for its view.
+enum Answer {
+    View(MemberView),
+    /// The member runs a release without views. Its links count as working, unless the other end finds them broken.
+    OlderRelease,
+    Missing,
+}
+
+impl Consensus {
+    /// Lets all members probe each other. Takes about a second, or four heartbeat intervals if that is longer, unless all
+    /// answer and have caught up. Needs no quorum. Concurrent callers share one survey.
+    ///
+    /// After [`check_commit`](Self::check_commit), the result also shows which members still store entries.
+    #[doc(hidden)]
+    pub async fn survey(&self) -> Result<Survey, ConsensusError> {
+        let inner = Arc::clone(&self.inner);
+        let surveyed = self.run(async move {
+            let called = Instant::now();
+            let mut last = inner.last_survey.lock().await;
+            if let Some((_, survey)) = last.as_ref().filter(|(begun, _)| *begun > called) {
+                return Ok(survey.clone());
+            }
+            let begun = Instant::now();
+            let survey = Box::pin(collect(&inner.leader.operations.local, &inner.leader.network)).await?;
+            *last = Some((begun, survey.clone()));
+            Ok(survey)
+        });
+        surveyed.await.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN)))
+    }
+}
+
+async fn collect(local: &LocalNode, network: &Network) -> Result<Survey, ConsensusError> {
+    let membership = local.membership();
+    let applied = network.machine.applied().borrow().index.unwrap_or(0);
+    let committed = network.announced_commit.load(Ordering::Relaxed).max(applied);
+    let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
+    let asking = others.map(|(&id, member)| async move { (id, ask_for_view(network, id, member).await) });
+    let (own, answers) = join(view(local, network), join_all(asking)).await;
+    let mut answers = BTreeMap::from_iter(answers);
+    answers.insert(local.node_id, Answer::View(own?));
+    Ok(summarize(membership.get_joint_config().clone(), &answers, committed))
+}
+
+async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer {
+    // A dead member must not take the longer time that a view needs.
+    if probe(network, id, member).await.is_none() {
+        return Answer::Missing;
+    }
+    match network.call(id, member, message::VIEW, (), 2 * time_limit(network)).await {
+        Ok(view) => Answer::View(view),
+        Err(status) if status.code == Code::Unimplemented => Answer::OlderRelease,
+        Err(status) => {
+            tracing::debug!("node {id} does not report what it sees: {status}");
+            Answer::Missing
+        }
+    }
+}
+
+/// Combines the `answers` of all members. The entry `committed` was committed before they were asked.
+fn summarize(voters: Vec<BTreeSet<NodeId>>, answers: &BTreeMap<NodeId, Answer>, committed: u64) -> Survey {
+    let mut survey = Survey::default();
+    let mut standing = Standing { voters, ..Standing::default() };
+    let mut leaders = Vec::new();
+    for (&from, answer) in answers {
+        let Answer::View(view) = answer else { continue };
+        survey.cluster_version = survey.cluster_version.max(view.cluster_version);
+        standing.full.extend(&view.full);
+        standing.damaged.extend(view.is_damaged.then_some(from));
+        leaders.extend(&view.replication);
+        for (&to, contact) in view.contacts.iter().filter(|(id, _)| answers.contains_key(id)) {
+            let Some(contact) = contact else {
+                standing.cuts.insert(Cut { from, to });
+                continue;
+            };
+            standing.running.insert(to);
+            survey.supports.insert(to, contact.supports);
+            survey.dialled.extend((to != from).then_some(to));
+            // This also finds a lag that the leader does not report, because it runs an older release.
+            if contact.applied.is_some_and(|applied| applied.saturating_add(MAX_LAG) < committed) {
+                standing.behind.insert(to);
+            }
+        }
+    }
+    // A deposed leader may not know it yet.
+    if let Some(replication) = leaders.into_iter().max_by_key(|replication| replication.term) {
+        standing.behind.extend(&replication.behind);
+        survey.lag.clone_from(&replication.lag);
+    }
+    let running = &standing.running;
+    standing.behind.retain(|id| running.contains(id));
+    standing.full.retain(|id| answers.contains_key(id));
+    standing.cuts.retain(|cut| running.contains(&cut.to));
+    standing.unchecked =
+        running.iter().copied().filter(|id| matches!(answers[id], Answer::Missing)).collect();
+    Survey { standing, ..survey }
+}
+
+/// Probes the other members, and returns what this one sees. Fails if its consensus has stopped.
+pub(crate) async fn view(local: &LocalNode, network: &Network) -> Result<MemberView, ConsensusError> {
+    let membership = local.membership();
+    let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
+    let probing = others.map(|(&id, member)| async move { (id, probe(network, id, member).await) });
+    let (contacts, replication) = join(join_all(probing), replication(local, time_limit(network))).await;
+    let running_state = local.raft.metrics().borrow_watched().running_state.clone();
+    running_state.map_err(|error| ConsensusError::Stopped(cause(&error)))?;
+    let machine = &network.machine;
+    let own = Contact { supports: version::LATEST, applied: machine.applied().borrow().index };
+    let mut contacts = BTreeMap::from_iter(contacts);
+    contacts.insert(local.node_id, Some(own));
+    let mut rooms = if replication.is_some() { machine.room.reports() } else { BTreeMap::new() };
+    rooms.insert(local.node_id, machine.room.own());
+    Ok(MemberView {
+        contacts,
+        full: rooms.into_iter().filter(|(_, room)| *room < 0).map(|(id, _)| id).collect(),
+        is_damaged: machine.is_damaged(),
+        cluster_version: machine.version().number,
+        replication,
+    })
+}
+
+/// On the leader, gives the members the time `limit` to store the entries that exist now.
+///
+/// A number of entries would be no measure: under load a sound member lacks many, and a stuck one can lack a single one.
+async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> {
+    if !local.raft.is_leader() {
+        return None;
+    }
+    let goal = local.raft.metrics().borrow_watched().last_log_index;
+    let waiting = local.raft.wait(Some(limit));
+    let stored = waiting.metrics(
+        |now| now.replication.iter().flatten().all(|(_, matched)| matched.map(|id| id.index) >= goal),
+        "all members have stored the log",
+    );
+    // After a timeout, the progress names the members that are late.
+    drop(stored.await);
+    let progress = Some(peer_progress(&local.raft)).filter(|progress| !progress.is_empty())?;
+    Some(Replication {
+        term: local.raft.metrics().borrow_watched().current_term,
+        lag: progress.iter().filter(|it| it.matched.is_some()).map(|it| (it.id, it.lag)).collect(),
+        behind: progress.iter().filter(|it| it.matched < goal).map(|it| it.id).collect(),
+    })
+}
+
+/// Returns the answer of a member whose consensus runs with its data. `None` if there is none within the time limit.
+async fn probe(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
+    let end = Instant::now() + time_limit(network);
+    loop {
+        match call(network, id, member, end.saturating_duration_since(Instant::now())).await {
+            Ok(contact) => return Some(contact),
+            Err(status) if Instant::now() + 2 * PAUSE >= end => {
+                tracing::debug!("node {id} does not answer a probe: {status}");
+                return None;
+            }
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn call(network: &Network, id: NodeId, member: &Member, limit: Duration) -> Result<Contact, Status> {
+    // A member whose consensus has stopped still tells its version, but not its vote.
+    let (vote, reply) = join(
+        network.call::<_, Option<WireVote>>(id, member, message::CURRENT_VOTE, (), limit),
+        network.call::<_, VersionReply>(id, member, message::VERSION, (), limit),
+    )
+    .await;
+    vote?;
+    match reply {
+        Ok(reply) => Ok(Contact { supports: reply.support.number, applied: reply.applied.or(Some(0)) }),
+        Err(status) if status.code == Code::Unimplemented => {
+            Ok(Contact { supports: version::FIRST, applied: None })
+        }
+        Err(status) => Err(status),
+    }
+}
+
+/// Returns the time in which a working member answers, even on a new connection.
+fn time_limit(network: &Network) -> Duration {
+    2 * network.patience()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the view of a member that reaches those of the members 1 to 3 that have `applied` an entry.
+    fn seeing(applied: [Option<u64>; 3]) -> Answer {
+        let contacts = applied.map(|applied| applied.map(|_| Contact { supports: 4, applied }));
+        Answer::View(MemberView { contacts: (1..).zip(contacts).collect(), ..MemberView::default() })
+    }
+
+    fn standing(answers: [Answer; 3]) -> Standing {
+        summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500).standing
+    }
+
+    #[test]
+    fn members_of_an_older_release_count_unless_they_lag() {
+        let beside_older = |applied| standing([seeing(applied), Answer::OlderRelease, Answer::OlderRelease]);
+        assert_eq!(beside_older([Some(500); 3]).may_fail(), Some(1));
+        assert_eq!(beside_older([Some(500), Some(450), Some(20)]).behind, [3].into());
+    }
+
+    #[test]
+    fn dead_member_is_no_cut() {
+        let without_third = || seeing([Some(500), Some(500), None]);
+        let dead = standing([without_third(), without_third(), Answer::Missing]);
+        assert_eq!((dead.running, dead.cuts), ([1, 2].into(), [].into()));
+        let cut_off = standing([without_third(), seeing([Some(500); 3]), Answer::Missing]);
+        assert_eq!((cut_off.unchecked, cut_off.cuts), ([3].into(), [Cut { from: 1, to: 3 }].into()));
+    }
+}

@@ -1,0 +1,155 @@
+//! Decides how many voters may fail. This is the one rule behind the status, the page and the metrics.
+//!
+//! It only computes. `consensus/survey.rs` collects the facts from the members.
+
+use std::collections::BTreeSet;
+
+use octopii_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// A member that does not reach another one, although both run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cut {
+    /// The member that has called in vain.
+    pub from: NodeId,
+    /// The member that it has called.
+    pub to: NodeId,
+}
+
+/// The condition of the members. Nodes exchange it in bincode, so further fields need a new method.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standing {
+    /// The voters. During a change there are two sets, and each needs a majority.
+    pub voters: Vec<BTreeSet<NodeId>>,
+    /// Members that take part in consensus, with their data.
+    pub running: BTreeSet<NodeId>,
+    /// Members that have not stored the latest entries.
+    pub behind: BTreeSet<NodeId>,
+    /// Members whose store has no room.
+    pub full: BTreeSet<NodeId>,
+    /// Members that have failed to read their store.
+    pub damaged: BTreeSet<NodeId>,
+    /// Members that answer others, but have not said what they see.
+    pub unchecked: BTreeSet<NodeId>,
+    /// Broken links between running members.
+    pub cuts: BTreeSet<Cut>,
+}
+
+impl Standing {
+    /// Returns the number of further voters that may fail, whichever they are. `None` if no voter reaches a majority.
+    pub fn may_fail(&self) -> Option<usize> {
+        let can_lead = |id: &NodeId| self.surplus(&self.reached_by(*id)).is_some();
+        if !self.running_voters().iter().any(can_lead) {
+            return None;
+        }
+        // A full or lagging voter keeps the quorum, but writes stop while they depend on it.
+        Some(self.surplus(&self.connected(self.sound_voters())).unwrap_or(0))
+    }
+
+    /// Returns whether the other members take writes, and can elect a leader, without the member `id`.
+    pub fn may_stop(&self, id: NodeId) -> bool {
+        if self.voters.iter().all(|voters| !voters.contains(&id)) {
+            return self.may_fail().is_some();
+        }
+        let mut others = self.sound_voters();
+        others.remove(&id);
+        self.surplus(&self.connected(others)).is_some()
+    }
+
+    /// Returns the voters that run.
+    pub fn running_voters(&self) -> BTreeSet<NodeId> {
+        self.voters.iter().flatten().copied().filter(|id| self.running.contains(id)).collect()
+    }
+
+    /// Returns the voters that would store the next entry at once.
+    fn sound_voters(&self) -> BTreeSet<NodeId> {
+        let mut voters = self.running_voters();
+        for ailing in [&self.behind, &self.full, &self.damaged, &self.unchecked] {
+            voters.retain(|id| !ailing.contains(id));
+        }
+        voters
+    }
+
+    /// Leaves out voters until the rest all reach each other, first those with the most cuts.
+    ///
+    /// One voter that reaches all others is not enough: it cannot win the vote of a member with a longer log.
+    fn connected(&self, mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        loop {
+            let is_among = |cut: &&Cut| voters.contains(&cut.from) && voters.contains(&cut.to);
+            let ends: Vec<_> = self.cuts.iter().filter(is_among).flat_map(|cut| [cut.from, cut.to]).collect();
+            let Some(worst) = ends.iter().max_by_key(|id| ends.iter().filter(|end| end == id).count()) else {
+                return voters;
+            };
+            voters.remove(worst);
+        }
+    }
+
+    fn reached_by(&self, from: NodeId) -> BTreeSet<NodeId> {
+        self.running.iter().copied().filter(|&to| !self.cuts.contains(&Cut { from, to })).collect()
+    }
+
+    /// Returns by how many voters `members` exceed a majority. `None` if they are none.
+    fn surplus(&self, members: &BTreeSet<NodeId>) -> Option<usize> {
+        let of = |voters: &BTreeSet<NodeId>| {
+            voters.intersection(members).count().checked_sub(voters.len() / 2 + 1)
+        };
+        self.voters.iter().map(of).min().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy(voters: NodeId) -> Standing {
+        Standing {
+            voters: vec![(1..=voters).collect()],
+            running: (1..=voters).collect(),
+            ..Standing::default()
+        }
+    }
+
+    fn with_cuts(voters: NodeId, cuts: &[[NodeId; 2]]) -> Standing {
+        Standing { cuts: cuts.iter().map(|&[from, to]| Cut { from, to }).collect(), ..healthy(voters) }
+    }
+
+    #[test]
+    fn only_a_voter_that_stores_the_next_entry_is_spare() {
+        assert_eq!([1, 2, 3, 5].map(|voters| healthy(voters).may_fail()), [0, 0, 1, 2].map(Some));
+        for standing in [
+            Standing { running: [1, 2].into(), ..healthy(3) },
+            Standing { behind: [3].into(), ..healthy(3) },
+            Standing { full: [3].into(), ..healthy(3) },
+            Standing { damaged: [3].into(), ..healthy(3) },
+            Standing { unchecked: [3].into(), ..healthy(3) },
+        ] {
+            assert_eq!(standing.may_fail(), Some(0), "{standing:?}");
+            assert_eq!([1, 2, 3].map(|id| standing.may_stop(id)), [false, false, true], "{standing:?}");
+        }
+    }
+
+    #[test]
+    fn survivors_must_reach_each_other() {
+        let standing = with_cuts(3, &[[2, 3]]);
+        assert_eq!(standing.may_fail(), Some(0));
+        assert_eq!([1, 2, 3].map(|id| standing.may_stop(id)), [false, true, true]);
+        assert_eq!(with_cuts(5, &[[1, 2], [1, 3], [1, 4]]).may_fail(), Some(1));
+        assert_eq!(with_cuts(5, &[[1, 2], [3, 4]]).may_fail(), Some(0));
+    }
+
+    #[test]
+    fn quorum_needs_one_voter_that_reaches_a_majority() {
+        assert_eq!(with_cuts(2, &[[1, 2]]).may_fail(), Some(0));
+        assert_eq!(with_cuts(2, &[[1, 2], [2, 1]]).may_fail(), None);
+        assert_eq!(Standing { running: [1, 4].into(), ..healthy(3) }.may_fail(), None);
+        assert_eq!(Standing::default().may_fail(), None);
+    }
+
+    #[test]
+    fn change_of_voters_needs_both_majorities() {
+        let voters = vec![[1, 2, 3].into(), [1, 2, 4].into()];
+        let standing = Standing { voters, running: [1, 2, 4, 5].into(), ..Standing::default() };
+        assert_eq!(standing.may_fail(), Some(0));
+        assert_eq!([1, 4, 5].map(|id| standing.may_stop(id)), [false, true, true]);
+    }
+}
