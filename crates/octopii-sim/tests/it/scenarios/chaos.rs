@@ -2,11 +2,13 @@
 //! first node. Reports of closed ports are often false or lost.
 //!
 //! Each node runs clients with transactions, reads, leases and a watch. `model` compares every reply with the
-//! committed log. `linearizability` checks one key without any knowledge of the log.
+//! committed log. `linearizability` checks one key without any knowledge of the log. At the end, `verdict` checks
+//! what the cluster says about itself.
 
 mod history;
 mod linearizability;
 mod model;
+mod verdict;
 mod wiped;
 mod workload;
 
@@ -50,18 +52,28 @@ struct Node {
     has_full_disk: Cell<bool>,
     is_stopping: Cell<bool>,
     has_ended: Cell<bool>,
+    errands: verdict::Errands,
 }
 
 pub(super) fn run(seed: u64) -> Trace {
+    run_with(seed, FAULTS)
+}
+
+/// Checks only the verdict, which takes a fraction of the time.
+pub(super) fn run_verdict(seed: u64) -> Trace {
+    run_with(seed, 0)
+}
+
+fn run_with(seed: u64, faults: usize) -> Trace {
     let packet_faults = super::bad_network(seed);
-    Scenario::run(seed, Options { packet_faults, ..Options::default() }, |scenario| {
+    Scenario::run(seed, Options { packet_faults, ..Options::default() }, move |scenario| {
         let (world, authority) = (Rc::new(World::default()), ClusterAuthority::generate().unwrap());
         for (name, id) in HOSTS.into_iter().zip(1..) {
             let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
             scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
         }
         let (mut rng, mut members, mut spares) = (scenario.rng("faults"), [0, 1, 2], 3..HOSTS.len());
-        for _ in 0..FAULTS {
+        for _ in 0..faults {
             let goal = world.history.lock().unwrap().acknowledged + 10 + rng.below(30);
             let works =
                 || world.history.lock().unwrap().acknowledged >= goal && world.replacement.get().is_none();
@@ -92,6 +104,8 @@ pub(super) fn run(seed: u64) -> Trace {
         let history = world.history.lock().unwrap();
         model::check(&history);
         assert!(linearizability::check(&history.register), "the register is not linearizable");
+        drop(history);
+        verdict::check(scenario, &world, members);
         scenario.trace().clone()
     })
 }
@@ -179,7 +193,7 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
     }
 }
 
-/// Carries out replacements while this node leads. Fails if consensus stops without a full disk.
+/// Carries out errands, and replacements while this node leads. Fails if consensus stops without a full disk.
 async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> Outcome {
     loop {
         sleep(Duration::from_millis(100)).await;
@@ -187,6 +201,7 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
             consensus.shutdown().await;
             return std::future::pending().await;
         }
+        world.nodes[consensus.node_id() as usize - 1].errands.run(consensus).await;
         let may_stop = world.nodes[consensus.node_id() as usize - 1].has_full_disk.get();
         if let Some(reason) = consensus.status().stopped.filter(|_| !may_stop) {
             return Err(format!("{} has stopped: {reason}", machine.name()).into());
@@ -203,4 +218,9 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
 #[test]
 fn store_survives_chaos() {
     replay::soak("chaos", 16, &[101]);
+}
+
+#[test]
+fn verdict_can_be_believed() {
+    replay::soak("verdict", 20, &[]);
 }

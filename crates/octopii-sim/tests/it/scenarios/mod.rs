@@ -22,6 +22,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "releases" => releases::run(seed),
         "rollouts" => releases::rollouts::run(seed),
         "transfers" => transfers::run(seed),
+        "verdict" => chaos::run_verdict(seed),
         "watches" => watches::run(seed),
         _ => panic!("there is no scenario {name}"),
     }
