@@ -1,6 +1,8 @@
 """Failures that a real cluster does not show on demand, and calls, with scripted responses."""
 
+import http.server
 import json
+import threading
 
 import httpx
 import pytest
@@ -254,3 +256,36 @@ def test_authorities_are_not_dropped_silently():
 def test_wrong_nodes_are_refused(nodes):
     with pytest.raises(ValueError, match=r"such as http://"):
         octopii.Client(nodes, token="t")
+
+
+def test_client_leaves_a_node_without_a_quorum_behind_its_only_address():
+    connections = []
+
+    class Balanced(http.server.BaseHTTPRequestHandler):
+        """Leads the first connection to a node without a quorum."""
+
+        protocol_version = "HTTP/1.1"
+
+        def setup(self):
+            super().setup()
+            connections.append(self)
+
+        def do_PUT(self):
+            self.rfile.read(int(self.headers["content-length"]))
+            is_cut_off = self is connections[0]
+            refusal = {"code": "unavailable", "message": "no quorum"}
+            body = json.dumps(refusal if is_cut_off else {"revision": "7"}).encode()
+            self.send_response(503 if is_cut_off else 200)
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Balanced) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        try:
+            with octopii.Client([url], token="t", timeout=10) as client:
+                assert client.kv.put("a", "1") == client.kv.put("a", "1") == 7
+        finally:
+            server.shutdown()
+    assert len(connections) == 2

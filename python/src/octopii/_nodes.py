@@ -251,19 +251,35 @@ class Nodes:
             self._connections.keep(response)
             return response
         try:
-            response.read()
+            body = _read_and_hang_up(response) if response.is_server_error else response.read()
         finally:
             response.close()
         if response.is_success:
             return response
         try:
-            error = error_of(response.json())
+            error = error_of(json.loads(body))
         except MALFORMED:
             # A proxy can fail after it has passed the request on.
             code = "outcome_unknown" if response.is_server_error else "failed"
             message = f"the status {response.status_code} is no answer of Octopii: check the URL"
             error = error_of({"code": code, "message": message})
         raise error
+
+
+def _read_and_hang_up(response: httpx.Response) -> bytes:
+    """Reads the body of a node that cannot serve, such as one without a quorum.
+
+    Behind a balancer, only a new connection leads to another node. httpx keeps a connection if it
+    has seen the end of the response, so the reading stops just before.
+    """
+    length = response.headers.get("content-length", "")
+    is_known = length.isdecimal() and "content-encoding" not in response.headers
+    body = b""
+    for chunk in response.iter_bytes():
+        body += chunk
+        if is_known and len(body) >= int(length):
+            break
+    return body
 
 
 def _fail(refusal: Error, may_have_run: bool) -> NoReturn:
