@@ -1,4 +1,4 @@
-//! Reads the files of `octopii kv import`: the lines of an export, and the JSON of `etcdctl get`.
+//! Reads the files of `octopii kv import`: the lines of an export, and the JSON of `etcdctl get` and `consul kv export`.
 //!
 //! etcd writes all keys into one line, so the parser streams objects, not lines. It keeps one key in memory.
 
@@ -18,9 +18,12 @@ pub(super) const MAX_VALUE: usize = 8 << 20;
 /// Limit for the text of one key and its value. JSON needs up to six characters for a byte.
 const MAX_TEXT: usize = 7 * MAX_VALUE;
 
-/// The fields of `kv export`, `kv list --json` and etcd. Any other field indicates a format that we would misread.
+/// The fields of `kv export`, `kv list --json`, etcd and Consul. Any other field indicates a format that we would misread.
 const FIELDS: &str = "key value key_hex value_hex lease revision created modified \
-                      create_revision mod_revision version header kvs count more";
+                      create_revision mod_revision version header kvs count more flags namespace partition";
+
+/// The fields of the HTTP API of Consul, whose values are base64 too.
+const CONSUL_API: [&str; 7] = ["Key", "Value", "Flags", "LockIndex", "CreateIndex", "ModifyIndex", "Session"];
 
 /// Receives a key and its value.
 type Sink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
@@ -50,7 +53,9 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
                 return Err(format!("line {} is cut off: export the keys again", e.line()));
             }
             Err(e) if e.is_syntax() => {
-                return Err(format!("{e}: give the output of `octopii kv export` or `etcdctl get -w json`"));
+                return Err(format!(
+                    "{e}: give the output of `octopii kv export`, `consul kv export` or `etcdctl get -w json`"
+                ));
             }
             outcome => outcome.map_err(|e| e.to_string())?,
         }
@@ -77,11 +82,13 @@ impl Keys<'_> {
             return Err("run etcdctl without --limit: keys are missing, see `more`".to_owned());
         }
         let is_etcd = self.is_in_etcd || has("create_revision") || has("mod_revision");
-        let (key, value) = match (bytes(fields, "key", is_etcd)?, bytes(fields, "value", is_etcd)?) {
-            (None, None) if has("header") || has("kvs") => return Ok(()),
-            (Some(key), value) if value.is_some() || is_etcd => (key, value),
-            _ => return Err("an object needs the fields `key` and `value`".to_owned()),
-        };
+        let is_consul = is_from_consul(fields)?;
+        let (key, value) =
+            match (bytes(fields, "key", is_etcd)?, bytes(fields, "value", is_etcd || is_consul)?) {
+                (None, None) if has("header") || has("kvs") => return Ok(()),
+                (Some(key), value) if value.is_some() || is_etcd => (key, value),
+                _ => return Err("an object needs the fields `key` and `value`".to_owned()),
+            };
         self.has_values = self.has_values.max(Some(value.is_some()));
         let value = value.unwrap_or_default();
         if fields.get("lease").is_some_and(|lease| !lease.is_null() && lease != 0 && lease != "0") {
@@ -92,6 +99,24 @@ impl Keys<'_> {
             return Err(format!("a key exceeds {} bytes, or its value 8 MiB", KvStore::KEY_LIMIT));
         }
         (self.sink)(key, value)
+    }
+}
+
+/// Returns whether `consul kv export` has written the object. Fails if it has more than a key and a value can hold.
+///
+/// No advice removes `flags`, because the base64 of such an object would then count as the value.
+fn is_from_consul(fields: &Map<String, Value>) -> Result<bool, String> {
+    let has_scope = ["namespace", "partition"].iter().any(|name| fields.contains_key(*name));
+    match fields.get("flags") {
+        None if has_scope => {
+            Err("an object of Consul needs its field `flags`: export the keys again".to_owned())
+        }
+        None => Ok(false),
+        Some(flags) if flags == 0 => Ok(true),
+        Some(_) => {
+            Err("a key of Consul has flags, which the store cannot keep: set `flags` to 0 to drop them"
+                .to_owned())
+        }
     }
 }
 
@@ -131,6 +156,11 @@ impl<'de> Visitor<'de> for &mut Keys<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
         let mut fields = Map::new();
         while let Some(name) = object.next_key::<String>()? {
+            if CONSUL_API.contains(&name.as_str()) {
+                return Err(Error::custom(format_args!(
+                    "the field `{name}` is from the HTTP API of Consul, whose values are base64: give the output of `consul kv export`"
+                )));
+            }
             if fields.contains_key(&name) || !FIELDS.split(' ').any(|known| known == name) {
                 return Err(Error::custom(format_args!("unknown or repeated field `{name:.40}`")));
             }
@@ -224,6 +254,13 @@ mod tests {
     }
 
     #[test]
+    fn values_of_consul_are_decoded() {
+        let export = r#"[{"key":"app/","flags":0,"value":""}, {"key":"app/a","flags":0,"value":"w7zwn5CZ","namespace":"default"}]"#;
+        let expected = vec![[b"app/".to_vec(), vec![]], [b"app/a".to_vec(), "ü🐙".into()]];
+        assert_eq!(keys(export.as_bytes()), Ok((expected, 0)));
+    }
+
+    #[test]
     fn every_cut_within_a_line_is_refused() {
         for text in [EXPORT, ETCD] {
             let utf16: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -246,7 +283,11 @@ mod tests {
             (&ETCD.replace(r#""count""#, r#""more":true,"count""#), "without --limit"),
             (r#"{"header":{},"kvs":[{"key":"YQ=="},{"key":"Yg=="}]}"#, "without --keys-only"),
             (r#"{"kvs":[{"key":"a/b","value":"YQ=="}]}"#, "not valid base64"),
-            (r#"[{"key":"consul","flags":0,"value":"YQ=="}]"#, "field `flags`"),
+            (r#"[{"key":"consul","flags":42,"value":"YQ=="}]"#, "set `flags` to 0"),
+            (r#"[{"key":"consul","flags":0,"value":"a b"}]"#, "not valid base64"),
+            (r#"[{"key":"consul","namespace":"default","value":"YQ=="}]"#, "needs its field `flags`"),
+            (r#"[{"LockIndex":0,"Key":"consul","Value":"YQ=="}]"#, "consul kv export"),
+            (r#"{"key":"a","type":"text","value":""}"#, "field `type`"),
             (r#"{"key":"a","key":"b","value":""}"#, "field `key`"),
             (r#"{"key":"a","key_hex":"62","value":""}"#, "one string in quotes as its key"),
             ("\n\n{\"key\":\"a\",\"value\":1}", "as its value at line 3"),
