@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::exit::Failure;
-use crate::identity;
 use crate::output::{Output, WithName};
+use crate::{identity, revocations, setting_names};
 
 /// Start of the line with the URL of the HTTP port.
 pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
@@ -68,15 +68,34 @@ impl Context {
         Ok(client)
     }
 
-    /// Prepares a node that only sends or receives. Without an identity `file`, it has the `id` or that of a client.
+    /// Prepares a node that only dials. Without an identity `file`, it has the `id` or that of a client.
     pub(crate) fn temporary_node(
         &mut self,
         bind: SocketAddr,
         file: Option<&Path>,
         id: Option<NodeId>,
-        min_free_space: u64,
     ) -> Result<NodeBuilder, Failure> {
         let own = identity::load(file, id)?;
+        Ok(self.node_builder(bind, own, 0)?.revocations(Vec::new(), None))
+    }
+
+    /// Prepares a node like [`temporary_node`](Self::temporary_node), for peers that dial it. It remembers revocations.
+    pub(crate) fn listening_node(
+        &mut self,
+        bind: SocketAddr,
+        file: Option<&Path>,
+        min_free_space: u64,
+    ) -> Result<NodeBuilder, Failure> {
+        let own = identity::load(file, identity::listener_id(bind))?;
+        revocations::remember(self.node_builder(bind, own.clone(), min_free_space)?, &own)
+    }
+
+    fn node_builder(
+        &mut self,
+        bind: SocketAddr,
+        own: Identity,
+        min_free_space: u64,
+    ) -> Result<NodeBuilder, Failure> {
         let dir = tempfile::tempdir().map_err(no_temporary_directory)?;
         let mut config = temporary_config(dir.path(), bind, own);
         config.transfer.min_free_space = min_free_space;
@@ -99,7 +118,8 @@ impl Context {
         event: &Value,
     ) -> Result<(), Failure> {
         if http.bind.is_some() {
-            self.http = Some(HttpServer::start(node, http).await.map_err(Failure::failed)?);
+            self.http =
+                Some(HttpServer::start(node, http).await.map_err(|e| setting_names::of_http(&e, http))?);
         }
         self.output.result(line, event);
         let Some(server) = &self.http else { return Ok(()) };

@@ -73,7 +73,7 @@ impl Route {
         Ok(match self {
             Self::Peers { peers, identity, id } => {
                 identity::require(peers, identity.as_deref())?;
-                let builder = cx.temporary_node(client_bind_address(peers), identity.as_deref(), *id, 0)?;
+                let builder = cx.temporary_node(client_bind_address(peers), identity.as_deref(), *id)?;
                 let peers = peers.iter().map(|peer| (peer.to_string(), peer.clone())).collect();
                 Delivery::new(cx.start(builder).await?, peers, output, stop)
             }

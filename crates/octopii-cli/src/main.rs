@@ -13,13 +13,16 @@ mod delivery;
 mod exit;
 mod files;
 mod identity;
+mod issued;
 mod local_cluster;
 mod members;
 mod output;
 mod plan;
 mod process;
 mod released_text;
+mod revocations;
 mod rsync;
+mod setting_names;
 mod ssh;
 mod ticket;
 
@@ -77,6 +80,9 @@ fn main() -> ExitCode {
     process::raise_open_file_limit();
     let args = words
         .map_or_else(args::parse_or_exit, |words| Args { json: false, command: Command::Rsync { words } });
+    if matches!(args.command, Command::Node(_) | Command::Up(_) | Command::Recv(_) | Command::Share(_)) {
+        process::allow_all_open_files();
+    }
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, purge_delay_ms(&args.command).into());
     let (is_quiet, is_strict, is_verbose) = match &args.command {
         Command::Send(Send { transfer, .. }) | Command::Get(Get { transfer, .. }) => {

@@ -71,18 +71,19 @@ impl HttpServer {
         let listener = runtime.block_on(async { listen(addr) }).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let stopping = CancellationToken::new();
+        let limit = connection::limit(settings.connections);
         let app = Arc::new(App {
             node: node.clone(),
             tokens: Tokens::new(node.clone(), file_token),
             memory: Memory::new(),
-            connections: Arc::new(Semaphore::new(settings.connections.min(Semaphore::MAX_PERMITS))),
+            connections: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
             lists: Arc::new(Semaphore::new(LISTS)),
             methods: OnceLock::new(),
             stopping,
         });
         let shared =
             Arc::new(Shared { router: router(Arc::clone(&app)), app, tls, hosts: settings.hosts.clone() });
-        let connections = Connections::new(Arc::clone(&shared), settings.connections);
+        let connections = Connections::new(Arc::clone(&shared), limit);
         let accepting =
             AbortOnDropHandle::new(runtime.spawn(accept(listener, Arc::clone(&shared), connections)));
         Ok(Self { addr, token_file, shared, accepting, _runtime: runtime })

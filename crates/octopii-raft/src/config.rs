@@ -139,6 +139,19 @@ impl RaftConfig {
         if millis(self.heartbeat_interval) == 0 {
             return invalid("raft.heartbeat_interval must be at least 1 ms");
         }
+        let shortest = self.election_timeout_min;
+        if millis(shortest) >= millis(self.election_timeout_max) {
+            let longest = self.election_timeout_max;
+            return invalid(&format!(
+                "raft.election_timeout_min ({shortest:?}) must be less than raft.election_timeout_max ({longest:?})"
+            ));
+        }
+        if millis(self.heartbeat_interval) >= millis(shortest) {
+            let interval = self.heartbeat_interval;
+            return invalid(&format!(
+                "raft.heartbeat_interval ({interval:?}) must be less than raft.election_timeout_min ({shortest:?})"
+            ));
+        }
         if self.snapshot_every == 0 || self.snapshot_rate == 0 {
             return invalid("raft.snapshot_every and raft.snapshot_rate must be at least 1");
         }

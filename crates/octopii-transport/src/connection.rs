@@ -12,12 +12,13 @@ pub(crate) mod stream;
 
 use std::any::Any;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -27,7 +28,7 @@ use crate::connection::credit::{Credit, RecvAccount, SendAccount};
 use crate::connection::sampler::Sampler;
 use crate::connection::slots::{Class, Slots};
 use crate::connection::stream::{Diverter, lost};
-use crate::identity::tls::VerifiedPeer;
+use crate::identity::peer_certificate::PeerCertificate;
 use crate::socket::canonical;
 use crate::{
     CertificateHash, Identity, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream,
@@ -47,6 +48,10 @@ pub(crate) struct State {
     pub(crate) peer: PeerIdentity,
     pub(crate) certificate: CertificateHash,
     rights: Rights,
+    /// The certificate of the handshake, or the one that the peer has renewed it with.
+    pub(crate) latest: Mutex<PeerCertificate>,
+    /// The latest identity that this node has shown, in the handshake or after a renewal.
+    pub(crate) shown: Mutex<Arc<Identity>>,
     /// Whether this node dialled the connection.
     pub(crate) dialled: bool,
     pub(crate) opened: Instant,
@@ -68,6 +73,10 @@ pub(crate) struct State {
     queues: [RequestQueue; StreamKind::ALL.len()],
     attached: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(crate) tcp: OnceLock<OverTcp>,
+    /// The address of the peer, if this node has dialled it from a temporary port.
+    pub(crate) behind_temporary_port: OnceLock<SocketAddr>,
+    /// Whether the peer has said that nobody can dial the port of this connection.
+    pub(crate) has_temporary_port: AtomicBool,
     /// The identity that this node has shown in the handshake. The endpoint can have a newer one.
     pub(crate) own: Arc<Identity>,
     pub(crate) bulk: BulkState,
@@ -110,7 +119,7 @@ pub struct ConnectionStats {
 impl Connection {
     pub(crate) fn new(
         inner: quinn::Connection,
-        peer: VerifiedPeer,
+        peer: PeerCertificate,
         dialled: bool,
         limits: &Limits,
         own: Arc<Identity>,
@@ -118,9 +127,11 @@ impl Connection {
     ) -> Self {
         let now = Instant::now();
         let state = State {
-            peer: peer.identity,
-            certificate: peer.certificate,
-            rights: peer.rights,
+            peer: peer.peer(),
+            certificate: peer.hash(),
+            rights: peer.rights().clone(),
+            latest: Mutex::new(peer),
+            shown: Mutex::new(Arc::clone(&own)),
             dialled,
             opened: now,
             activity: Arc::default(),
@@ -136,6 +147,8 @@ impl Connection {
             queues: Default::default(),
             attached: OnceLock::new(),
             tcp: OnceLock::new(),
+            behind_temporary_port: OnceLock::new(),
+            has_temporary_port: AtomicBool::new(false),
             own,
             bulk: BulkState::default(),
             diverters,
@@ -277,6 +290,13 @@ impl Connection {
         Ok(self.wrap(streams, opened))
     }
 
+    /// Opens a stream that the transport of the peer handles itself, and writes its first byte.
+    pub(crate) async fn open_own(&self, first_byte: u8) -> Result<(SendStream, RecvStream), StreamError> {
+        let (mut send, recv) = self.open_untyped(None).await?;
+        send.write_all(&[first_byte]).await?;
+        Ok((send, recv))
+    }
+
     /// Prepares both halves of a new stream for their kind.
     pub(crate) fn set_kind(&self, send: &mut SendStream, recv: &mut RecvStream, kind: StreamKind) {
         send.set_kind(recv, kind);
@@ -330,7 +350,8 @@ impl Connection {
         &self.state.peer
     }
 
-    /// Returns the rights of the peer, read from its certificate. The connection ends within a second of their end.
+    /// Returns the rights of the peer, read from its certificate. The connection ends within a second of their end,
+    /// unless the peer has renewed its certificate with the same rights.
     pub fn rights(&self) -> &Rights {
         &self.state.rights
     }
@@ -343,7 +364,9 @@ impl Connection {
 
     /// Returns the current address of the peer. It can change while the connection is open.
     pub fn remote_addr(&self) -> SocketAddr {
-        self.state.tcp.get().map_or_else(|| canonical(self.inner.remote_address()), |tcp| tcp.remote)
+        let over_tcp = self.state.tcp.get().map(|tcp| tcp.remote);
+        let fixed = over_tcp.or(self.state.behind_temporary_port.get().copied());
+        fixed.unwrap_or_else(|| canonical(self.inner.remote_address()))
     }
 
     /// Returns whether the connection is closed or lost.

@@ -7,5 +7,6 @@ pub use crate::error::claims_revocation;
 pub use crate::join::{join_over, join_with_ticket_over};
 pub use crate::monitor::Traffic;
 pub use crate::monitor::bulk::{BulkTotals, BulkTraffic};
+pub use crate::socket::descriptors::DescriptorPermit;
 pub use crate::socket::pipe;
 pub use crate::socket::tcp::HEAD_START;

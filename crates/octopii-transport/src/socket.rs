@@ -2,11 +2,13 @@
 
 pub(crate) mod batch;
 pub(crate) mod closed_ports;
+pub(crate) mod descriptors;
 pub(crate) mod handshake_limiter;
 pub mod pipe;
 pub(crate) mod read_buffers;
 mod system;
 pub(crate) mod tcp;
+pub(crate) mod temporary_port;
 pub(crate) mod tunnels;
 
 use std::fmt;

@@ -4,6 +4,7 @@ mod belonging;
 pub(crate) mod commands;
 pub(crate) mod failover;
 mod feed;
+mod issuer;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::failover::deny_if_revoked;
-use self::failover::{MemberConnections, RetryRule};
+use self::failover::{MemberConnections, RetryRule, is_for_issuer};
 use crate::certificates::http_tokens::{self, HttpTokenRequest};
 use crate::certificates::issuing::{
     CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN,
@@ -64,6 +65,9 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// - Any other change: the call fails, and the error says whether the change may have been made.
 ///
 /// On Linux, the client does not wait for these times if the node's machine reports that its port is closed.
+///
+/// One address is enough, also that of a balancer. If its node goes silent or has no quorum, the client dials the address
+/// again from a new port. A request for the issuing node reaches it through any member.
 ///
 /// Only members answer for the cluster. The client skips other certificate holders at the given addresses. Each address
 /// of a host name counts as a node, up to eight. The client waits for a node that is starting.
@@ -115,6 +119,8 @@ pub struct Client {
     answered: Arc<Mutex<Option<Address>>>,
     /// Nodes that have broken off a list or a backup, with the time until which the next ones ask them last.
     avoided: Arc<Mutex<Vec<(Address, Instant)>>>,
+    /// Time before which the client does not look for another node behind its only address.
+    next_search: Arc<Mutex<Option<Instant>>>,
     belonging: Arc<Mutex<belonging::Belonging>>,
     proposer: Arc<Proposer>,
     position: Arc<Mutex<Option<commands::Position>>>,
@@ -160,6 +166,7 @@ impl Client {
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
         settings.endpoint.select_paths(&endpoint);
+        endpoint.allow_temporary_ports();
         let client = Self::on_endpoint(endpoint, nodes, timeout, settings);
         client.rpc.keep_alive(runtime.clone());
         Ok(Self { _runtime: Some(runtime.clone()), ..client })
@@ -182,6 +189,7 @@ impl Client {
             timeout,
             answered: Arc::default(),
             avoided: Arc::default(),
+            next_search: Arc::default(),
             belonging: Arc::default(),
             proposer,
             position: Arc::default(),
@@ -376,10 +384,16 @@ impl Client {
         &self.rpc
     }
 
-    /// Uses another certificate of the same node id for new connections.
+    /// Uses another certificate of the same node id. Open calls continue.
     #[doc(hidden)]
     pub fn set_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
         identity.check_as_client().and_then(|()| self.endpoint.set_identity(identity))
+    }
+
+    /// Returns the identity that new connections use.
+    #[doc(hidden)]
+    pub fn identity(&self) -> Identity {
+        self.endpoint.identity()
     }
 
     /// Returns the rights in the certificate of this client.
@@ -500,7 +514,11 @@ impl Client {
         Req: serde::Serialize,
         Resp: serde::de::DeserializeOwned,
     {
-        let body = self.ask(method, Bincode::encode(request)?.into(), rule).await?;
+        let request = Bincode::encode(request)?.into();
+        let body = match is_for_issuer(method) {
+            true => Box::pin(self.ask_issuer(method, request, rule)).await?,
+            false => self.ask(method, request, rule).await?,
+        };
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 

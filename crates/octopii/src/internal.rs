@@ -4,7 +4,9 @@ pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
 pub use octopii_transfer::internal::{MIXED, OWN_COPY, ViewError, rules};
-pub use octopii_transport::internal::{BulkRoute, BulkTotals, MemoryLink, pipe};
+pub use octopii_transport::RevocationStore;
+pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
+pub use octopii_vfs::write_file_durable;
 
 pub use crate::client::deny_if_revoked;
 #[cfg(feature = "fuzzing")]

@@ -19,7 +19,7 @@ use octopii_raft::internal::{Formation, StoreCaller, Survey};
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::Advice;
 use octopii_rpc::internal::dial_status;
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status};
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status, StreamKind};
 use octopii_transport::internal::claims_revocation;
 use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole, Right};
 use serde::de::DeserializeOwned;
@@ -47,6 +47,9 @@ pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
 pub(crate) const SURVEY: &str = "octopii.survey";
 /// Returns whether the inbox takes the files of one sender at the same time, and in any order.
 pub(crate) const ANY_ORDER: &str = "octopii.any_order";
+
+/// Time for a joining node to name its port.
+const CALLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of a node and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,7 +248,7 @@ fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &C
                     if is_member {
                         Ok(())
                     } else {
-                        consensus.add_learner(id, endpoint.listening_addr(context.remote_addr)).await
+                        return add_caller(&consensus, &endpoint, &context).await;
                     }
                 }
             }
@@ -258,6 +261,25 @@ fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &C
         .describe_response::<Survey>(SURVEY)
         .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)
         .describe_response::<()>(CHECK_COMMIT);
+}
+
+/// Adds the calling node as a learner, with the IP address that it calls from, and the port that it listens on.
+async fn add_caller(consensus: &Consensus, endpoint: &Endpoint, context: &Context) -> Result<(), Status> {
+    let mut addr = endpoint.listening_addr(context.remote_addr);
+    // Address translation gives a call a temporary source port, so only the caller knows its own.
+    let rpc = RpcClient::new(endpoint, StreamKind::Rpc);
+    match rpc.call::<_, NodeStatus>(context.remote_addr, STATUS, &(), CALLER_TIMEOUT).await {
+        Ok(caller) => addr.set_port(caller.addr.port()),
+        Err(status) => tracing::debug!("a joining node does not name its port: {status}"),
+    }
+    consensus.add_learner(context.peer.node_id, addr).await.map_err(|error| {
+        let mut status = change_status(error);
+        if addr != context.remote_addr {
+            status.message +=
+                &format!("; if the members cannot reach this node at {addr}, start it with --advertise");
+        }
+        status
+    })
 }
 
 /// Permits only members and operators. Clients must not administer the cluster.

@@ -197,7 +197,7 @@ pub(crate) enum ClusterCommand {
         /// Sign with the authority in this file instead of on the issuing node
         #[arg(long, value_name = "FILE")]
         authority: Option<PathBuf>,
-        /// Do not ask on a terminal before the revocation ends the quorum
+        /// Do not ask on a terminal before the revocation of a member
         #[arg(long)]
         yes: bool,
     },

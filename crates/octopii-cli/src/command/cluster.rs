@@ -38,7 +38,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             let subject = subject.ok_or_else(|| Failure::failed("name the node to revoke"))?;
             let request = revoke_request(subject, authority.as_deref())?;
             let client = client()?;
-            check_quorum_survives(&client, subject, yes).await?;
+            confirm_for_member(&client, subject, yes).await?;
             return revoke(&client, output, subject, &request).await;
         }
         ClusterCommand::ReplaceAuthority { authority, out } => {
@@ -105,6 +105,7 @@ fn init(output: Output, path: &Path, operator_path: &Path) -> Result<(), Failure
         // attempt reports the existing file.
         let _ = std::fs::remove_file(path);
     })?;
+    crate::issued::record(authority.cluster(), OPERATOR, PeerRole::Operator);
     output.result(
         format_args!(
             "cluster {}: authority in {}, identity of an operator in {}; keep both secret",
@@ -163,29 +164,37 @@ fn revoke_request(subject: RevocationSubject, authority: Option<&Path>) -> Resul
     })
 }
 
-/// Warns, and asks on a terminal, if too few voters would be left. After a theft, the revocation can still be right.
-async fn check_quorum_survives(
+/// Warns, and asks on a terminal, if the revocation bars a member or ends the quorum. After a theft, it can still be right.
+async fn confirm_for_member(
     client: &Client,
     subject: RevocationSubject,
     is_confirmed: bool,
 ) -> Result<(), Failure> {
-    let (verdict, reports) = ClusterStatus::query(client).await?.judge(client).await;
+    let cluster = ClusterStatus::query(client).await?;
+    let (verdict, reports) = cluster.judge(client).await;
     let id = match subject {
         RevocationSubject::Node(id) => Some(id),
         RevocationSubject::Certificate(hash) => {
             reports.iter().find(|it| it.certificate == hash.to_string()).map(|it| it.node_id)
         }
     };
-    let Some((id, (left, voters))) = id.and_then(|id| Some((id, verdict.lacks_quorum_without(id)?))) else {
-        return Ok(());
+    let Some(member) = cluster.members.iter().find(|member| Some(member.id) == id) else { return Ok(()) };
+    let id = member.id;
+    let declined = if let Some((left, voters)) = verdict.lacks_quorum_without(id) {
+        tracing::warn!(
+            target: ADVICE,
+            "without node {id}, only {left} of {voters} voters work, which is no quorum: reads and writes stop, and a revocation \
+             cannot be undone"
+        );
+        "nothing was revoked: first start the missing voters or replace this one, or confirm with --yes"
+    } else {
+        tracing::warn!(
+            target: ADVICE,
+            "node {id} is a member of the cluster, at {}: it stops taking part, and a revocation cannot be undone",
+            member.addr
+        );
+        "nothing was revoked: if a client has the same id, revoke its --certificate; otherwise confirm with --yes"
     };
-    tracing::warn!(
-        target: ADVICE,
-        "without node {id}, only {left} of {voters} voters work, which is no quorum: reads and writes stop, and a revocation \
-         cannot be undone"
-    );
-    let declined =
-        "nothing was revoked: first start the missing voters or replace this one, or confirm with --yes";
     if is_confirmed { Ok(()) } else { confirm("Revoke it anyway?", declined) }
 }
 
@@ -296,6 +305,16 @@ fn issue(
 ) -> Result<(), Failure> {
     let authority = read_authority(authority)?;
     write_secret(out, &authority.issue_with(id, role, &rights).map_err(Failure::failed)?.to_pem())?;
+    let earlier = crate::issued::record(authority.cluster(), id, role);
+    // A certificate with an end is renewed under its id.
+    let is_renewal = |other: &PeerRole| *other == role && rights.expires().is_some();
+    if let Some(other) = earlier.iter().find(|other| !is_renewal(other)) {
+        tracing::warn!(
+            target: ADVICE,
+            "the id {id} was given out before, with the role {other}: a revocation of the id bars both holders, so use another id unless this \
+             identity replaces that one"
+        );
+    }
     let (limits, object) = with_rights(&rights, json!({ "node": id, "role": role.to_string() }), "expires");
     output.result(
         format_args!("identity of {role} {id}{limits} in {}; keep it secret", display_path(out)),

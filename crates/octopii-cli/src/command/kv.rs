@@ -13,6 +13,7 @@ pub(crate) mod guard;
 mod holder;
 mod import;
 mod print;
+mod renewal;
 mod transaction;
 mod watch;
 
@@ -42,6 +43,11 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
     };
     warn_of_empty_name(&args.command);
+    let keeps_running =
+        matches!(args.command, KvCommand::Watch { .. } | KvCommand::Lock { .. } | KvCommand::Hold { .. });
+    if let Some(file) = args.target.identity.as_deref().filter(|_| keeps_running) {
+        renewal::follow(&cx.runtime, &client, file);
+    }
     match args.command {
         KvCommand::Get { key, raw } => {
             let (revision, entry) = kv.entry(key.as_bytes()).await?;
@@ -96,12 +102,13 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
         #[cfg(target_os = "linux")]
         KvCommand::Lock { name, ttl, wait, command } => {
-            holder::run(kv, "lock", pin!(claim::Claim::lock(kv, &name, ttl, wait)), ttl, &command).await?;
+            holder::run(&client, "lock", pin!(claim::Claim::lock(kv, &name, ttl, wait)), ttl, &command)
+                .await?;
         }
         #[cfg(target_os = "linux")]
         KvCommand::Hold { key, value, ttl, command } => {
             let claiming = claim::Claim::key(kv, key.into_vec(), value.into_vec(), ttl);
-            holder::run(kv, "key", pin!(claiming), ttl, &command).await?;
+            holder::run(&client, "key", pin!(claiming), ttl, &command).await?;
         }
         #[cfg(not(target_os = "linux"))]
         KvCommand::Lock { .. } | KvCommand::Hold { .. } => {

@@ -20,6 +20,7 @@ use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 use crate::process::signals::{Stop, listen};
+use crate::setting_names;
 
 pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
@@ -45,9 +46,12 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let mut stop = if until_eof { Stop::listen()?.or_end_of_input() } else { Stop::listen()? };
     let mut hangup = listen(SignalKind::hangup())?;
     let http = settings.http.clone();
-    let builder = OctopiiNode::builder(config).settings(settings).receive(octopii::transfer::INBOX, policy);
-    let Ok(node) = stop.guard("", pin!(cx.start(builder.any_order(true)))).await else { return Ok(()) };
-    let node = node?;
+    let builder =
+        OctopiiNode::builder(config.clone()).settings(settings).receive(octopii::transfer::INBOX, policy);
+    let starting = builder.any_order(true).start(&cx.runtime);
+    let Ok(node) = stop.guard("", pin!(starting)).await else { return Ok(()) };
+    let node = node.map_err(|error| setting_names::of_node(&error, &config))?;
+    cx.nodes.push(node.clone());
     let id = node.node_id();
     let addr = node.local_addr();
     let line = format!("node {id} listens on {addr}, data in {}", display_path(node.data_dir()));

@@ -23,7 +23,7 @@ use crate::args::Recv;
 use crate::context::{Context, Refuse};
 use crate::exit::{Failure, Kind, forbid};
 use crate::files::create_dir_durable;
-use crate::identity::{check_bind, listener_id};
+use crate::identity::check_bind;
 use crate::output::{CommandLine, counted};
 use crate::plan;
 use crate::process::signals::Stop;
@@ -120,8 +120,7 @@ impl Inbox {
         let (files, trees) = self.policies(true);
         // Other machines decide what arrives here, so they must not fill the disk.
         let reserve = octopii::transfer::TransferOptions::default().min_free_space;
-        let builder =
-            cx.temporary_node(bind, args.identity.identity.as_deref(), listener_id(bind), reserve)?;
+        let builder = cx.listening_node(bind, args.identity.identity.as_deref(), reserve)?;
         // A command that ends after some files must get the first ones of a sender, and no more.
         let builder = builder.any_order(args.count.is_none() && !args.stdout);
         let node = cx.start(builder.receive(INBOX, files).receive_trees(INBOX, trees)).await?;

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::args::Share;
 use crate::context::{Context, Refuse};
 use crate::exit::Failure;
-use crate::identity::{check_bind, listener_id};
+use crate::identity::check_bind;
 use crate::output::CommandLine;
 use crate::process::signals::Stop;
 
@@ -15,7 +15,7 @@ pub(crate) async fn run(cx: &mut Context, args: Share) -> Result<(), Failure> {
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
     let stop = Stop::listen()?;
-    let builder = cx.temporary_node(args.bind, identity, listener_id(args.bind), 0)?;
+    let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.
     let builder = builder.receive(INBOX, Refuse("`octopii share` accepts no files: use `octopii recv`"));
     let shared =

@@ -17,6 +17,10 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
             let request =
                 TokenRequest { role: role.to_string(), lifetime_secs: ttl.as_secs(), node_id: id, addresses };
             let token = client.create_token_with(&request, &rights).await?;
+            if let Some(id) = id {
+                // The issuing node has checked the id, but `cluster issue` will not ask it.
+                crate::issued::record(token.cluster(), id, role);
+            }
             let object = json!({
                 "token": token.expose(),
                 "id": token.verifier().short(),

@@ -8,15 +8,15 @@ use serde_json::Value;
 
 use crate::{Home, Running, failed, free_addresses, stderr, succeeded};
 
-struct Cluster {
-    home: Home,
-    first: String,
+pub(crate) struct Cluster {
+    pub(crate) home: Home,
+    pub(crate) first: String,
     node: Running,
 }
 
 impl Cluster {
     /// Starts one node that issues certificates.
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let home = Home::new();
         succeeded(&home.run(&["cluster", "init"]));
         let first = free_addresses(1)[0].to_string();
@@ -49,12 +49,12 @@ impl Cluster {
     }
 
     /// Runs an operator command on the first node.
-    fn operator(&self, args: &[&str]) -> std::process::Output {
+    pub(crate) fn operator(&self, args: &[&str]) -> std::process::Output {
         let to = ["--node", &self.first, "--identity", "octopii-operator.pem"];
         self.home.run(&[args, &to].concat())
     }
 
-    fn token(&self, args: &[&str]) -> String {
+    pub(crate) fn token(&self, args: &[&str]) -> String {
         let token = succeeded(&self.operator(&[&["token", "create"], args].concat())).trim().to_owned();
         assert!(token.starts_with("octopii-join-"), "{token}");
         token
@@ -71,12 +71,29 @@ impl Cluster {
         self.home.start(&[&join[..], &["--config", "client.toml"]].concat())
     }
 
+    /// Lets the member `id` join through `via`. Returns it with its address.
+    pub(crate) fn join(&self, id: u64, via: &str) -> (Running, String) {
+        let (id, addr) = (id.to_string(), free_addresses(1)[0].to_string());
+        self.write("token", &self.token(&["--id", &id, "--address", via]));
+        let mut node = self.home.start(&["node", "--join", "token", "--bind", &addr, "--data-dir", &id]);
+        assert_eq!(node.line()["event"], "ready");
+        (node, addr)
+    }
+
+    /// Issues the identity of a client into `file`. Returns the warnings.
+    pub(crate) fn issue(&self, id: &str, file: &str, options: &[&str]) -> String {
+        let issue = ["cluster", "issue", "--id", id, "--role", "client", "--out", file];
+        let issued = self.home.run(&[&issue, options].concat());
+        succeeded(&issued);
+        stderr(&issued)
+    }
+
     fn tokens(&self) -> Vec<Value> {
         let shown = succeeded(&self.operator(&["--json", "token", "list"]));
         shown.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    fn write(&self, name: &str, text: &str) {
+    pub(crate) fn write(&self, name: &str, text: &str) {
         std::fs::write(self.home.path().join(name), text).unwrap();
     }
 }
@@ -460,9 +477,9 @@ fn surprising_prefixes_get_a_warning() {
         ("logs/", None),
     ];
     for (n, (prefix, expected)) in cases.into_iter().enumerate() {
-        let out = format!("{n}.pem");
+        let (id, out) = ((7 + n).to_string(), format!("{n}.pem"));
         let output = home
-            .run(&["cluster", "issue", "--role", "client", "--id", "7", "--prefix", prefix, "--out", &out]);
+            .run(&["cluster", "issue", "--role", "client", "--id", &id, "--prefix", prefix, "--out", &out]);
         succeeded(&output);
         let warning = stderr(&output);
         assert!(expected.map_or(warning.is_empty(), |it| warning.contains(it)), "{prefix}: {warning}");

@@ -5,7 +5,10 @@
     reason = "tests fail by panicking and use real files and processes"
 )]
 
+mod access;
 mod backups;
+#[path = "../../../octopii-transport/tests/it/balancer.rs"]
+mod balancer;
 mod calling;
 mod cluster;
 mod compressing;
@@ -23,6 +26,7 @@ mod locks;
 mod logs;
 mod manual;
 mod members;
+mod one_address;
 mod printing;
 mod pulling;
 mod released;
@@ -30,6 +34,7 @@ mod releases;
 mod rsync_receiving;
 mod selecting;
 mod sending;
+mod settings;
 mod sharing;
 mod ssh;
 mod streams;

@@ -15,6 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use octopii::internal::DescriptorPermit;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -36,6 +37,9 @@ const BUFFER: usize = 64 << 10;
 /// Number of connections above the limit. They serve probes and metrics, and tell clients about the limit.
 const SPARE: usize = 16;
 
+/// Descriptors that HTTP leaves to the TCP connections of members and commands.
+const FOR_PEERS: usize = 32;
+
 /// Time for which a closed connection discards input.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -50,6 +54,19 @@ pub(super) struct Shared {
     pub(super) router: Router,
     pub(super) tls: Option<Tls>,
     pub(super) hosts: Vec<String>,
+}
+
+/// Returns the number of connections that fit into the limit of open files, at most `wanted`.
+pub(super) fn limit(wanted: usize) -> usize {
+    let room = DescriptorPermit::budget().saturating_sub(SPARE + FOR_PEERS).max(1);
+    if room < wanted {
+        tracing::warn!(
+            "HTTP accepts only {room} of {wanted} connections, to keep open files for the disk: raise their limit of {} (ulimit -n, \
+             LimitNOFILE), or lower http.connections",
+            DescriptorPermit::open_file_limit()
+        );
+    }
+    room.min(wanted)
 }
 
 pub(super) struct Connections {
@@ -71,16 +88,19 @@ impl Connections {
     pub(super) async fn serve(&mut self, stream: TcpStream, addr: SocketAddr) {
         while self.tasks.try_join_next().is_some() {}
         self.prune();
-        if self.tasks.len() >= self.limit {
+        let mut descriptor = DescriptorPermit::try_acquire();
+        if self.tasks.len() >= self.limit || descriptor.is_none() {
             self.shared.app.node.monitor().hit(CONNECTIONS);
         }
-        if self.tasks.len() >= self.limit.saturating_add(SPARE) {
+        if self.tasks.len() >= self.limit.saturating_add(SPARE) || descriptor.is_none() {
             let Some((_, oldest)) = self.anonymous.pop_front() else { return };
             oldest.abort();
             self.next_closed().await;
+            descriptor = descriptor.or_else(DescriptorPermit::try_acquire);
         }
+        let Some(descriptor) = descriptor else { return };
         let remote = Remote::new(addr);
-        let serving = handshake(stream, Arc::clone(&self.shared), remote.clone());
+        let serving = handshake(stream, Arc::clone(&self.shared), remote.clone(), descriptor);
         self.anonymous.push_back((remote, self.tasks.spawn_on(serving, &Handle::current())));
     }
 
@@ -102,7 +122,7 @@ impl Connections {
     }
 }
 
-async fn handshake(stream: TcpStream, shared: Arc<Shared>, remote: Remote) {
+async fn handshake(stream: TcpStream, shared: Arc<Shared>, remote: Remote, _descriptor: DescriptorPermit) {
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
     let stream = StallLimit::new(stream, Arc::clone(shared.app.node.monitor()));

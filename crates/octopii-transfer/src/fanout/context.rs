@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::Executor;
+use octopii_transport::{Connection, Endpoint, Executor};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,6 +29,7 @@ const MANY_BLOCKS: u64 = 64 << 10;
 #[derive(Debug)]
 pub(super) struct DistributionContext {
     pub(super) executor: Executor,
+    endpoint: Endpoint,
     pub(super) key: RelayKey,
     pub(super) block_size: u32,
     pub(super) stored: StoredSource,
@@ -54,6 +55,8 @@ pub(super) struct SupplierChange {
 #[derive(Debug)]
 pub(super) struct RelayPeer {
     pub(super) addr: SocketAddr,
+    /// The address for other receivers. `addr` can be the source port of a connection. Without one, it supplies nobody.
+    pub(super) relay_addr: Mutex<Option<SocketAddr>>,
     /// The latest change of its supplier.
     pub(super) changes: watch::Sender<SupplierChange>,
 }
@@ -76,6 +79,7 @@ impl DistributionContext {
         let block_size = if size / u64::from(BLOCK) > MANY_BLOCKS { MAX_BLOCK } else { BLOCK };
         Self {
             executor: shared.executor.clone(),
+            endpoint: shared.endpoint.clone(),
             turn: Turn::relayed(shared, size),
             key: RelayKey::random(),
             block_size,
@@ -85,7 +89,11 @@ impl DistributionContext {
             plan: Mutex::new(SupplierPlan::new(peers.len(), block_size)),
             peers: peers
                 .into_iter()
-                .map(|addr| RelayPeer { addr, changes: watch::Sender::default() })
+                .map(|addr| RelayPeer {
+                    addr,
+                    relay_addr: Mutex::default(),
+                    changes: watch::Sender::default(),
+                })
                 .collect(),
             started,
         }
@@ -93,6 +101,14 @@ impl DistributionContext {
 
     pub(super) fn plan(&self) -> MutexGuard<'_, SupplierPlan> {
         self.plan.lock()
+    }
+
+    /// Returns the address at which the other receivers can dial the one behind `connection`.
+    pub(super) fn relay_addr(&self, connection: &Connection) -> Option<SocketAddr> {
+        let addr = self.endpoint.dialable_addr(connection)?;
+        // On another machine, a loopback address leads to that machine.
+        let are_all_local = || self.peers.iter().all(|peer| peer.addr.ip().is_loopback());
+        (!addr.ip().is_loopback() || are_all_local()).then_some(addr)
     }
 
     /// Returns the time since the start of the distribution.

@@ -94,6 +94,9 @@ impl Content for RelayedContent {
 
     fn reached(&mut self, connection: &Connection) {
         self.context.plan().reached(self.i, connection.instance().ok_or(connection.remote_addr()));
+        if let Some(addr) = self.context.relay_addr(connection) {
+            *self.context.peers[self.i].relay_addr.lock() = Some(addr);
+        }
     }
 
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
@@ -128,6 +131,7 @@ impl Content for RelayedContent {
             context.plan().decodes(i, decompresses, older_sample);
             let differences;
             (differences, self.differ) = older_len.map(Differences::new).unzip();
+            let shares = shares && context.peers[i].relay_addr.lock().is_some();
             let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
             tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "is supplied by {}", context.name(supplier));
             context.peers[i].supply(SupplierChange { supplier, from: Some(have.bytes), is_repair: false });
@@ -296,7 +300,8 @@ impl RelayFeed {
                 let plan = self.context.plan();
                 let node = plan.node(at)?;
                 let encodings = plan.encodings(at, self.i);
-                Supplier::Receiver { node, addr: self.context.peers[at].addr, encodings }
+                let addr = (*self.context.peers[at].relay_addr.lock())?;
+                Supplier::Receiver { node, addr, encodings }
             }
         };
         Some(relay::supplier(&supplier))

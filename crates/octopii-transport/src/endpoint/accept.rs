@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
@@ -10,7 +11,10 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 
 use super::Incoming;
+use super::dial::TEMPORARY_PORT_STREAM;
+use super::forwarding::{self, FORWARD_STREAM, FORWARDED_STREAM};
 use super::paths::{self, PROBE_STREAM};
+use super::renewals::{self, RENEWAL_STREAM};
 use super::revocations::{REVOCATION_STREAM, receive_revocations, send_revocations};
 use super::shared::Shared;
 use super::tcp::Carrier;
@@ -18,6 +22,7 @@ use super::welcome::{await_welcome, welcome};
 use crate::connection::sampler::SAMPLE_EVERY;
 use crate::connection::stream::StreamKind;
 use crate::endpoint::connections::{PeerRejection, REVOKED};
+use crate::identity::peer_certificate::{PeerCertificate, Side};
 use crate::identity::tls;
 use crate::join::is_join_request;
 use crate::pool::Dialer;
@@ -31,6 +36,9 @@ const REFUSED: u32 = 1;
 
 /// Error code for connections beyond a limit.
 const TOO_MANY_CONNECTIONS: u32 = 2;
+
+/// Streams that begin with this byte or a higher one belong to the transport.
+const FIRST_OWN_STREAM: u8 = 0xf0;
 
 /// The limits that the endpoint counts.
 pub(super) const LIMITS: [&str; 5] =
@@ -82,16 +90,14 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
     shared.dispatch.close();
 }
 
-/// Samples the statistics of all connections once a second, and closes those with rights that have ended.
+/// Samples the statistics of all connections once a second, and closes those whose certificates are no longer valid.
 async fn sample(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(SAMPLE_EVERY).await;
         let now = Instant::now();
         for connection in shared.connections.live() {
             connection.state().sampler.update(&connection.all_stats(), now);
-            if connection.rights().has_expired() {
-                connection.close("the certificate has expired");
-            }
+            renewals::review(&shared, &connection).await;
         }
     }
 }
@@ -159,8 +165,9 @@ async fn accept_connection(
         Err(_) => return tracing::debug!(%remote, "handshake timed out"),
     };
     drop(handshake);
-    let connection = match tls::peer(&quic, &shared.credentials().identity) {
-        Ok(found) if found.identity.cluster == shared.cluster => {
+    let connection = match PeerCertificate::new(tls::peer_chain(&quic), Side::Dialling, Arc::clone(&identity))
+    {
+        Ok(found) if found.peer().cluster == shared.cluster => {
             Connection::new(quic.clone(), found, false, &shared.options.limits, identity, shared.bulk.clone())
         }
         Ok(_) | Err(_) => {
@@ -242,8 +249,10 @@ fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()
         if let Some(better) = paths::find_better(Arc::clone(&shared), connection.clone()).await {
             let addr = better.remote_addr();
             shared.pool.adopt(addr, &better);
-            if better.is_tcp() {
-                // Its streams fail now, and their owners find the new connection.
+            // Its streams fail now, and their owners find the new connection.
+            if better.instance() != connection.instance() {
+                connection.close("another process answers at this address");
+            } else if better.is_tcp() {
                 connection.close("UDP no longer gets through");
             }
             // The peer can have returned to UDP first. Both sides must then select the same connection.
@@ -291,27 +300,16 @@ async fn accept_streams(shared: &Arc<Shared>, connection: &Connection) {
 }
 
 async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
-    let mut kind = [0];
-    let known =
-        match timeout(shared.options.limits.stream_header_timeout, incoming.recv.read_exact(&mut kind)).await
-        {
-            Ok(Ok(())) if kind[0] == REVOCATION_STREAM => {
-                let Incoming { send, recv, connection } = incoming;
-                return receive_revocations(shared, send, recv, connection).await;
-            }
-            Ok(Ok(())) if kind[0] == PROBE_STREAM => {
-                let echo = paths::echo(incoming.send, incoming.recv);
-                let outcome = timeout(shared.options.limits.stream_header_timeout, echo).await;
-                return tracing::debug!(?outcome, "answered a probe of UDP");
-            }
-            Ok(Ok(())) if kind[0] == bulk::FIRST_BYTE => {
-                let Incoming { send, recv, connection } = incoming;
-                // Boxed, so that the task of every other stream stays small.
-                return Box::pin(bulk::receive(&shared.bulk, &connection, send, recv)).await;
-            }
-            Ok(Ok(())) => StreamKind::from_byte(kind[0]),
-            Ok(Err(_)) | Err(_) => None,
-        };
+    let mut first = [0];
+    let reading = timeout(shared.options.limits.stream_header_timeout, incoming.recv.read_exact(&mut first));
+    let known = match reading.await {
+        // Boxed, so that the task of every other stream stays small.
+        Ok(Ok(())) if first[0] >= FIRST_OWN_STREAM => {
+            return Box::pin(serve_own(shared, first[0], incoming)).await;
+        }
+        Ok(Ok(())) => StreamKind::from_byte(first[0]),
+        Ok(Err(_)) | Err(_) => None,
+    };
     let Some((kind, queue)) = known.and_then(|kind| Some((kind, shared.dispatch.queue(kind)?))) else {
         incoming.send.reset(REFUSED);
         return incoming.recv.stop(REFUSED);
@@ -330,5 +328,27 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
         | mpsc::error::SendTimeoutError::Closed(mut unwanted)) = e;
         unwanted.send.reset(REFUSED);
         unwanted.recv.stop(REFUSED);
+    }
+}
+
+/// Serves a stream of the transport itself.
+async fn serve_own(shared: Arc<Shared>, first_byte: u8, incoming: Incoming) {
+    let Incoming { mut send, mut recv, connection } = incoming;
+    let role = connection.peer().role;
+    match first_byte {
+        REVOCATION_STREAM => receive_revocations(shared, send, recv, connection).await,
+        PROBE_STREAM => {
+            let outcome = timeout(shared.options.limits.stream_header_timeout, paths::echo(send, recv)).await;
+            tracing::debug!(?outcome, "answered a probe of UDP");
+        }
+        bulk::FIRST_BYTE => bulk::receive(&shared.bulk, &connection, send, recv).await,
+        RENEWAL_STREAM => renewals::receive(shared, send, recv, connection).await,
+        FORWARD_STREAM if role.may_administer() => forwarding::forward(&shared, send, recv).await,
+        FORWARDED_STREAM if role == PeerRole::Member => forwarding::accept(&shared, send, recv).await,
+        TEMPORARY_PORT_STREAM => connection.state().has_temporary_port.store(true, Relaxed),
+        _ => {
+            send.reset(REFUSED);
+            recv.stop(REFUSED);
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 
+use crate::identity::peer_certificate::PeerCertificate;
 use crate::identity::revocation::{
     Added, Authorities, Revocation, RevocationList, RevocationSubject, Signer, Verified,
 };
@@ -76,6 +77,16 @@ impl Connections {
         Ok(())
     }
 
+    /// Lets a connection continue with another certificate of its peer. Returns `false` if that one is revoked.
+    pub(crate) fn renew(&self, connection: &Connection, next: PeerCertificate) -> bool {
+        let inner = self.inner.lock();
+        if inner.revoked.covers(connection.peer(), &next.hash()) {
+            return false;
+        }
+        *connection.state().latest.lock() = next;
+        true
+    }
+
     pub(crate) fn leave(&self, connection: &Connection) {
         self.inner.lock().live.remove(&connection.quic().stable_id());
     }
@@ -127,7 +138,8 @@ impl Connections {
         let Inner { live, revoked, .. } = &mut *inner;
         let added = revoked.add(entries);
         live.retain(|_, connection| {
-            let covered = revoked.covers(connection.peer(), connection.certificate());
+            let shown = [*connection.certificate(), connection.state().latest.lock().hash()];
+            let covered = shown.iter().any(|certificate| revoked.covers(connection.peer(), certificate));
             if covered {
                 connection.quic().close(REVOKED.into(), b"revoked by the cluster's authority");
             }

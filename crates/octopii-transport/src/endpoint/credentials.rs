@@ -18,6 +18,8 @@ pub(super) struct Credentials {
     pub(super) client: quinn::ClientConfig,
     /// For connections that begin in a tunnel.
     pub(super) in_tunnel: Arc<quinn::ServerConfig>,
+    /// For connections from a temporary port. They can leave the machine, even if the endpoint is on loopback.
+    pub(super) from_temporary_port: Arc<TransportConfig>,
     /// For connections of joining nodes. `None` if this node issues no certificates.
     pub(super) join: Option<Arc<quinn::ServerConfig>>,
 }
@@ -44,11 +46,22 @@ impl Credentials {
         };
         let mut in_tunnel = server.clone();
         in_tunnel.transport_config(Arc::new(tunnel_config(options, arrivals))).migration(false);
-        Ok((
-            Self { identity: Arc::new(identity.clone()), client, in_tunnel: Arc::new(in_tunnel), join },
-            server,
-        ))
+        let credentials = Self {
+            identity: Arc::new(identity.clone()),
+            client,
+            in_tunnel: Arc::new(in_tunnel),
+            from_temporary_port: Arc::new(temporary_port_config(options, arrivals)),
+            join,
+        };
+        Ok((credentials, server))
     }
+}
+
+fn temporary_port_config(options: &EndpointOptions, arrivals: &Arrivals) -> TransportConfig {
+    let mut config = transport_config(options, Profile::Lan.mtu(), arrivals);
+    // The system can split the datagrams of this socket, so a probe would prove nothing.
+    config.mtu_discovery_config(None);
+    config
 }
 
 fn tunnel_config(options: &EndpointOptions, arrivals: &Arrivals) -> TransportConfig {

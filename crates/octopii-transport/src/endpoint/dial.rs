@@ -1,24 +1,44 @@
 //! Dials connections for the pool.
 
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
 
 use super::shared::Shared;
 use super::tcp::Carrier;
 use super::welcome::{Welcome, await_welcome, welcome};
 use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
+use crate::identity::peer_certificate::{PeerCertificate, Side};
 use crate::identity::tls;
 use crate::socket::canonical;
 use crate::socket::tcp::HEAD_START;
-use crate::{ConnectError, Connection, PeerRole, StreamKind};
+use crate::socket::temporary_port::TemporaryPort;
+use crate::socket::tunnels::is_carried;
+use crate::{ConnectError, Connection, PeerRole, StreamKind, Transport};
 
 const TOO_MANY: &str = "this node has too many connections to it: raise limits.connections_per_peer here";
+
+/// First byte of an empty stream, with which a client says that nobody can dial the port of its connection.
+pub(super) const TEMPORARY_PORT_STREAM: u8 = 0xf9;
+
+/// Number of new ports from which a client dials one address. A balancer can select the same node again.
+const NEW_PORTS: usize = 4;
+
+/// The way of the datagrams of a handshake.
+#[derive(Clone, Copy)]
+enum Route<'a> {
+    /// The port of the endpoint, or the tunnel that the address has.
+    Direct,
+    Carrier(SocketAddr),
+    TemporaryPort(&'a TemporaryPort),
+}
 
 /// A verified connection that the endpoint does not know yet. Dropping it closes the connection.
 pub(super) struct Dialled {
@@ -27,6 +47,7 @@ pub(super) struct Dialled {
     own: quinn::SendStream,
     welcome: Welcome,
     carrier: Option<Carrier>,
+    port: Option<TemporaryPort>,
     consensus: Option<Box<Self>>,
 }
 
@@ -37,36 +58,114 @@ impl Dialled {
 }
 
 impl Shared {
-    /// Connects over UDP, or else over TCP.
+    /// Connects over UDP, or else over TCP. A client without an answer also tries new ports.
     pub(super) async fn connect(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
-        if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr)) {
+        if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr))
+            && !self.needs_other_socket(addr)
+        {
             return Err(ConnectError::InvalidAddress { addr, reason });
         }
         let was_needed = self.tcp.as_ref().is_some_and(|tcp| tcp.was_needed.load(Relaxed));
         let head_start = if was_needed { Duration::ZERO } else { HEAD_START };
-        let is_silence = |e: &_| matches!(e, ConnectError::NoTcp { .. });
-        let racing =
-            self.transport(addr).race(head_start, self.over_udp(addr), || self.over_tcp(addr), is_silence);
-        self.admit(Box::pin(racing).await?)
+        let is_silence = |e: &_| matches!(e, ConnectError::NoTcp { .. } | ConnectError::Unreachable(_));
+        let transport = self.transport(addr);
+        let racing = transport.race(head_start, self.over_udp(addr), || self.over_tcp(addr), is_silence);
+        let afresh = async {
+            sleep(self.options.connect_timeout / 10).await;
+            let is_tcp = transport == Transport::Tcp || transport == Transport::Auto && was_needed;
+            self.dial_afresh(addr, is_tcp, None).await
+        };
+        let dialled = tokio::select! {
+            biased;
+            dialled = Box::pin(racing) => dialled?,
+            Some(dialled) = Box::pin(afresh), if self.is_client.load(Relaxed) => dialled,
+        };
+        self.admit(dialled)
+    }
+
+    /// Dials the address of `connection` from new ports, until another process answers there.
+    pub(super) async fn dial_other(&self, connection: &Connection) -> Option<Dialled> {
+        if !self.is_client.load(Relaxed) || !connection.state().dialled {
+            return None;
+        }
+        self.dial_afresh(connection.remote_addr(), connection.is_tcp(), connection.instance()).await
+    }
+
+    /// Dials from one new port after the other, without giving up the earlier ones. Skips the process `unwanted`.
+    async fn dial_afresh(&self, addr: SocketAddr, is_tcp: bool, unwanted: Option<u64>) -> Option<Dialled> {
+        let attempt = || async {
+            let dialled = if is_tcp { self.over_tcp(addr).await } else { self.over_new_port(addr).await };
+            let dialled = dialled.inspect_err(|e| tracing::debug!("a dial from a new port has failed: {e}"));
+            dialled.ok().filter(|dialled| Some(dialled.instance()) != unwanted)
+        };
+        let mut attempts = FuturesUnordered::new();
+        let mut pause = self.options.connect_timeout / 20;
+        for _ in 0..NEW_PORTS {
+            attempts.push(attempt());
+            if let Ok(Some(Some(dialled))) = timeout(pause, attempts.next()).await {
+                return Some(dialled);
+            }
+            pause = pause.saturating_mul(2);
+        }
+        attempts.filter_map(std::future::ready).next().await
+    }
+
+    /// Returns whether `addr` is out of reach for the socket of a client. That socket fits the addresses with which the client
+    /// was created, but their cluster can name others.
+    fn needs_other_socket(&self, addr: SocketAddr) -> bool {
+        let is_out_of_reach = |local: SocketAddr| {
+            other_family(local, addr).is_some() || local.ip().is_loopback() && !addr.ip().is_loopback()
+        };
+        self.is_client.load(Relaxed) && self.quic.local_addr().is_ok_and(is_out_of_reach)
     }
 
     pub(super) async fn over_udp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
-        let shaking = timeout(self.options.connect_timeout, self.handshake(addr, addr));
+        if self.needs_other_socket(addr) {
+            return Box::pin(self.over_new_port(addr)).await;
+        }
+        let shaking = timeout(self.options.connect_timeout, self.handshake(addr, Route::Direct));
         shaking.await.unwrap_or(Err(ConnectError::Unreachable(addr)))
+    }
+
+    async fn over_new_port(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
+        let failed = |reason: &dyn Display| ConnectError::InvalidAddress { addr, reason: reason.to_string() };
+        let tunnels = self.tunnels.as_ref().ok_or_else(|| failed(&"the network is simulated"))?;
+        if addr.port() == 0 || addr.ip().is_unspecified() || is_carried(addr) {
+            return Err(failed(&"it is not the address of a node"));
+        }
+        let buffer = self.options.profile().socket_buffer();
+        let port = TemporaryPort::open(&self.executor, tunnels, addr, buffer).map_err(|e| failed(&e))?;
+        let shaking =
+            timeout(self.options.connect_timeout, self.handshake(addr, Route::TemporaryPort(&port)));
+        let dialled = shaking.await.unwrap_or(Err(ConnectError::Unreachable(addr)))?;
+        dialled.connection.state().behind_temporary_port.get_or_init(|| addr);
+        Ok(Dialled { port: Some(port), ..dialled })
+    }
+
+    /// Connects to the peer at the other end of `carrier`.
+    pub(super) async fn over_carrier(&self, mut carrier: Carrier) -> Result<Dialled, ConnectError> {
+        let addr = carrier.remote;
+        let dialled = tokio::select! {
+            biased;
+            dialled = self.handshake(addr, Route::Carrier(carrier.tunnel)) => dialled?,
+            () = carrier.verified.closed() => {
+                let reason = "the connection was closed, or is not Octopii's".to_owned();
+                return Err(ConnectError::NoTcp { addr, reason });
+            }
+        };
+        Ok(Dialled { carrier: Some(carrier), ..dialled })
     }
 
     pub(super) async fn over_tcp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
         let failed = |reason: &dyn Display| ConnectError::NoTcp { addr, reason: reason.to_string() };
         let tcp = self.tcp.as_ref().ok_or_else(|| failed(&"the network is simulated"))?;
-        let own = self.quic.local_addr().map_err(|e| failed(&e))?;
+        let mut own = self.quic.local_addr().map_err(|e| failed(&e))?;
+        if self.needs_other_socket(addr) {
+            own.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        }
         let one = || async {
-            let mut carrier = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
-            let dialled = tokio::select! {
-                biased;
-                dialled = self.handshake(addr, carrier.tunnel) => dialled?,
-                () = carrier.verified.closed() => return Err(failed(&"the connection was closed, or is not Octopii's")),
-            };
-            Ok(Dialled { carrier: Some(carrier), ..dialled })
+            let carrier = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
+            self.over_carrier(carrier).await
         };
         let both = async {
             let mut dialled = one().await?;
@@ -83,12 +182,19 @@ impl Shared {
         timeout(self.options.connect_timeout, both).await.unwrap_or_else(|_| Err(failed(&"timed out")))
     }
 
-    /// Connects to the peer at `addr`, with datagrams to `via`.
-    async fn handshake(&self, addr: SocketAddr, via: SocketAddr) -> Result<Dialled, ConnectError> {
+    /// Connects to the peer at `addr`.
+    async fn handshake(&self, addr: SocketAddr, route: Route<'_>) -> Result<Dialled, ConnectError> {
         let credentials = self.credentials();
         let mut config = credentials.client.clone();
-        if self.has_tunnel(via) {
-            config.transport_config(Arc::clone(&self.credentials().in_tunnel.transport));
+        let via = match route {
+            Route::Direct => addr,
+            Route::Carrier(tunnel) => tunnel,
+            Route::TemporaryPort(port) => port.tunnel,
+        };
+        if let Route::TemporaryPort(_) = route {
+            config.transport_config(Arc::clone(&credentials.from_temporary_port));
+        } else if self.has_tunnel(via) {
+            config.transport_config(Arc::clone(&credentials.in_tunnel.transport));
         }
         let connecting =
             self.quic.connect_with(config, via, &cluster_name(self.cluster)).map_err(|e| match e {
@@ -102,30 +208,44 @@ impl Shared {
             Ok((quic, own, welcome))
         };
         let (quic, own, welcome) = admitted.await.map_err(|e| connect_error(addr, &e))?;
-        let reason = match tls::peer(&quic, &self.credentials().identity) {
-            Ok(found) if found.identity.cluster == self.cluster => {
-                let identity = Arc::clone(&credentials.identity);
-                let connection = Connection::new(
-                    quic.clone(),
-                    found,
-                    true,
-                    &self.options.limits,
-                    identity,
-                    self.bulk.clone(),
-                );
-                return Ok(Dialled { addr, connection, own, welcome, carrier: None, consensus: None });
-            }
-            Ok(_) => "it belongs to another cluster".to_owned(),
-            Err(e) => e.to_string(),
-        };
+        let identity = Arc::clone(&credentials.identity);
+        let reason =
+            match PeerCertificate::new(tls::peer_chain(&quic), Side::Accepting, Arc::clone(&identity)) {
+                Ok(found) if found.peer().cluster == self.cluster => {
+                    let connection = Connection::new(
+                        quic.clone(),
+                        found,
+                        true,
+                        &self.options.limits,
+                        identity,
+                        self.bulk.clone(),
+                    );
+                    return Ok(Dialled {
+                        addr,
+                        connection,
+                        own,
+                        welcome,
+                        carrier: None,
+                        port: None,
+                        consensus: None,
+                    });
+                }
+                Ok(_) => "it belongs to another cluster".to_owned(),
+                Err(e) => e.to_string(),
+            };
         quic.close(0u32.into(), b"");
         Err(ConnectError::NotTrusted { addr, reason })
     }
 
     /// Adds a connection to those of the endpoint. The caller must serve its streams.
     pub(super) fn admit(&self, dialled: Dialled) -> Result<Connection, ConnectError> {
-        let Dialled { addr, connection, own, welcome, carrier, consensus } = dialled;
-        self.tcp.iter().for_each(|tcp| tcp.was_needed.store(carrier.is_some(), Relaxed));
+        let Dialled { addr, connection, own, welcome, carrier, port, consensus } = dialled;
+        if !is_carried(addr) {
+            self.tcp.iter().for_each(|tcp| tcp.was_needed.store(carrier.is_some(), Relaxed));
+        }
+        if let Some(port) = port {
+            self.executor.spawn(keep_open(port, connection.clone()));
+        }
         let consensus = consensus.map(|second| self.admit(*second)).transpose()?;
         if let Some(carrier) = carrier {
             carrier.attach(&connection, consensus.clone());
@@ -146,6 +266,16 @@ impl Shared {
         }
         Err(error)
     }
+}
+
+/// Tells the peer that the port is temporary, and closes it after its connection.
+async fn keep_open(port: TemporaryPort, connection: Connection) {
+    let telling = async { connection.open_own(TEMPORARY_PORT_STREAM).await?.0.finish() };
+    if let Err(e) = telling.await {
+        tracing::debug!("cannot tell the peer of a temporary port: {e}");
+    }
+    connection.closed().await;
+    drop(port);
 }
 
 /// Returns why a socket on `local` cannot reach `remote`, if their address families differ. Only `[::]` has both.

@@ -2,12 +2,15 @@
 
 mod accept;
 mod acceptor;
+mod addresses;
 mod calls;
 pub(crate) mod connections;
 mod credentials;
 mod dial;
+mod forwarding;
 mod paths;
 pub(crate) mod port;
+mod renewals;
 mod revocations;
 mod setup;
 mod shared;
@@ -42,7 +45,7 @@ use crate::pool::names::MAX_ADDRESSES;
 use crate::pool::names::Names;
 use crate::socket::batch::Batching;
 use crate::socket::closed_ports::ClosedPorts;
-use crate::socket::{self, canonical, with_port};
+use crate::socket::{self, canonical};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
     Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Transport,
@@ -157,6 +160,8 @@ impl Endpoint {
             connections: Connections::new(revoked, &options.limits),
             stored_generation: tokio::sync::Mutex::new(stored_generation),
             credentials: Mutex::new(Arc::new(credentials)),
+            identity_changed: Mutex::default(),
+            is_client: false.into(),
             names,
             options,
             mtu,
@@ -208,14 +213,6 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn force_bulk_from(&self, offset: u64) {
         self.shared.bulk.force_from(offset);
-    }
-
-    /// Returns the address at which the peer of a connection from `remote` is reached. Over TCP, the peer states its port.
-    #[doc(hidden)]
-    pub fn listening_addr(&self, remote: SocketAddr) -> SocketAddr {
-        let live = self.shared.connections.live();
-        let tcp = live.iter().filter_map(|it| it.state().tcp.get()).find(|tcp| tcp.remote == remote);
-        tcp.map_or(remote, |tcp| with_port(remote, tcp.listens))
     }
 
     /// Returns a live, verified connection to `address`. Reuses an existing connection, or dials a new one.
@@ -370,8 +367,10 @@ impl Endpoint {
         self.shared.cluster
     }
 
-    /// Replaces certificate, key and trusted authorities. New connections use the new identity. Live
-    /// connections continue.
+    /// Replaces certificate, key and trusted authorities. New connections use the new identity.
+    ///
+    /// Open streams continue, also beyond the end of the previous certificate if the rights are the same. New streams move to
+    /// new connections. Connections of peers whose authority the new identity does not trust end within 2 s.
     ///
     /// Fails if the new identity belongs to another node or cluster. Revocations end if the new identity
     /// trusts none of the authorities that signed them.
@@ -384,6 +383,7 @@ impl Endpoint {
             Credentials::new(identity, &shared.options, shared.mtu, &shared.port.arrivals)?;
         // The lock covers both steps, so concurrent calls cannot mix two identities.
         let mut current = shared.credentials.lock();
+        *shared.identity_changed.lock() = Some(shared.executor.now());
         *current = Arc::new(credentials);
         shared.quic.set_server_config(Some(server));
         let ended = shared.connections.trust(Authorities::of(identity));
@@ -393,6 +393,8 @@ impl Endpoint {
             // `store` logs its errors. If it fails, a restart ignores the revocations that have ended.
             shared.executor.clone().spawn(async move { store(&shared).await });
         }
+        drop(current);
+        shared.connections.live().iter().for_each(|connection| renewals::announce(shared, connection));
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Replaces a connection over UDP when UDP stops, and one over TCP when UDP works again.
+//! Replaces a connection over UDP when UDP stops, and one over TCP when UDP works again. A client also
+//! replaces a silent connection if another node answers at its address, as behind a balancer.
 //!
 //! A change of the path is a new connection, because QUIC fixes the size of the datagrams, and only a client can
 //! migrate.
@@ -10,8 +11,10 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use super::dial::Dialled;
 use super::shared::Shared;
 use crate::connection::stream::lost;
+use crate::socket::tunnels::is_carried;
 use crate::{Backoff, Connection, PeerRole, RecvStream, SendStream, StreamError, Transport};
 
 /// First byte of a stream that echoes one frame of [`PROBE`].
@@ -32,21 +35,19 @@ pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> 
     let is_tcp = connection.is_tcp();
     // Only the dialling side can replace it. A member dials from its listening port, so that can be either side.
     let can_dial = connection.state().dialled || !is_tcp && connection.peer().role == PeerRole::Member;
-    if !can_dial || shared.transport(addr) != Transport::Auto {
+    let is_auto = shared.transport(addr) == Transport::Auto;
+    let can_leave = is_auto && !is_tcp || shared.is_client.load(Relaxed);
+    if !can_dial || is_carried(addr) || !(is_auto || can_leave) {
         return None;
     }
     tokio::select! {
         () = connection.closed() => None,
-        better = return_to_udp(&shared, &connection), if is_tcp => Some(better),
-        better = leave_udp(&shared, &connection), if !is_tcp => Some(better),
+        better = return_to_udp(&shared, &connection), if is_auto && is_tcp => Some(better),
+        better = leave_silent(&shared, &connection), if can_leave => Some(better),
     }
 }
 
-fn is_in_use(shared: &Shared, connection: &Connection) -> bool {
-    shared.pool.get_unchecked(connection.remote_addr()).is_some_and(|it| it.id() == connection.id())
-}
-
-async fn leave_udp(shared: &Shared, connection: &Connection) -> Connection {
+async fn leave_silent(shared: &Shared, connection: &Connection) -> Connection {
     let counts = || {
         let quinn::ConnectionStats { frame_tx: sent, frame_rx, path, .. } = connection.quic().stats();
         (sent.stream + sent.ping + sent.immediate_ack, frame_rx.acks, SILENCE.max(4 * path.rtt))
@@ -61,16 +62,36 @@ async fn leave_udp(shared: &Shared, connection: &Connection) -> Connection {
         // The question can have left at the very end of the first period.
         sleep(period).await;
         if is_silent()
-            && is_in_use(shared, connection)
-            && let Ok(dialled) = shared.over_tcp(connection.remote_addr()).await
+            && shared.is_in_use(connection)
+            && let Some(dialled) = Box::pin(dial_replacement(shared, connection)).await
             // Otherwise the peer has only paused.
             && is_silent()
             && let Ok(better) = shared.admit(dialled)
         {
-            tracing::info!("UDP no longer reaches {}: continuing over TCP", connection.remote_addr());
-            shared.tcp.iter().for_each(|tcp| _ = tcp.stalls.fetch_add(1, Relaxed));
+            let addr = connection.remote_addr();
+            if better.is_tcp() && !connection.is_tcp() {
+                tracing::info!("UDP no longer reaches {addr}: continuing over TCP");
+                shared.tcp.iter().for_each(|tcp| _ = tcp.stalls.fetch_add(1, Relaxed));
+            } else {
+                tracing::info!(
+                    "{addr} has gone silent: continuing with node {} there",
+                    better.peer().node_id
+                );
+            }
             return better;
         }
+    }
+}
+
+/// Dials the address of a silent connection over TCP, and from new ports.
+async fn dial_replacement(shared: &Shared, silent: &Connection) -> Option<Dialled> {
+    let addr = silent.remote_addr();
+    let can_use_tcp = !silent.is_tcp() && shared.transport(addr) == Transport::Auto;
+    tokio::select! {
+        biased;
+        Ok(dialled) = shared.over_tcp(addr), if can_use_tcp => Some(dialled),
+        Some(dialled) = shared.dial_other(silent) => Some(dialled),
+        else => None,
     }
 }
 
@@ -80,7 +101,7 @@ async fn return_to_udp(shared: &Shared, connection: &Connection) -> Connection {
     loop {
         failures = failures.saturating_add(1);
         sleep(RETURN.jittered(failures)).await;
-        if is_in_use(shared, connection)
+        if shared.is_in_use(connection)
             && let Some(better) = probe(shared, connection.remote_addr(), connection).await
         {
             tracing::info!("UDP reaches {} again", connection.remote_addr());

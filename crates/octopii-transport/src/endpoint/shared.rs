@@ -53,6 +53,10 @@ pub(crate) struct Shared {
     /// Subjects of the stored revocations.
     pub(super) stored_subjects: Mutex<BTreeSet<RevocationSubject>>,
     pub(super) credentials: Mutex<Arc<Credentials>>,
+    /// Time of the latest change of the credentials.
+    pub(super) identity_changed: Mutex<Option<Instant>>,
+    /// Whether the endpoint can dial from temporary ports, because no peer needs to know its own.
+    pub(super) is_client: AtomicBool,
     pub(super) monitor: Arc<Monitor>,
     pub(super) options: EndpointOptions,
     pub(super) mtu: u16,
@@ -124,6 +128,11 @@ impl Shared {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
         self.port.release();
+    }
+
+    /// Returns whether new streams to the address of `connection` use it.
+    pub(super) fn is_in_use(&self, connection: &Connection) -> bool {
+        self.pool.get_unchecked(connection.remote_addr()).is_some_and(|it| it.id() == connection.id())
     }
 
     pub(super) fn has_tunnel(&self, addr: SocketAddr) -> bool {

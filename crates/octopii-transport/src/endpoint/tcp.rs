@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -22,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use crate::bulk::{self, Bulk};
 use crate::connection::OverTcp;
 use crate::socket::canonical;
+use crate::socket::descriptors::DescriptorPermit;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::socket::pipe::Pipe;
 use crate::socket::tcp::{LINGER, Stream};
@@ -97,7 +99,28 @@ impl Tcp {
 
     /// Connects from `own` to `remote`.
     pub(super) async fn dial(self: &Arc<Self>, own: SocketAddr, remote: SocketAddr) -> io::Result<Carrier> {
-        let stream = Stream::dial(own, remote).await?;
+        self.open(Stream::dial(own, remote).await?, remote).await
+    }
+
+    /// Begins a connection within a stream that a member forwards. `remote` stands for the peer.
+    pub(super) async fn dial_within(
+        self: &Arc<Self>,
+        io: DuplexStream,
+        remote: SocketAddr,
+    ) -> io::Result<Carrier> {
+        self.open(Stream::within(io), remote).await
+    }
+
+    /// Serves the connection within a stream that a member forwards, until it ends. `remote` stands for the peer.
+    pub(super) async fn accept_within(&self, io: DuplexStream, remote: SocketAddr) {
+        self.carry(Stream::within(io), remote, remote.port(), None, |carrier| self.offer(carrier)).await;
+    }
+
+    async fn open(
+        self: &Arc<Self>,
+        stream: Stream<impl AsyncRead + Unpin + Send + 'static, impl AsyncWrite + Unpin + Send + 'static>,
+        remote: SocketAddr,
+    ) -> io::Result<Carrier> {
         let (opened, carrier) = oneshot::channel();
         let tcp = Arc::clone(self);
         self.executor.spawn(async move {
@@ -105,6 +128,10 @@ impl Tcp {
             tcp.carry(stream, remote, remote.port(), None, |it| drop(opened.send(it))).await;
         });
         carrier.await.map_err(io::Error::other)
+    }
+
+    fn offer(&self, carrier: Carrier) {
+        self.waiting.lock().insert(carrier.tunnel, carrier);
     }
 
     /// Returns the accepted connection behind `tunnel`, for its only handshake.
@@ -120,15 +147,31 @@ impl Tcp {
         monitor: Arc<Monitor>,
     ) {
         let places = HandshakeLimiter::new(limits.handshakes);
+        let mut has_warned = false;
         loop {
             match listener.accept().await {
-                Ok((stream, remote)) => match places.try_acquire(Some(remote)) {
-                    Some(place) => {
-                        let unverified = (place, limits.handshake_timeout);
-                        self.executor.spawn(Arc::clone(&self).serve(stream, canonical(remote), unverified));
-                    }
-                    None => monitor.hit("handshakes"),
-                },
+                Ok((stream, remote)) => {
+                    let Some(descriptor) = DescriptorPermit::try_acquire() else {
+                        monitor.hit("connections");
+                        if !std::mem::replace(&mut has_warned, true) {
+                            let limit = DescriptorPermit::open_file_limit();
+                            tracing::warn!(
+                                "refusing TCP connections, to keep open files for the disk: raise their limit of {limit} (ulimit -n, LimitNOFILE)"
+                            );
+                        }
+                        continue;
+                    };
+                    let Some(place) = places.try_acquire(Some(remote)) else {
+                        monitor.hit("handshakes");
+                        continue;
+                    };
+                    let serving =
+                        Arc::clone(&self).serve(stream, canonical(remote), (place, limits.handshake_timeout));
+                    self.executor.spawn(async move {
+                        serving.await;
+                        drop(descriptor);
+                    });
+                }
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(e) => {
                     monitor.hit("connections");
@@ -144,9 +187,8 @@ impl Tcp {
         match timeout(limit, self.greet(stream)).await.map_err(io::Error::from).flatten() {
             Ok(None) => {}
             Ok(Some((stream, listens))) => {
-                let offer = |carrier: Carrier| drop(self.waiting.lock().insert(carrier.tunnel, carrier));
                 let unverified = (place, limit.saturating_sub(begun.elapsed()));
-                self.carry(stream, remote, listens, Some(unverified), offer).await;
+                self.carry(stream, remote, listens, Some(unverified), |carrier| self.offer(carrier)).await;
             }
             Err(e) => tracing::debug!(%remote, "closed a TCP connection: {e}"),
         }
@@ -166,7 +208,7 @@ impl Tcp {
     /// Opens a tunnel, passes it to `opened`, and moves its datagrams until the TCP or the QUIC connection ends.
     async fn carry(
         &self,
-        stream: Stream,
+        stream: Stream<impl AsyncRead + Unpin, impl AsyncWrite + Unpin>,
         remote: SocketAddr,
         listens: u16,
         unverified: Option<Unverified>,

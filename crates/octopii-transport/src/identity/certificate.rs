@@ -31,7 +31,7 @@ pub struct Identity {
 /// Maximum number of authorities in an external identity. Bundles contain a few.
 const MAX_EXTERNAL_ROOTS: usize = 64;
 /// Maximum number of certificates in the chain of an external identity.
-const MAX_CHAIN: usize = 8;
+pub(super) const MAX_CHAIN: usize = 8;
 
 impl Identity {
     pub(super) fn assemble(

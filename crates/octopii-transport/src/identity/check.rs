@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rustls::pki_types::UnixTime;
+use rustls::RootCertStore;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use webpki::{EndEntityCert, Error, KeyUsage};
 
@@ -35,32 +36,41 @@ impl Identity {
     /// Returns the first and the last second in which the certificate is valid, counted from 1970.
     #[doc(hidden)]
     pub fn validity(&self) -> RangeInclusive<u64> {
-        // webpki reveals the dates only in its errors.
-        let chain = self.chain();
-        let limit = |seconds| {
-            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            let usage = KeyUsage::client_auth();
-            match EndEntityCert::try_from(&chain[0])
-                .and_then(|own| own.verify_for_usage(&[], &[], &[], time, usage, None, None).map(drop))
-            {
-                Err(Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
-                Err(Error::CertExpired { not_after, .. }) => not_after.as_secs(),
-                _ => seconds,
-            }
-        };
-        limit(0)..=limit(u64::MAX)
+        validity_of(&self.chain()[0])
     }
 
     fn check_usage(&self, usage: KeyUsage, name: &str) -> Result<(), IdentityError> {
-        let chain = self.chain();
-        let roots = self.root_store()?.roots;
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
-        let verified = EndEntityCert::try_from(&chain[0]).and_then(|own| {
-            own.verify_for_usage(algorithms, &roots, &chain[1..], UnixTime::now(), usage, None, None)
-                .map(drop)
-        });
-        verified.map_err(|error| IdentityError::Unacceptable(explain(&error, name)))
+        verify_chain(&self.chain(), &self.root_store()?, usage)
+            .map_err(|error| IdentityError::Unacceptable(explain(&error, name)))
     }
+}
+
+/// Returns the first and the last second in which a certificate is valid, counted from 1970.
+pub(super) fn validity_of(certificate: &CertificateDer<'_>) -> RangeInclusive<u64> {
+    // webpki reveals the dates only in its errors.
+    let limit = |seconds| {
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+        let usage = KeyUsage::client_auth();
+        match EndEntityCert::try_from(certificate)
+            .and_then(|own| own.verify_for_usage(&[], &[], &[], time, usage, None, None).map(drop))
+        {
+            Err(Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+            Err(Error::CertExpired { not_after, .. }) => not_after.as_secs(),
+            _ => seconds,
+        }
+    };
+    limit(0)..=limit(u64::MAX)
+}
+
+/// Checks that a chain, which is not empty, leads to one of `roots` now.
+pub(super) fn verify_chain(
+    chain: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+    usage: KeyUsage,
+) -> Result<(), Error> {
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let own = EndEntityCert::try_from(&chain[0])?;
+    own.verify_for_usage(algorithms, &roots.roots, &chain[1..], UnixTime::now(), usage, None, None).map(drop)
 }
 
 fn explain(error: &Error, usage: &str) -> String {

@@ -7,6 +7,7 @@ mod error;
 mod key;
 mod name_rules;
 mod names;
+pub(crate) mod peer_certificate;
 mod pem;
 pub(crate) mod revocation;
 mod rights;

@@ -207,6 +207,12 @@ impl Rights {
         }
     }
 
+    /// Returns the limits that a renewal keeps.
+    pub(crate) fn without_end(&self) -> Self {
+        let endless = |limits: &Limits| Limits { expires: None, lifetime: None, ..limits.clone() };
+        Self(self.0.as_deref().map(endless).map(Arc::new))
+    }
+
     pub(crate) fn has_expired(&self) -> bool {
         self.expires().is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end))
     }

@@ -15,8 +15,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use super::names::rights;
-use crate::{CertificateHash, Identity, IdentityError, PeerIdentity, Rights};
+use crate::{Identity, IdentityError};
 
 /// Protocol version. TLS refuses peers with another version.
 const ALPN: &[u8] = b"octopii/1";
@@ -67,25 +66,9 @@ pub(crate) fn client_config(
     Ok(config)
 }
 
-/// What the certificate of a peer says.
-pub(crate) struct VerifiedPeer {
-    pub(crate) identity: PeerIdentity,
-    pub(crate) certificate: CertificateHash,
-    pub(crate) rights: Rights,
-}
-
-/// Reads the certificate of the peer. The handshake has verified it.
-pub(crate) fn peer(connection: &quinn::Connection, own: &Identity) -> Result<VerifiedPeer, IdentityError> {
-    let chain = connection
-        .peer_identity()
-        .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok())
-        .ok_or(IdentityError::InvalidNodeName)?;
-    let certificate = chain.first().ok_or(IdentityError::InvalidNodeName)?;
-    Ok(VerifiedPeer {
-        identity: own.identify(certificate)?,
-        certificate: CertificateHash::of(certificate),
-        rights: rights(certificate)?,
-    })
+/// Returns the chain of the peer, which the handshake has verified.
+pub(crate) fn peer_chain(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
+    connection.peer_identity().and_then(|any| any.downcast().ok()).map_or_else(Vec::new, |chain| *chain)
 }
 
 /// Verifies server certificates of external authorities. Checks the chain like the standard verifier, but

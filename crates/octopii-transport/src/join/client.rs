@@ -142,9 +142,10 @@ async fn join_on(
         let left = end.saturating_duration_since(Instant::now());
         // Leaves time for the remaining attempts.
         let turn = Instant::now() + left / u32::try_from(total - i).unwrap_or(u32::MAX);
-        let requesting = request_from_host(executor, &invitation, &key, address, i / token.addresses().len());
-        last = match timeout_at(turn, requesting).await {
-            Ok(Ok(certified)) => {
+        let round = i / token.addresses().len();
+        let request = || request_from_host(executor, &invitation, &key, address, round);
+        last = match find_issuer(request, address, turn).await {
+            Ok(certified) => {
                 // Any member can answer here, so the new certificate must also come from the pinned
                 // authority.
                 let identity = key
@@ -155,13 +156,34 @@ async fn join_on(
                 }
                 return Ok(identity);
             }
-            Ok(Err(e @ (JoinError::NotTrusted(_) | JoinError::Refused(_)))) => return Err(e),
-            Ok(Err(e)) => e,
-            Err(_) => JoinError::Unreachable(address.clone()),
+            Err(e @ (JoinError::NotTrusted(_) | JoinError::Refused(_))) => return Err(e),
+            Err(e) => e,
         };
     }
     Err(last)
 }
+
+/// Repeats a request that a node without the authority has refused, until `end`. Each request comes from a new port, so a
+/// balancer can lead it to another node.
+async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
+    request: impl Fn() -> F,
+    address: &str,
+    end: Instant,
+) -> Result<IssuedCertificate, JoinError> {
+    let mut last = JoinError::Unreachable(address.to_owned());
+    for _ in 0..BALANCED_TRIES {
+        match timeout_at(end, request()).await {
+            Ok(Err(closed @ JoinError::Closed(_))) => last = closed,
+            Ok(answer) => return answer,
+            Err(_) => break,
+        }
+    }
+    Err(last)
+}
+
+/// Requests to one address in one round. In both rounds, a random choice among five nodes misses the issuing one in
+/// fewer than one of a million joins.
+const BALANCED_TRIES: usize = 32;
 
 async fn request_from_host(
     executor: &Executor,

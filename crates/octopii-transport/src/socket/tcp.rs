@@ -6,9 +6,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadHalf, WriteHalf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::pipe::{Frames, Kind, Pipe};
 use super::{canonical, with_port};
@@ -29,7 +30,7 @@ pub enum Transport {
 /// Time for which a dial tries only UDP.
 pub const HEAD_START: Duration = Duration::from_millis(300);
 
-/// Time for UDP after a refusal over TCP. The two ports can lead to different nodes.
+/// Time for one path after a refusal on the other. The two ports can lead to different nodes.
 const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 /// Time for the last datagrams of a connection, before its TCP connection is closed.
@@ -38,11 +39,11 @@ pub(crate) const LINGER: Duration = Duration::from_millis(250);
 /// Begins the first frame of the dialling side. Its own port follows.
 const HELLO: &[u8] = b"octopii/tcp/1";
 
-/// An open TCP connection.
+/// An open TCP connection, or a stream that takes its place.
 #[derive(Debug)]
-pub(crate) struct Stream {
-    frames: Frames<OwnedReadHalf>,
-    writer: OwnedWriteHalf,
+pub(crate) struct Stream<R = OwnedReadHalf, W = OwnedWriteHalf> {
+    frames: Frames<R>,
+    writer: W,
     /// The frame that the dialling side has yet to send.
     hello: Option<Vec<u8>>,
 }
@@ -61,8 +62,8 @@ impl FromStr for Transport {
 }
 
 impl Transport {
-    /// Returns the first success. `udp` must end by itself. `tcp` begins after `head_start`, and is repeated while its
-    /// error `is_silence`, because the peer may be starting.
+    /// Returns the first success. `udp` must end by itself. `tcp` begins after `head_start`, or when `udp` has failed. It is
+    /// repeated while its error `is_silence`, because the peer may be starting.
     pub(crate) async fn race<T, E, F: Future<Output = Result<T, E>>>(
         self,
         head_start: Duration,
@@ -70,6 +71,11 @@ impl Transport {
         tcp: impl Fn() -> F,
         is_silence: fn(&E) -> bool,
     ) -> Result<T, E> {
+        match self {
+            Self::Udp => return udp.await,
+            Self::Tcp => return tcp().await,
+            Self::Auto => {}
+        }
         let fallback = async {
             let mut pause = head_start;
             loop {
@@ -84,14 +90,23 @@ impl Transport {
                 };
             }
         };
-        match self {
-            Self::Udp => udp.await,
-            Self::Tcp => tcp().await,
-            Self::Auto => tokio::select! {
-                biased;
-                done = udp => done,
-                done = fallback => done,
+        let begun = Instant::now();
+        let over_udp = tokio::select! {
+            biased;
+            done = udp => match done {
+                Ok(found) => return Ok(found),
+                Err(error) => error,
             },
+            done = fallback => return done,
+        };
+        // While UDP was silent, TCP has had its time.
+        if is_silence(&over_udp) && begun.elapsed() > head_start {
+            return Err(over_udp);
+        }
+        match timeout(LAST_CHANCE, Box::pin(tcp())).await {
+            Ok(Ok(found)) => Ok(found),
+            Ok(Err(over_tcp)) if is_silence(&over_udp) => Err(over_tcp),
+            Ok(Err(_)) | Err(_) => Err(over_udp),
         }
     }
 }
@@ -141,7 +156,17 @@ impl Stream {
         let (reader, writer) = stream.into_split();
         Ok(Self { frames: Frames::new(reader), writer, hello })
     }
+}
 
+impl Stream<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>> {
+    /// Uses a stream that needs no first frame.
+    pub(crate) fn within(io: DuplexStream) -> Self {
+        let (reader, writer) = tokio::io::split(io);
+        Self { frames: Frames::new(reader), writer, hello: None }
+    }
+}
+
+impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
     /// Returns a future that moves the datagrams of `pipe`, until the connection ends or `admits` refuses the length of one.
     /// The pipe accepts datagrams from this call on.
     pub(crate) fn carry(

@@ -10,6 +10,8 @@ use rcgen::{
 };
 use tokio::runtime::Handle;
 
+use crate::withdrawal::{call_outlives, ends, soon};
+
 /// A typical company authority: it has an intermediate authority, and its keys are of another type than
 /// Octopii's.
 struct Company {
@@ -52,7 +54,7 @@ impl Company {
     }
 }
 
-fn bind(identity: &Identity) -> Endpoint {
+pub(crate) fn bind(identity: &Identity) -> Endpoint {
     Endpoint::bind(&Executor::new(Handle::current()), identity, EndpointOptions::default()).unwrap()
 }
 
@@ -150,4 +152,31 @@ fn check_finds_certificates_that_peers_refuse() {
     ] {
         identity(&good, &roots).check().unwrap();
     }
+}
+
+/// Returns the identity of node 7, whose certificate ends within seconds.
+fn short_lived(company: &Company) -> Identity {
+    let mut params = CertificateParams::default();
+    params.not_after = date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(soon());
+    let (chain, key) = company.issue(&["node-7.prod.example.com"], params);
+    Identity::external(&chain, &key, &company.root, rules("prod")).unwrap()
+}
+
+#[tokio::test]
+async fn connection_ends_with_the_certificate_of_a_company() {
+    let company = Company::new();
+    let node = bind(&company.identity(&["node-1.prod.example.com"], &rules("prod")).unwrap());
+    let peer = bind(&short_lived(&company));
+    ends(&peer.connect(node.local_addr()).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn call_outlives_the_certificate_of_a_server_that_has_renewed() {
+    let company = Company::new();
+    let client = bind(&company.identity(&["spiffe://example.com/octopii/client/8"], &rules("prod")).unwrap());
+    let first = short_lived(&company);
+    let (server, copy) = (bind(&first), bind(&first));
+    let unrenewed = client.connect(copy.local_addr()).await.unwrap();
+    let renewed = company.identity(&["node-7.prod.example.com"], &rules("prod")).unwrap();
+    call_outlives(&client, &server, || server.set_identity(&renewed).unwrap(), &unrenewed).await;
 }

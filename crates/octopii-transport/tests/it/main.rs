@@ -5,6 +5,8 @@
     reason = "tests fail by panicking and run on their own runtime"
 )]
 
+mod addresses;
+mod balancer;
 mod budgets;
 mod bulk;
 mod closed_ports;
@@ -25,6 +27,7 @@ mod streams;
 mod succession;
 mod tcp;
 mod tunnels;
+mod withdrawal;
 
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
 use tokio::runtime::Handle;

@@ -25,7 +25,7 @@ fn server(authority: &ClusterAuthority, limits: Limits) -> Endpoint {
 }
 
 /// Returns a node that listens on TCP, and echoes the first frame of each call.
-fn listening(authority: &ClusterAuthority, id: u64, limits: Limits) -> Endpoint {
+pub(crate) fn listening(authority: &ClusterAuthority, id: u64, limits: Limits) -> Endpoint {
     loop {
         let server =
             endpoint_with(authority, id, EndpointOptions { limits: limits.clone(), ..Default::default() });
@@ -36,7 +36,7 @@ fn listening(authority: &ClusterAuthority, id: u64, limits: Limits) -> Endpoint 
     }
 }
 
-fn echo(mut acceptor: Acceptor) {
+pub(crate) fn echo(mut acceptor: Acceptor) {
     tokio::spawn(async move {
         while let Some(mut call) = acceptor.accept().await {
             tokio::spawn(async move {
@@ -49,7 +49,7 @@ fn echo(mut acceptor: Acceptor) {
 }
 
 /// Returns whether `len` bytes come back.
-async fn echoes(connection: &Connection, kind: StreamKind, len: usize) -> bool {
+pub(crate) async fn echoes(connection: &Connection, kind: StreamKind, len: usize) -> bool {
     let content = vec![7; len];
     let calling = async {
         let (mut send, mut recv) = connection.open(kind).await?;

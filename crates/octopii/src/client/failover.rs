@@ -42,6 +42,12 @@ const ASK_NEXT: Duration = Duration::from_millis(500);
 /// Time after which the client checks that the node with its command still reaches a quorum.
 const CHECK_QUORUM: Duration = Duration::from_millis(250);
 
+/// Longest search for another node behind the only address of a client, and the pause after one without a result.
+const SEARCH: Duration = Duration::from_secs(1);
+
+/// Searches for one request. Two of five nodes can be without a quorum.
+const MAX_SEARCHES: usize = 2;
+
 /// Message of a request for which most nodes have called the client revoked, and none has accepted it.
 const REVOKED: &str =
     "the certificate of this client is revoked: ask an operator for a new one, and start again with it";
@@ -53,9 +59,31 @@ pub fn deny_if_revoked(status: Status) -> Status {
     if is_caller_revoked(&status) { Status::new(Code::PermissionDenied, REVOKED).nested() } else { status }
 }
 
+/// Returns whether only the issuing node can serve `method`.
+pub(super) fn is_for_issuer(method: &str) -> bool {
+    ADMINISTRATION.contains(&method) || method == REVOKE
+}
+
 impl Client {
     pub(super) async fn ask(&self, method: &str, body: Bytes, rule: RetryRule) -> Result<Bytes, Status> {
         self.ask_until(self.executor().deadline(self.timeout), method, body, rule).await
+    }
+
+    /// Returns why the nodes refuse the certificate of this client, if none accepts it. Only for a message, because any peer
+    /// can claim that. Takes up to 3 s.
+    #[doc(hidden)]
+    pub async fn refusal(&self) -> Option<String> {
+        // After failed dials, the next one waits up to 2 s.
+        let mut connections = MemberConnections::new(self, self.executor().deadline(Duration::from_secs(3)));
+        if connections.next().await.is_some() {
+            return None;
+        }
+        if !connections.revoking.is_empty() {
+            return Some(REVOKED.to_owned());
+        }
+        let is_final =
+            |status: &Status| status.code == Code::PermissionDenied || status.advice == Advice::Never;
+        connections.failed.filter(is_final).map(|status| status.message)
     }
 
     /// Moves a member that reaches a quorum to the front, for a request that only one node may receive.
@@ -77,7 +105,7 @@ impl Client {
         rule: RetryRule,
     ) -> Result<Bytes, Status> {
         let mut connections = MemberConnections::new(self, end);
-        connections.is_for_issuer = ADMINISTRATION.contains(&method) || method == REVOKE;
+        connections.is_for_issuer = is_for_issuer(method);
         let is_for_some_nodes = connections.is_for_issuer || [PROPOSE_TYPED, AGREED_TYPES].contains(&method);
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
@@ -119,6 +147,7 @@ impl Client {
                 connected = connections.next(), if current.is_none() && !connections.is_over() => {
                     if let Some((node, connection)) = connected {
                         current = Some(connection.clone());
+                        connections.look_behind(&node, &connection);
                         let body = body.clone();
                         calls.push(async move { (node, self.call(&connection, method, body, end, rule).await) });
                     }
@@ -152,6 +181,16 @@ impl Client {
             }
             None => first,
         }
+    }
+
+    /// Returns whether the address of `asked` now leads to another node, as that of a balancer can.
+    async fn find_other(&self, asked: &Connection) -> bool {
+        if self.next_search.lock().is_some_and(|at| self.executor().now() < at) {
+            return false;
+        }
+        let is_found = self.executor().timeout(SEARCH, self.endpoint.find_other(asked)).await == Some(true);
+        *self.next_search.lock() = (!is_found).then(|| self.executor().deadline(SEARCH));
+        is_found
     }
 
     /// Returns the connection over TCP that has taken the place of a dead one over UDP.
@@ -203,6 +242,10 @@ pub(crate) struct MemberConnections<'a> {
     nodes: VecDeque<Address>,
     waiting: VecDeque<Address>,
     dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<Dialled, DialError>)>>,
+    /// The only address of the client and its connection, until the search for another node there begins.
+    behind: Option<(Address, Connection)>,
+    /// Number of further searches.
+    searches_left: usize,
     /// The address that was dialled last, unless it is a host name.
     latest: Option<SocketAddr>,
     pub(crate) end: Instant,
@@ -220,6 +263,8 @@ pub(crate) struct MemberConnections<'a> {
 enum Dialled {
     Member(Connection),
     Name(Vec<SocketAddr>),
+    /// The address leads to no other node.
+    Nothing,
 }
 
 impl<'a> MemberConnections<'a> {
@@ -231,6 +276,8 @@ impl<'a> MemberConnections<'a> {
             waiting: nodes.clone(),
             nodes,
             dialing,
+            behind: None,
+            searches_left: if client.endpoint.allows_temporary_ports() { MAX_SEARCHES } else { 0 },
             latest: None,
             end,
             is_for_issuer: false,
@@ -278,15 +325,24 @@ impl<'a> MemberConnections<'a> {
         self.waiting.push_back(node);
     }
 
+    /// Lets another node at the address of `asked` be the last one, if the client has no other address. The issuing node has
+    /// a search of its own.
+    fn look_behind(&mut self, node: &Address, asked: &Connection) {
+        if self.client.nodes.len() == 1 && self.searches_left > 0 && !self.is_for_issuer {
+            self.searches_left -= 1;
+            self.behind = Some((node.clone(), asked.clone()));
+        }
+    }
+
     fn is_over(&self) -> bool {
-        self.waiting.is_empty() && self.dialing.is_empty()
+        self.waiting.is_empty() && self.dialing.is_empty() && self.behind.is_none()
     }
 
     /// Returns the next connection, or `None` if there is no other node. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<(Address, Connection)> {
         let endpoint = &self.client.endpoint;
         let executor = self.client.endpoint.executor();
-        if self.dialing.is_empty() {
+        if self.dialing.is_empty() || self.waiting.is_empty() {
             self.dial();
         }
         while !self.dialing.is_empty() {
@@ -303,6 +359,7 @@ impl<'a> MemberConnections<'a> {
             };
             match executor.timeout(patience, Box::pin(dialled)).await.flatten() {
                 Some((node, Ok(Dialled::Member(connection)))) => return Some((node, connection)),
+                Some((_, Ok(Dialled::Nothing))) => {}
                 Some((name, Ok(Dialled::Name(addresses)))) => {
                     self.nodes.retain(|node| *node != name);
                     for node in addresses.into_iter().rev().map(Address::from) {
@@ -337,7 +394,7 @@ impl<'a> MemberConnections<'a> {
 
     /// Dials the next node. Returns whether there was one.
     fn dial(&mut self) -> bool {
-        let Some(node) = self.waiting.pop_front() else { return false };
+        let Some(node) = self.waiting.pop_front() else { return self.dial_behind() };
         self.failed.get_or_insert_with(|| no_answer(&node));
         self.latest = node.ip();
         let Self { client, end, is_for_issuer, .. } = *self;
@@ -346,6 +403,20 @@ impl<'a> MemberConnections<'a> {
             let dialled = match node.host() {
                 Some(_) => client.endpoint.resolve(&node).await.map(Dialled::Name).map_err(unknown),
                 None => client.connect(&node, end, is_for_issuer).await.map(Dialled::Member),
+            };
+            (node, dialled)
+        }));
+        true
+    }
+
+    /// Begins the search of [`look_behind`](Self::look_behind). Returns whether there was one.
+    fn dial_behind(&mut self) -> bool {
+        let Some((node, asked)) = self.behind.take() else { return false };
+        let Self { client, end, .. } = *self;
+        self.dialing.push(Box::pin(async move {
+            let dialled = match client.find_other(&asked).await {
+                true => client.connect(&node, end, false).await.map(Dialled::Member),
+                false => Ok(Dialled::Nothing),
             };
             (node, dialled)
         }));

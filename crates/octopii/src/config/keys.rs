@@ -144,7 +144,7 @@ keys! { |draft, value|
     settings.http.token_file = Some(value.path()?);
     /// Further names that the header `Host` may contain, such as the name of a proxy.
     settings.http.hosts = value.list();
-    /// Open connections with a token. Each takes a file descriptor.
+    /// Open connections with a token. Each takes a file descriptor, so a [low limit of open files](../operations/troubleshooting.md#open-files) allows fewer.
     settings.http.connections = value.number(COUNT)?;
 
     /// Handshakes in progress.
@@ -354,7 +354,8 @@ impl External {
         let cluster = self.cluster.ok_or_else(|| missing("cluster"))?;
         let names = self.names.ok_or_else(|| missing("names"))?;
         let patterns = names.iter().map(|pattern| (pattern, self.role.unwrap_or(PeerRole::Member)));
-        let names = NameRules::new(&cluster, patterns).map_err(|e| e.to_string())?;
+        let names =
+            NameRules::new(&cluster, patterns).map_err(|e| format!("external_identity.names: {e}"))?;
         Ok(ExternalIdentity { certificate, key, roots, names })
     }
 }

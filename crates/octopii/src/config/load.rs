@@ -137,6 +137,8 @@ fn collect(
                 return Err((span, format!("{} is set twice", KEYS[key].name)));
             }
             (Some(key), found) => {
+                let scalar =
+                    |value| scalar(value).map_err(|(span, reason)| (span, format!("{name}: {reason}")));
                 let value = match found {
                     DeValue::Array(items) => Value::List(items.iter().map(scalar).collect::<Result<_, _>>()?),
                     DeValue::Table(members) if name == "members" => {

@@ -92,7 +92,8 @@ pub struct HttpSettings {
     pub token_file: Option<PathBuf>,
     /// Further names in the header `Host`, such as that of a proxy. Default: none.
     pub hosts: Vec<String>,
-    /// Maximum number of connections. Each takes a file descriptor, which the log and the store need too. Default: 512.
+    /// Maximum number of connections. Each takes a file descriptor, which the log and the store need too, so a low limit of
+    /// open files allows fewer. Default: 512.
     pub connections: usize,
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use octopii_raft::{AnyStateMachine, DiskStateMachine, KvStore, StateMachine};
 use octopii_rpc::Router;
 use octopii_transfer::{ReceivePolicy, Transfer, TreePolicy};
-use octopii_transport::{Admission, DatagramSocket, PeerIdentity, Resolve, Tunnels};
+use octopii_transport::{Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore, Tunnels};
 use octopii_vfs::{RealVfs, Vfs};
 
 use crate::fetch::sharing::shares::SharedPath;
@@ -36,6 +36,14 @@ pub(super) struct NetworkInterfaces {
     pub(super) rng_seed: Option<[u8; 32]>,
     pub(super) resolver: Option<Arc<dyn Resolve>>,
     pub(super) admission: Option<Arc<dyn Admission>>,
+    /// Takes the place of the file in the data directory.
+    pub(super) revocations: Option<Revocations>,
+}
+
+#[derive(Clone)]
+pub(super) struct Revocations {
+    pub(super) stored: Vec<u8>,
+    pub(super) store: Option<Arc<dyn RevocationStore>>,
 }
 
 impl NodeBuilder {
@@ -67,6 +75,15 @@ impl NodeBuilder {
     #[must_use]
     pub fn temporary_data_dir(mut self) -> Self {
         self.is_temporary = true;
+        self
+    }
+
+    /// Keeps revocations in `store` instead of the data directory, and begins with the `stored` ones. Without a store, the node
+    /// learns them from its peers at each start, and does not report them as news.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn revocations(mut self, stored: Vec<u8>, store: Option<Arc<dyn RevocationStore>>) -> Self {
+        self.network.revocations = Some(Revocations { stored, store });
         self
     }
 

@@ -173,7 +173,12 @@ async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(Disk
     }
     let vfs = Arc::clone(&builder.vfs);
     let simulated = executor.is_simulated();
-    Ok((executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?, shares))
+    let mut disk = executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?;
+    if let Some(revocations) = builder.network.revocations.take() {
+        disk.endpoint.revocations = revocations.stored;
+        disk.endpoint.revocation_store = revocations.store;
+    }
+    Ok((disk, shares))
 }
 
 /// Binds the port. If the configuration leaves it open, prefers the port of the last start.

@@ -10,11 +10,11 @@ use std::pin::Pin;
 use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
-use octopii::Kv;
+use octopii::Client;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::claim::Claim;
 use super::descendants::Descendants;
@@ -25,12 +25,13 @@ use crate::process::signals::Stop;
 
 /// Waits for the claim, and runs `command` under it. Messages call the claim `noun`.
 pub(super) async fn run(
-    kv: &Kv,
+    client: &Client,
     noun: &str,
     claiming: Pin<&mut dyn Future<Output = Result<Claim, Failure>>>,
     ttl: Duration,
     command: &[OsString],
 ) -> Result<(), Failure> {
+    let kv = &client.kv();
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
     let mut stop = Stop::listen()?.or_hangup()?;
     let descendants = Descendants::adopt().map_err(cannot_run)?;
@@ -54,9 +55,10 @@ pub(super) async fn run(
             if status.success() { Ok(()) } else { Err(Failure::child(status)) }
         }
         Ok(Report::Lost) => {
-            return Err(Failure::failed(format!(
-                "the {noun} is lost, so the command was killed: check the cluster and other writers of the key, or raise --ttl",
-            )));
+            let cause = client.refusal().await;
+            let advice =
+                cause.as_deref().unwrap_or("check the cluster and other writers of the key, or raise --ttl");
+            return Err(Failure::failed(format!("the {noun} is lost, so the command was killed: {advice}")));
         }
         Ok(Report::Failed(reason)) => Err(cannot_run(io::Error::other(reason))),
         Err(failure) => Err(failure),
@@ -115,7 +117,7 @@ async fn run_guarded(
 /// Waits for the connection of the guard. Other processes can see the name of the socket too.
 async fn accept(listener: UnixListener, mut guard: Child) -> io::Result<UnixStream> {
     while guard.try_wait()?.is_none() {
-        if let Ok(accepted) = tokio::time::timeout(Duration::from_millis(100), listener.accept()).await {
+        if let Ok(accepted) = timeout(Duration::from_millis(100), listener.accept()).await {
             let (stream, _) = accepted?;
             if stream.peer_cred()?.pid() == Some(guard.id().cast_signed()) {
                 return Ok(stream);

@@ -1,0 +1,46 @@
+//! Lets a command that keeps running use the renewed certificate in its file.
+//!
+//! A node reads its identity again at SIGHUP. These commands end at that signal, with their terminal, so they poll.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use octopii::network::Executor;
+use octopii::{Client, OctopiiRuntime};
+
+use crate::exit::Failure;
+use crate::identity;
+
+/// Interval of the checks of the file.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Uses each new identity in `file`, until the runtime ends.
+pub(super) fn follow(runtime: &OctopiiRuntime, client: &Client, file: &Path) {
+    // A pipe can be read only once.
+    if file.is_file() {
+        runtime.spawn(poll(client.clone(), file.to_owned()));
+    }
+}
+
+async fn poll(client: Client, file: PathBuf) {
+    let executor = Executor::new(tokio::runtime::Handle::current());
+    let mut current = client.identity().to_pem();
+    let mut failures = 0_u32;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let path = file.clone();
+        // A file system that hangs must not delay the renewal of a lease.
+        let reloaded = executor.blocking(move || identity::read(&path)).await.and_then(|found| {
+            if found.to_pem() != current {
+                client.set_identity(&found).map_err(Failure::failed)?;
+                current = found.to_pem();
+            }
+            Ok(())
+        });
+        failures = if reloaded.is_ok() { 0 } else { failures.saturating_add(1) };
+        // The first failure can be a file that is being replaced.
+        if let (Err(e), 2) = (reloaded, failures) {
+            tracing::warn!("cannot reload the identity, so the current one stays in use: {e}");
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Connections through a member, for an operator who can reach only one address of the cluster.
+//!
+//! The member copies bytes between two streams. They carry a whole QUIC connection in the frames of TCP, so both ends
+//! verify each other as usual. The member can neither read a token, nor act as the operator.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::timeout;
+
+use super::Endpoint;
+use super::shared::Shared;
+use crate::address::MAX_ADDRESS;
+use crate::pool::Dialer;
+use crate::socket::canonical;
+use crate::socket::tunnels::carried_address;
+use crate::{Address, ConnectError, Connection, NodeId, PeerRole, RecvStream, SendStream, StreamError};
+
+/// First byte of a stream from an operator to a member. A frame with the id and the address of another member follows.
+/// The answer is a frame with the reason of a failure, which is empty on success.
+pub(super) const FORWARD_STREAM: u8 = 0xfb;
+
+/// First byte of the stream on which that member passes the bytes on.
+pub(super) const FORWARDED_STREAM: u8 = 0xfa;
+
+/// Maximum length of the reason of a failure, in bytes.
+const MAX_REASON: usize = 4 << 10;
+
+/// Bytes that one step copies.
+const STEP: usize = 64 << 10;
+
+impl Endpoint {
+    /// Connects to the member `node` through the member of `via`, which reaches it at `address`. Needs the role `operator`
+    /// or `member`. Dropping the future ends the dial.
+    ///
+    /// The result has a remote address of its own, which leads to it until it is closed.
+    #[doc(hidden)]
+    pub async fn connect_through(
+        &self,
+        via: &Connection,
+        node: NodeId,
+        address: &Address,
+    ) -> Result<Connection, ConnectError> {
+        let shared = Arc::clone(&self.shared);
+        let via = via.clone();
+        let address = address.clone();
+        let dialling = async move {
+            let connecting = timeout(shared.options.connect_timeout, connect(&shared, &via, node, address));
+            connecting.await.unwrap_or(Err(ConnectError::Unreachable(via.remote_addr())))
+        };
+        self.dial(Box::pin(dialling)).await
+    }
+}
+
+async fn connect(
+    shared: &Arc<Shared>,
+    via: &Connection,
+    node: NodeId,
+    address: Address,
+) -> Result<Connection, ConnectError> {
+    let refused = |reason: &dyn std::fmt::Display| ConnectError::Refused {
+        addr: via.remote_addr(),
+        reason: format!("it does not forward to node {node}: {reason}"),
+    };
+    let tcp = shared.tcp.as_ref().ok_or_else(|| refused(&"the network is simulated"))?;
+    let asking = async {
+        let (mut send, mut recv) = via.open_own(FORWARD_STREAM).await?;
+        send.write_frame(&[&node.to_le_bytes(), address.to_string().as_bytes()].concat()).await?;
+        let failure = recv.read_frame(MAX_REASON).await?.ok_or(StreamError::UnexpectedEnd)?;
+        Ok::<_, StreamError>((send, recv, failure))
+    };
+    let (send, recv, failure) = asking.await.map_err(|e| refused(&e))?;
+    if !failure.is_empty() {
+        return Err(refused(&failure.escape_ascii()));
+    }
+    let carrier =
+        tcp.dial_within(as_io(shared, send, recv), carried_address()).await.map_err(|e| refused(&e))?;
+    let dialled = shared.over_carrier(carrier).await?;
+    let found = dialled.connection.peer().node_id;
+    if found != node {
+        return Err(ConnectError::WrongNode { addr: address, expected: node, found });
+    }
+    let connection = shared.admit(dialled)?;
+    shared.pool.adopt(connection.remote_addr(), &connection);
+    shared.executor.spawn(Arc::clone(shared).serve(connection.clone()));
+    Ok(connection)
+}
+
+/// Passes the bytes of an operator's stream to the member that it names, and those of the member back.
+pub(super) async fn forward(shared: &Arc<Shared>, mut send: SendStream, mut recv: RecvStream) {
+    let forwarding = async {
+        let reading = timeout(shared.options.limits.stream_header_timeout, recv.read_frame(8 + MAX_ADDRESS));
+        let Ok(Some(request)) = reading.await.unwrap_or(Ok(None)) else { return Ok(()) };
+        let (mut to_member, mut from_member) = match open_to_member(shared, &request).await {
+            Ok(stream) => stream,
+            Err(reason) => {
+                send.write_frame(reason.as_bytes()).await?;
+                return send.finish();
+            }
+        };
+        send.write_frame(&[]).await?;
+        tokio::select! {
+            ended = copy(&mut recv, &mut to_member) => ended,
+            ended = copy(&mut from_member, &mut send) => ended,
+        }
+    };
+    let ended = forwarding.await;
+    tracing::debug!(?ended, "forwarded a connection");
+}
+
+/// Returns the reason of a failure as text, for the operator.
+async fn open_to_member(shared: &Arc<Shared>, request: &[u8]) -> Result<(SendStream, RecvStream), String> {
+    let (node, address) = request.split_first_chunk().ok_or("the request is cut off")?;
+    let node = NodeId::from_le_bytes(*node);
+    let address = String::from_utf8_lossy(address).parse::<Address>().map_err(|e| e.to_string())?;
+    let connected = match address.ip() {
+        Some(addr) => shared.pool.connect(shared, canonical(addr)).await,
+        None => shared.names.connect(shared, address.host().unwrap_or_default(), Some(node)).await,
+    };
+    let connection = connected.map_err(|e| e.to_string())?;
+    let peer = connection.peer();
+    if peer.node_id != node || peer.role != PeerRole::Member {
+        return Err(format!("{} {} answers at {address}", peer.role, peer.node_id));
+    }
+    connection.open_own(FORWARDED_STREAM).await.map_err(|e| e.to_string())
+}
+
+/// Serves the connection that a member forwards, like one over TCP.
+pub(super) async fn accept(shared: &Shared, send: SendStream, recv: RecvStream) {
+    if let Some(tcp) = &shared.tcp {
+        // An address that the member names could displace the connection of another peer.
+        tcp.accept_within(as_io(shared, send, recv), carried_address()).await;
+    }
+}
+
+async fn copy(from: &mut RecvStream, to: &mut SendStream) -> Result<(), StreamError> {
+    while let Some(chunk) = from.read_chunk(STEP).await? {
+        to.write_chunk(chunk).await?;
+    }
+    to.finish()
+}
+
+/// Returns a stream in the form of a socket. Each of the two ends with the other.
+fn as_io(shared: &Shared, mut send: SendStream, mut recv: RecvStream) -> DuplexStream {
+    let (outer, inner) = tokio::io::duplex(STEP);
+    let (mut reader, mut writer) = tokio::io::split(inner);
+    let receiving = async move {
+        while let Some(chunk) = recv.read_chunk(STEP).await.map_err(io::Error::other)? {
+            writer.write_all(&chunk).await?;
+        }
+        Ok::<_, io::Error>(())
+    };
+    let sending = async move {
+        let mut buffer = vec![0; STEP];
+        while let len @ 1.. = reader.read(&mut buffer).await? {
+            send.write_chunk(Bytes::copy_from_slice(&buffer[..len])).await.map_err(io::Error::other)?;
+        }
+        send.finish().map_err(io::Error::other)
+    };
+    shared.executor.spawn(async move {
+        let ended = tokio::select! {
+            ended = receiving => ended,
+            ended = sending => ended,
+        };
+        tracing::debug!(?ended, "a forwarded stream has ended");
+    });
+    outer
+}

@@ -1,0 +1,120 @@
+//! Ends the connections whose certificates are no longer valid, and spares those of peers that have renewed in time.
+//!
+//! A node with a new identity proves it on each of its open connections. Their streams therefore outlive the old
+//! certificate, also where the node cannot dial the peer. The side that has dialled a connection then dials again, so
+//! new streams have the new certificate and its rights.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+
+use super::shared::Shared;
+use crate::identity::peer_certificate::{Binding, Side, proof};
+use crate::{Connection, Identity, RecvStream, SendStream, StreamError};
+
+/// First byte of a stream with one frame: the proof of a new identity.
+pub(super) const RENEWAL_STREAM: u8 = 0xfc;
+
+/// Maximum size of a proof in bytes.
+const MAX_PROOF: usize = 64 << 10;
+
+/// Time for which a new identity ends no connection. The reply to the call that has installed it can be on its way, and
+/// so can the proof of a peer.
+const GRACE: Duration = Duration::from_millis(500);
+
+/// Closes the connection if a handshake would refuse the certificate of its peer now. Runs once a second.
+pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
+    // The handshake can have overlapped a change of the identity.
+    announce(shared, connection);
+    let credentials = shared.credentials();
+    let latest = &connection.state().latest;
+    let is_in_grace = shared.identity_changed.lock().is_some_and(|at| at.elapsed() < GRACE);
+    if is_in_grace || !latest.lock().is_due(&credentials.identity) {
+        return;
+    }
+    let verified = latest.lock().verify(&credentials.identity);
+    if let Err(withdrawal) = verified {
+        tracing::info!(peer = connection.peer().node_id, "closed a connection: {withdrawal}");
+        shared.close_connection(connection, &withdrawal.to_string());
+    }
+    // Thousands of chains must not delay a heartbeat.
+    tokio::task::yield_now().await;
+}
+
+/// Shows the current identity to the peer, unless it knows the certificate.
+pub(super) fn announce(shared: &Arc<Shared>, connection: &Connection) {
+    let current = Arc::clone(&shared.credentials().identity);
+    let shown = std::mem::replace(&mut *connection.state().shown.lock(), Arc::clone(&current));
+    if Arc::ptr_eq(&shown, &current) || shown.hash() == current.hash() {
+        return;
+    }
+    let executor = shared.executor.clone();
+    let shared = Arc::clone(shared);
+    let connection = connection.clone();
+    executor.spawn(async move {
+        let sent = timeout(shared.options.limits.handshake_timeout, send(&current, &connection)).await;
+        // A peer of an earlier release refuses the stream, and still gets the new connection.
+        tracing::debug!(peer = connection.peer().node_id, ?sent, "sent the proof of a new certificate");
+        dial_again(shared, connection).await;
+    });
+}
+
+async fn send(identity: &Identity, connection: &Connection) -> Result<(), StreamError> {
+    let side = if connection.state().dialled { Side::Dialling } else { Side::Accepting };
+    let Some(binding) = binding(connection) else { return Ok(()) };
+    let proof = match proof(identity, side, &binding) {
+        Ok(proof) => proof,
+        Err(e) => {
+            tracing::warn!("an open connection will end with the previous certificate: {e}");
+            return Ok(());
+        }
+    };
+    let (mut send, mut recv) = connection.open_own(RENEWAL_STREAM).await?;
+    send.write_frame(&proof).await?;
+    send.finish()?;
+    recv.read_frame(0).await.map(drop)
+}
+
+/// Processes the proof of a peer. After an invalid one, the connection keeps its previous certificate.
+pub(super) async fn receive(
+    shared: Arc<Shared>,
+    mut send: SendStream,
+    mut recv: RecvStream,
+    from: Connection,
+) {
+    let reading = timeout(shared.options.limits.handshake_timeout, recv.read_frame(MAX_PROOF));
+    let Ok(Ok(Some(proof))) = reading.await else { return };
+    let Some(binding) = binding(&from) else { return };
+    let own = Arc::clone(&shared.credentials().identity);
+    let successor = from.state().latest.lock().successor(&proof, &binding, &own);
+    let is_renewed = successor.is_some_and(|next| shared.connections.renew(&from, next));
+    tracing::debug!(peer = from.peer().node_id, is_renewed, "received the proof of a new certificate");
+    // An error means that the peer has stopped reading.
+    let _ = send.finish();
+    drop((send, recv));
+    if is_renewed {
+        dial_again(shared, from).await;
+    }
+}
+
+/// Replaces a connection that this node has dialled. The pool closes the old one after its last stream. Boxed, because
+/// the new connection can receive a proof too.
+fn dial_again(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let _turn = connection.state().redialling.lock().await;
+        if !connection.state().dialled || !shared.is_in_use(&connection) {
+            return;
+        }
+        if let Err(e) = shared.pool.redial(&shared, connection.remote_addr()).await {
+            tracing::debug!("the connection from before a renewal stays in use: {e}");
+        }
+    })
+}
+
+fn binding(connection: &Connection) -> Option<Binding> {
+    let mut binding = Binding::default();
+    connection.quic().export_keying_material(&mut binding, b"octopii renewal", b"").ok()?;
+    Some(binding)
+}

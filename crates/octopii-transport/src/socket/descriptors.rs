@@ -1,0 +1,58 @@
+//! The file descriptors that accepted connections can take.
+//!
+//! A store that cannot open a file stops its node. All listeners of a process therefore share one budget, which leaves
+//! the rest of the limit of open files to the disk.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use rustix::process::{Resource, getrlimit};
+
+/// Descriptors for the 256 open tables of the store, and for the log, snapshots and transfers.
+const RESERVE: usize = 448;
+
+static TAKEN: AtomicUsize = AtomicUsize::new(0);
+
+/// The place of one accepted connection. Dropping it frees the place.
+#[derive(Debug)]
+pub struct DescriptorPermit(());
+
+impl DescriptorPermit {
+    /// Takes a place, unless connections have their whole [`budget`](Self::budget).
+    pub fn try_acquire() -> Option<Self> {
+        let budget = Self::budget();
+        let taken = TAKEN.fetch_add(1, Relaxed);
+        let permit = Self(());
+        (taken < budget).then_some(permit)
+    }
+
+    /// Returns the number of places in this process.
+    pub fn budget() -> usize {
+        budget_for(Self::open_file_limit())
+    }
+
+    /// Returns the number of files that this process can have open.
+    pub fn open_file_limit() -> usize {
+        getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
+    }
+}
+
+impl Drop for DescriptorPermit {
+    fn drop(&mut self) {
+        TAKEN.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Under a low limit, a node with a small store must still serve some clients.
+fn budget_for(limit: usize) -> usize {
+    limit.saturating_sub(RESERVE).max(limit / 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usual_limit_has_room_for_the_default_of_http() {
+        assert_eq!([256, 512, 1024, 65_536].map(budget_for), [64, 128, 576, 65_088]);
+    }
+}
