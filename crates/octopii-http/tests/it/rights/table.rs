@@ -152,10 +152,11 @@ fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
     let read = |name: Value| Json(json!({ "name": name, "known": null, "has_followers": true }));
     let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
     let mut rows = Vec::new();
-    for method in ["octopii.change_release", "octopii.update_release"] {
-        rows.extend(
-            release_changes(&content).into_iter().map(|(request, expected)| (method, request, expected)),
-        );
+    // The pin comes last, because it refuses every removal.
+    let both = release_changes(&content).into_iter().zip(release_changes(&content));
+    for ((released, expected), (later, _)) in both {
+        rows.push(("octopii.change_release", released, expected));
+        rows.push(("octopii.update_release", later, expected));
     }
     let works = [
         (json!({ "Send": { "is_suspect": false, "keeps_added": false } }), READERS_OF_SITE),
