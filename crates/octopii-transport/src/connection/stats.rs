@@ -91,7 +91,8 @@ pub(crate) fn describe(connection: &Connection, now: Instant, keep_alive: Durati
     PeerStats {
         peer: state.peer,
         certificate: state.certificate,
-        rights: connection.rights().clone(),
+        // After a renewal, the connection ends with the new certificate.
+        rights: state.latest.lock().rights().clone(),
         remote: connection.remote_addr(),
         dialled: state.dialled,
         over_tcp: connection.is_tcp(),

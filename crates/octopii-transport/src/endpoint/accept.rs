@@ -335,6 +335,8 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
 async fn serve_own(shared: Arc<Shared>, first_byte: u8, incoming: Incoming) {
     let Incoming { mut send, mut recv, connection } = incoming;
     let role = connection.peer().role;
+    // A client would otherwise dial addresses in its own network for any node that it calls.
+    let is_member = shared.credentials().identity.role() == PeerRole::Member;
     match first_byte {
         REVOCATION_STREAM => receive_revocations(shared, send, recv, connection).await,
         PROBE_STREAM => {
@@ -343,8 +345,12 @@ async fn serve_own(shared: Arc<Shared>, first_byte: u8, incoming: Incoming) {
         }
         bulk::FIRST_BYTE => bulk::receive(&shared.bulk, &connection, send, recv).await,
         RENEWAL_STREAM => renewals::receive(shared, send, recv, connection).await,
-        FORWARD_STREAM if role.may_administer() => forwarding::forward(&shared, send, recv).await,
-        FORWARDED_STREAM if role == PeerRole::Member => forwarding::accept(&shared, send, recv).await,
+        FORWARD_STREAM if is_member && role.may_administer() => {
+            forwarding::forward(&shared, send, recv).await
+        }
+        FORWARDED_STREAM if is_member && role == PeerRole::Member => {
+            forwarding::accept(&shared, send, recv).await
+        }
         TEMPORARY_PORT_STREAM => connection.state().has_temporary_port.store(true, Relaxed),
         _ => {
             send.reset(REFUSED);

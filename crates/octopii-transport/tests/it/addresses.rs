@@ -98,6 +98,9 @@ async fn member_forwards_only_for_an_administrator_and_only_to_a_member() {
     assert!(to_client.to_string().contains("client 100 answers at"), "{to_client}");
     let via = other.connect(first.local_addr()).await.unwrap();
     assert!(matches!(other.connect_through(&via, 2, &target).await, Err(ConnectError::Refused { .. })));
+    let no_member = operator.connect(other.local_addr()).await.unwrap();
+    let through_client = operator.connect_through(&no_member, 2, &target).await;
+    assert!(matches!(through_client, Err(ConnectError::Refused { .. })));
 }
 
 #[tokio::test]

@@ -71,8 +71,15 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     let mut storing = Stall::new();
     let mut paused_until = Instant::now();
     let mut pause = DAMAGE_PAUSE;
+    let mut term = 0;
     loop {
         heartbeat.notified().await;
+        // A stall from an earlier term would blame a new leader that has yet to store its first entry.
+        let current_term = operations.local.raft.metrics().borrow_watched().current_term;
+        if std::mem::replace(&mut term, current_term) != current_term {
+            applying = Stall::new();
+            storing = Stall::new();
+        }
         let applied = operations.network.machine.applied().borrow().index;
         let (committed, stored) = {
             let metrics = operations.local.raft.metrics();
