@@ -93,6 +93,10 @@ async fn prepare(
 }
 
 impl Host {
+    fn has_switched_before(&self) -> bool {
+        self.ways_back.first().is_some_and(|way| way.version == self.version)
+    }
+
     /// Returns the last good version before this command, if that is another one than the new version.
     fn own_way_back(&self) -> Option<WayBack> {
         self.ways_back.first().copied().filter(|way| way.version != self.version)
@@ -100,9 +104,10 @@ impl Host {
 
     /// A host that an earlier command has switched goes back only together with another one of `all`. It can have run the version
     /// for weeks, and a new host that fails must not take it away.
-    fn way_back(&self, all: &[Self]) -> Result<WayBack, String> {
-        let is_shared =
-            |way: &&WayBack| all.iter().filter_map(Self::own_way_back).any(|it| it.has_content_of(way));
+    fn way_back(&self, all: &[&Self]) -> Result<WayBack, String> {
+        let is_shared = |way: &&WayBack| {
+            all.iter().copied().filter_map(Self::own_way_back).any(|it| it.has_content_of(way))
+        };
         match self.own_way_back().or_else(|| self.ways_back.iter().skip(1).find(is_shared).copied()) {
             Some(way) => Ok(way),
             None if self.ways_back.is_empty() => Err("it has no earlier version to go back to".to_owned()),
@@ -124,8 +129,11 @@ impl Switch<'_> {
             begun += batch.len();
             failed = self.switch(batch).await?;
         }
-        let (switched, waiting) = hosts.split_at(begun);
-        for host in waiting {
+        // An earlier command can have switched a host that this one has not reached.
+        let (reached, rest) = hosts.split_at(begun);
+        let (ahead, waiting): (Vec<_>, Vec<_>) = rest.iter().partition(|host| host.has_switched_before());
+        let switched: Vec<_> = reached.iter().chain(ahead).collect();
+        for host in &waiting {
             let object = json!({ "peer": host.label, "success": false, "error": "its turn has not come" });
             self.delivery
                 .output
@@ -133,11 +141,11 @@ impl Switch<'_> {
                 .result(format_args!("{}  has not switched", host.label), &object);
         }
         if failed > 0 && options.undoes_on_failure && !self.is_stopped {
-            let result = self.take_back(switched).await?;
+            let result = self.take_back(&switched).await?;
             return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
         }
         match (failed, waiting.len()) {
-            (0, 0) => Ok(()),
+            (0, _) if rest.is_empty() => Ok(()),
             _ if self.is_stopped => Err(Failure::new(Kind::Stopped, DURING_SWITCH)),
             (_, 0) => Err(Failure::failed(format!(
                 "{failed} of {all} hosts have not completed the switch: repeat the command"
@@ -165,9 +173,9 @@ impl Switch<'_> {
     }
 
     /// Returns all these hosts to their last good versions at once, and describes the result.
-    async fn take_back(&mut self, hosts: &[Host]) -> Result<String, Failure> {
+    async fn take_back(&mut self, hosts: &[&Host]) -> Result<String, Failure> {
         let sender = self.sender;
-        let go_back = async |host: &Host| {
+        let go_back = async |host: &&Host| {
             let way = host.way_back(hosts)?;
             sender
                 .go_back(host.addr, way)

@@ -45,10 +45,9 @@ impl Orders {
         self.ledger.interrupted > known && self.rolled_out().or(self.record.head) != Some(version)
     }
 
-    /// Returns whether the latest order is an `undo` that has ended a rollout.
-    pub(super) fn is_cancellation(&self) -> bool {
-        let rollout = self.ledger.rollout.as_ref();
-        rollout.is_some_and(|it| it.state == RolloutState::Cancelled && it.ended == self.record.ordered)
+    /// Returns how the rollout has ended, if it has done so after the revision `known`.
+    pub(super) fn end_since(&self, known: u64) -> Option<RolloutState> {
+        self.ledger.rollout.as_ref().filter(|rollout| rollout.ended > known).map(|rollout| rollout.state)
     }
 
     /// Returns whether the end of a rollout has set the head. Its followers have switched already.

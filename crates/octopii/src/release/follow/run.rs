@@ -10,6 +10,7 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use octopii_raft::internal::releases::RolloutState;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -118,7 +119,7 @@ impl<'a> Run<'a> {
             let due_at = |step: &(Step, u64)| match self.troubles.get(step) {
                 _ if !self.can_begin(*step) => None,
                 // Each attempt of a command that hangs would delay the rollout of its fix.
-                Some(_) if step.0 == Step::Exec && orders.is_rolling_out() => None,
+                Some(_) if step.0 == Step::Exec && orders.is_rolling_out() && !self.follow.runs_once => None,
                 Some(trouble) => trouble.retry,
                 None => Some(executor.now()),
             };
@@ -202,10 +203,13 @@ impl<'a> Run<'a> {
                 self.is_linked_by_hand = false;
             }
             // Staging and rollouts leave the running version alone. All followers would repair and restart it at the same moment.
-            Some(_) => {
+            Some(before) => {
                 self.done.retain(|(step, _)| *step == Step::Repair);
-                self.troubles.retain(|(step, _), _| matches!(step, Step::Repair | Step::Exec));
-                self.is_linked_by_hand &= !orders.is_cancellation();
+                // A command that the rollout has interrupted or delayed is due again when that is taken back.
+                let end = orders.end_since(before.ordered).filter(|end| *end != RolloutState::Done);
+                self.troubles
+                    .retain(|(step, _), _| *step == Step::Repair || (*step == Step::Exec && end.is_none()));
+                self.is_linked_by_hand &= end != Some(RolloutState::Cancelled);
             }
         }
         self.begin_order(&orders)?;

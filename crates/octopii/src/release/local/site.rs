@@ -43,8 +43,8 @@ pub(crate) struct Site {
     pub(crate) repository: Repository,
     state: Arc<Mutex<State>>,
     good: Arc<Mutex<Option<u64>>>,
-    /// Orders the updates, and says whether the disk lacks one. Readers of `state` do not wait for their syncs.
-    updating: Arc<Mutex<bool>>,
+    /// Orders the updates. Readers of `state` do not wait for their syncs.
+    updating: Arc<Mutex<Stored>>,
     _lock: Arc<Option<Box<dyn LockGuard>>>,
 }
 
@@ -62,6 +62,16 @@ pub(crate) struct State {
     pub(crate) unchecked: Option<u64>,
     /// The versions that have been current, the latest last, each with the time of the switch away from it.
     history: Vec<(u64, u64)>,
+}
+
+/// How far the disk has the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    Whole,
+    /// A full disk has kept a change out that does not concern the hooks.
+    Behind,
+    /// The stored state says nothing reliable about the hooks, and the site has the mark for that.
+    Unsaved,
 }
 
 /// What a site keeps beside its current version and its last good one.
@@ -143,11 +153,13 @@ impl Site {
         let is_unsaved = repository.dir.attributes(Path::new(UNSAVED)).is_ok();
         if is_unsaved {
             good = state.announced.take().or(good);
+            state.unchecked =
+                repository.dir.read_link(Path::new(CURRENT)).ok().and_then(|to| version_in(to.as_ref()));
         }
         let site = Self {
             state: Arc::new(Mutex::new(state)),
             good: Arc::new(Mutex::new(good)),
-            updating: Arc::new(Mutex::new(is_unsaved)),
+            updating: Arc::new(Mutex::new(if is_unsaved { Stored::Unsaved } else { Stored::Whole })),
             repository,
             _lock: Arc::new(lock),
         };
@@ -161,31 +173,35 @@ impl Site {
     }
 
     /// Changes the state durably. On a full disk, only this process knows the change until a later call can store it. After a
-    /// crash, the command is then due in any case.
+    /// crash, both hooks are then due again.
     pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), DiskError> {
-        let mut is_unsaved = self.updating.lock();
+        let mut stored = self.updating.lock();
         let before = self.state();
         let mut state = before.clone();
         change(&mut state);
-        if state == before && !*is_unsaved {
+        if state == before && *stored == Stored::Whole {
             return Ok(());
         }
         let earlier_good = *self.good.lock();
         let good = before.announced.filter(|_| state.announced.is_none()).or(earlier_good);
         let store = || {
-            if let Some(good) = good.filter(|_| *is_unsaved || good != earlier_good) {
+            if let Some(good) = good.filter(|_| *stored != Stored::Whole || good != earlier_good) {
                 self.repository.store(GOOD, &good)?;
             }
             self.repository.store(STATE, &state)
         };
-        let is_full = match self.with_reserve(store) {
-            Err(error) if error.cause == Cause::Full => true,
-            stored => stored.map(|()| false)?,
+        let concerns_hooks = state.announced != before.announced || state.unchecked != before.unchecked;
+        let now = match self.with_reserve(store) {
+            Ok(()) => Stored::Whole,
+            Err(error) if error.cause != Cause::Full => return Err(error),
+            Err(_) if concerns_hooks || *stored == Stored::Unsaved => Stored::Unsaved,
+            Err(_) => Stored::Behind,
         };
-        if is_full != *is_unsaved {
-            self.mark_unsaved(is_full).map_err(failed(&self.repository.path.join(UNSAVED)))?;
-            *is_unsaved = is_full;
+        let is_unsaved = now == Stored::Unsaved;
+        if is_unsaved != (*stored == Stored::Unsaved) {
+            self.mark_unsaved(is_unsaved).map_err(failed(&self.repository.path.join(UNSAVED)))?;
         }
+        *stored = now;
         *self.good.lock() = good;
         *self.state.lock() = state;
         Ok(())
@@ -401,6 +417,10 @@ mod tests {
         let site = open();
         site.switch(1, 0).and_then(|()| site.update(|state| state.announced = Some(1))).unwrap();
         disk.0.store(true, std::sync::atomic::Ordering::Relaxed);
+        site.update(|state| state.id = 7).unwrap();
+        drop(site);
+        let site = open();
+        assert_eq!(site.state().announced, Some(1), "a restart alone must not repeat the command");
         site.switch(2, 0).and_then(|()| site.update(|state| state.announced = Some(2))).unwrap();
         site.switch(1, 0).unwrap();
         drop(site);

@@ -378,3 +378,17 @@ fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
         hooks.beside(world, 1, overriding).await;
     });
 }
+
+#[test]
+fn interrupted_hook_runs_again_when_the_rollout_is_taken_back() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let failing = async |_| {
+            world.put("hanging").await;
+            until("the hook", || hooks.runs("hanging") == [0]).await;
+            roll_out(world, "refused by 0", batches(1).interrupt().undo_on_failure()).await;
+            until("its repetition", || hooks.runs("hanging") == [0, 0]).await;
+        };
+        hooks.beside(world, 1, failing).await;
+    });
+}
