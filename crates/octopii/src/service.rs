@@ -44,7 +44,7 @@ pub(crate) const MEMBER: &str = "octopii.member";
 pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
 pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
 /// Lets the members probe each other, and returns the [`Survey`]. Needs no quorum.
-pub(crate) const SURVEY: &str = "octopii.survey";
+pub(crate) const SURVEY: &str = "octopii.cluster_survey";
 /// Returns whether the inbox takes the files of one sender at the same time, and in any order.
 pub(crate) const ANY_ORDER: &str = "octopii.any_order";
 

@@ -82,7 +82,11 @@ fn host_names_are_accepted_as_addresses() {
     assert_eq!(serde_json::from_str::<Value>(&status).unwrap()["addr"], address.to_string());
     succeeded(&home.run(&["kv", "put", "key", "value", "--node", &name]));
     let shown = succeeded(&home.run(&["cluster", "status", "--node", &name]));
-    assert_eq!(shown.lines().count(), 3, "the node is listed once, above the verdict: {shown}");
+    assert_eq!(
+        shown.lines().count(),
+        4,
+        "the node is listed once, above the cluster version and the verdict: {shown}"
+    );
     // Calling another machine requires an identity of its authority, even with a host name. An unknown host
     // name is an error.
     failed(

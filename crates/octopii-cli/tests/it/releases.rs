@@ -226,9 +226,8 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2", "web3"]);
     let send = |options: &[&str]| {
-        // The lock fails a second command at the same time.
-        let hook =
-            "mkdir ~/../lock && cat page >>~/reloads && rmdir ~/../lock && ! grep -q \"${HOME##*/}\" page";
+        // The lock fails a second command at the same time. Only on their way back do the hosts switch together.
+        let hook = "grep -q one page || { mkdir ~/../lock && sleep 0.1 && rmdir ~/../lock && ! grep -q ${HOME##*/} page; }";
         let hosts = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
         home.run(&[&hosts[..], &["--batch", "1", "--exec-after", hook], options].concat())
     };

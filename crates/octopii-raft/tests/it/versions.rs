@@ -56,7 +56,7 @@ async fn version_rises_only_when_every_member_supports_it() {
     assert_eq!(nodes.each_ref().map(version), [2, 2]);
 
     nodes[0].consensus.remove(3).await.unwrap();
-    eventually("the upgrade", || nodes.each_ref().map(version) == [4, 4]).await;
+    eventually("the upgrade", || nodes.each_ref().map(version) == [5, 5]).await;
     eventually("events", || nodes.iter().all(|node| has_logged(node, "has risen from 2"))).await;
 }
 
@@ -72,7 +72,7 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     node.stop().await;
 
     let node = cluster.start(1).await;
-    assert_eq!(version(&node), 4, "only the store has the version");
+    assert_eq!(version(&node), 5, "only the store has the version");
     let (older, _server) = older_node(&mut cluster, 2).await;
     let error = node.consensus.add_learner(2, older.local_addr()).await.unwrap_err();
     assert!(matches!(&error, ConsensusError::Refused(why) if why.contains("older release")), "{error}");
@@ -86,7 +86,7 @@ async fn invalid_and_later_commands_do_not_reach_the_log() {
     node.consensus.upgrade().await.unwrap();
     node.put("k", "v").await.unwrap();
     let applied = node.consensus.current_revision().await.map(|_| node.consensus.status().last_log);
-    for (command, expected) in [(vec![99], "not a key-value"), (vec![128 + 5, 0], "needs cluster version 5")]
+    for (command, expected) in [(vec![99], "not a key-value"), (vec![128 + 6, 0], "needs cluster version 6")]
     {
         let error = node.consensus.propose(command).await.unwrap_err();
         assert!(

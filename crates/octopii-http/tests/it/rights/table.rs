@@ -116,7 +116,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.revoked", none(), ADMINISTRATORS),
         ("octopii.rotate", none(), ADMINISTRATORS),
         ("octopii.status", none(), ALL),
-        ("octopii.survey", none(), ALL),
+        ("octopii.cluster_survey", none(), ALL),
         ("octopii.token.create", Json(token.clone()), OPERATORS),
         ("octopii.token.create_limited", Json(json!([token, "read-only"])), OPERATORS),
         ("octopii.token.list", none(), ADMINISTRATORS),
