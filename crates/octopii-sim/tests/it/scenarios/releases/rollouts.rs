@@ -150,7 +150,7 @@ impl<'a> Run<'a> {
             self.fill_disk();
         }
         self.request(Request::Put { build, batch: Some(batch), undoes_on_failure });
-        let is_harmless = self.inject_fault() && !is_full;
+        let is_harmless = self.inject_fault(behaviour) && !is_full;
         self.run_until("the rollout ends or halts", |world| world.state() != Some(RolloutState::Running));
 
         let state = self.world.state();
@@ -175,7 +175,7 @@ impl<'a> Run<'a> {
     }
 
     /// Causes a fault at some point of a rollout, and ends it. Returns whether a good version must pass all the same.
-    fn inject_fault(&mut self) -> bool {
+    fn inject_fault(&mut self, behaviour: Behaviour) -> bool {
         let delay = self.rng.below(1500);
         self.run_for(delay);
         let kind = self.rng.below(10);
@@ -190,8 +190,8 @@ impl<'a> Run<'a> {
             7 => self.request(Request::Undo),
             _ => return true,
         }
-        // A follower's lease lasts 30 s.
-        let is_long = (3..6).contains(&kind) && self.rng.one_in(6);
+        // After 30 s, a rollout goes on without a follower. A version that fails only there would then become the head.
+        let is_long = (3..6).contains(&kind) && self.rng.one_in(6) && !behaviour.hits_only(victim);
         let duration = if is_long { 34_000 } else { 200 + self.rng.below(1800) };
         self.run_for(duration);
         tracing::info!("the fault ends");

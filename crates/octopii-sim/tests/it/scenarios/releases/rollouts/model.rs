@@ -18,6 +18,12 @@ pub(super) enum Behaviour {
     IsRefused(&'static str),
 }
 
+impl Behaviour {
+    pub(super) fn hits_only(self, host: &str) -> bool {
+        matches!(self, Self::Fails(Some(only)) | Self::Hangs(Some(only)) | Self::IsRefused(only) if only == host)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Model {
     behaviours: BTreeMap<u8, Behaviour>,
