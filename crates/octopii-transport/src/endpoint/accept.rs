@@ -346,10 +346,10 @@ async fn serve_own(shared: Arc<Shared>, first_byte: u8, incoming: Incoming) {
         bulk::FIRST_BYTE => bulk::receive(&shared.bulk, &connection, send, recv).await,
         RENEWAL_STREAM => renewals::receive(shared, send, recv, connection).await,
         FORWARD_STREAM if is_member && role.may_administer() => {
-            forwarding::forward(&shared, send, recv).await
+            forwarding::forward(&shared, send, recv).await;
         }
         FORWARDED_STREAM if is_member && role == PeerRole::Member => {
-            forwarding::accept(&shared, send, recv).await
+            forwarding::accept(&shared, send, recv).await;
         }
         TEMPORARY_PORT_STREAM => connection.state().has_temporary_port.store(true, Relaxed),
         _ => {

@@ -234,7 +234,7 @@ impl Survey {
         match &entry.kind {
             Kind::Directory { .. } => {}
             Kind::Link(target) => {
-                self.links.add_link(source, entry.path(), OsStr::from_bytes(target).as_ref())
+                self.links.add_link(source, entry.path(), OsStr::from_bytes(target).as_ref());
             }
             Kind::File { size, digest, .. } => {
                 self.links.add_file();

@@ -125,7 +125,7 @@ fn follower_that_dies_in_its_turn_frees_no_place() {
                 Report { has_stopped: true, ..fleet.report(0, Standing::Busy) },
                 Standing::Busy,
                 None,
-            )
+            );
         },
         |fleet| _ = fleet.send(fleet.report(77, Standing::Busy), Standing::Busy, Some(0)),
     ];

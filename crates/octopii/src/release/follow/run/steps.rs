@@ -40,7 +40,7 @@ impl Run<'_> {
             Step::Switch => self.switch(version, orders).await?,
             Step::Repair => self.current = Some(version),
             Step::Stage if !is_running => {
-                (self.follow.on_event)(FollowEvent::Staged(self.installed(version)))
+                (self.follow.on_event)(FollowEvent::Staged(self.installed(version)));
             }
             Step::Stage | Step::Exec | Step::Prefetch => {}
         }
