@@ -142,7 +142,7 @@ impl Service {
             AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
         };
         if !matches!(reply, AppendReply::HigherVote(_)) {
-            self.removal.record_leader_request();
+            self.removal.record_leader_request(commit);
         }
         Ok(wire::encode(&reply).into())
     }

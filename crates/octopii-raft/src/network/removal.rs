@@ -21,20 +21,46 @@ pub(crate) struct Removal {
     network: Network,
     /// Time at which this node last accepted entries or a heartbeat.
     last_leader_request: watch::Sender<Option<Instant>>,
-    removed: watch::Sender<bool>,
+    verdict: watch::Sender<Verdict>,
+}
+
+/// What this node knows about its own membership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Member,
+    /// The committed membership at this index of the log lacks this node.
+    Removed {
+        as_of: u64,
+    },
+}
+
+impl Verdict {
+    /// Returns whether the request of a leader that has committed up to `commit` shows that this node was added again.
+    ///
+    /// Leaders send only to members. But a request from before the removal can arrive long after it, for example if it
+    /// has waited for this node to start.
+    fn is_refuted_by(self, commit: u64) -> bool {
+        matches!(self, Self::Removed { as_of } if commit > as_of)
+    }
 }
 
 impl Removal {
     pub(crate) fn new(local: LocalNode, network: Network) -> Arc<Self> {
         let last_leader_request = watch::Sender::new(None);
-        let removed = watch::Sender::new(false);
-        Arc::new(Self { local, network, last_leader_request, removed })
+        let verdict = watch::Sender::new(Verdict::Member);
+        Arc::new(Self { local, network, last_leader_request, verdict })
     }
 
-    /// Records a request from a leader. Leaders send only to members, so this also clears an earlier removal.
-    pub(crate) fn record_leader_request(&self) {
+    /// Records a request from a leader that has committed the log up to `commit`.
+    pub(crate) fn record_leader_request(&self, commit: u64) {
         self.last_leader_request.send_replace(Some(Instant::now()));
-        self.removed.send_if_modified(std::mem::take);
+        self.verdict.send_if_modified(|verdict| {
+            let is_refuted = verdict.is_refuted_by(commit);
+            if is_refuted {
+                *verdict = Verdict::Member;
+            }
+            is_refuted
+        });
     }
 
     /// Returns the time of the latest request from a leader.
@@ -50,13 +76,13 @@ impl Removal {
 
     /// Returns whether this node has detected its removal.
     pub(crate) fn is_removed(&self) -> bool {
-        *self.removed.borrow()
+        *self.verdict.borrow() != Verdict::Member
     }
 
     /// Waits until this node has detected its removal. Cancel-safe.
     pub(crate) async fn wait_until_removed(&self) {
         // The wait cannot fail, because `self` owns the sender.
-        let _ = self.removed.subscribe().wait_for(|removed| *removed).await;
+        let _ = self.verdict.subscribe().wait_for(|verdict| *verdict != Verdict::Member).await;
     }
 
     /// Runs [`check`](Self::check) repeatedly. Never returns.
@@ -76,12 +102,12 @@ impl Removal {
         if has_leader || self.is_removed() || self.local.raft.is_leader() {
             return self.is_removed();
         }
-        let was_removed = tokio::select! {
+        let verdict = tokio::select! {
             biased;
-            _ = request.changed() => false,
-            was_removed = self.ask_members() => was_removed,
+            _ = request.changed() => Verdict::Member,
+            verdict = self.ask_members() => verdict,
         };
-        if was_removed && self.removed.send_if_modified(|removed| !std::mem::replace(removed, true)) {
+        if verdict != Verdict::Member && self.verdict.send_replace(verdict) == Verdict::Member {
             let node = self.local.node_id;
             let message = format!(
                 "node {node} has been removed from the cluster and refuses requests. To use this machine again, start a node with \
@@ -94,7 +120,7 @@ impl Removal {
 
     /// Asks the other members whether this node has been removed. The answer with the newest membership
     /// decides, unless this node has a newer one.
-    async fn ask_members(&self) -> bool {
+    async fn ask_members(&self) -> Verdict {
         let membership = self.local.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id);
         let answers = join_all(others.map(|(id, member)| {
@@ -102,12 +128,30 @@ impl Removal {
         }));
         let answers = answers.await.into_iter().flatten();
         let newest = answers.max_by_key(|reply| reply.as_of.map(LogId::from));
-        newest.is_some_and(|reply| !reply.is_member && reply.as_of.map(LogId::from) >= *membership.log_id())
+        match newest {
+            Some(MembershipReply { is_member: false, as_of })
+                if as_of.map(LogId::from) >= *membership.log_id() =>
+            {
+                Verdict::Removed { as_of: as_of.map_or(0, |id| id.index) }
+            }
+            _ => Verdict::Member,
+        }
     }
 
     /// Time without a leader after which this node asks the other members. It is also the shortest time after
     /// which a follower starts an election.
     fn leader_timeout(&self) -> Duration {
         self.network.config.election_timeout_max + self.network.config.election_timeout_min
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict;
+
+    #[test]
+    fn late_request_from_before_a_removal_does_not_undo_it() {
+        let removed = Verdict::Removed { as_of: 7 };
+        assert_eq!([6, 7, 8].map(|commit| removed.is_refuted_by(commit)), [false, false, true]);
     }
 }
