@@ -71,15 +71,9 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     let mut storing = Stall::new();
     let mut paused_until = Instant::now();
     let mut pause = DAMAGE_PAUSE;
-    let mut term = 0;
     loop {
         heartbeat.notified().await;
-        // A stall from an earlier term would blame a new leader that has yet to store its first entry.
-        let current_term = operations.local.raft.metrics().borrow_watched().current_term;
-        if std::mem::replace(&mut term, current_term) != current_term {
-            applying = Stall::new();
-            storing = Stall::new();
-        }
+        let term = operations.local.raft.metrics().borrow_watched().current_term;
         let applied = operations.network.machine.applied().borrow().index;
         let (committed, stored) = {
             let metrics = operations.local.raft.metrics();
@@ -87,8 +81,8 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
             let stored = metrics.replication.as_ref().and_then(|all| *all.get(&metrics.id)?);
             (metrics.cluster_committed.map(|id| id.index), stored.map(|id| id.index))
         };
-        applying.observe(applied, committed);
-        storing.observe(stored, committed);
+        applying.observe(term, applied, committed);
+        storing.observe(term, stored, committed);
         let damaged_at = *operations.network.snapshot_damaged_at.lock();
         let (fault, beyond) = if applying.since.elapsed() > limit {
             (format!("the state machine has applied nothing for {limit:?}"), applied)
@@ -119,18 +113,20 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
 struct Stall {
     /// The position, while it is behind.
     waiting: Option<Option<u64>>,
+    term: u64,
     since: Instant,
 }
 
 impl Stall {
     fn new() -> Self {
-        Self { waiting: None, since: Instant::now() }
+        Self { waiting: None, term: 0, since: Instant::now() }
     }
 
-    fn observe(&mut self, position: Option<u64>, committed: Option<u64>) {
+    fn observe(&mut self, term: u64, position: Option<u64>, committed: Option<u64>) {
         let waiting = (position < committed).then_some(position);
-        if waiting.is_none() || waiting != self.waiting {
-            *self = Self { waiting, since: Instant::now() };
+        // A stall from an earlier term would blame a new leader that has yet to store its first entry.
+        if waiting.is_none() || waiting != self.waiting || term != self.term {
+            *self = Self { waiting, term, since: Instant::now() };
         }
     }
 }
@@ -157,4 +153,21 @@ async fn successor(operations: &LeaderOperations, applied: Option<u64>) -> Optio
         .flatten()
         .max_by_key(|(applied, id)| (*applied, turn(*id)))
         .map(|(_, id)| id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stall_ends_with_its_term() {
+        let minute = Duration::from_secs(60);
+        let mut stall = Stall::new();
+        stall.observe(1, None, Some(5));
+        tokio::time::advance(minute).await;
+        stall.observe(1, None, Some(6));
+        assert_eq!(stall.since.elapsed(), minute);
+        stall.observe(3, None, Some(9));
+        assert_eq!(stall.since.elapsed(), Duration::ZERO);
+    }
 }
