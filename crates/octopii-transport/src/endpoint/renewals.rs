@@ -57,6 +57,10 @@ pub(super) fn announce(shared: &Arc<Shared>, connection: &Connection) {
         let sent = timeout(shared.options.limits.handshake_timeout, send(&current, &connection)).await;
         // A peer of an earlier release refuses the stream, and still gets the new connection.
         tracing::debug!(peer = connection.peer().node_id, ?sent, "sent the proof of a new certificate");
+        if sent.is_err() {
+            // The connection had no room for the proof, so the next review sends it again.
+            *connection.state().shown.lock() = shown;
+        }
         dial_again(shared, connection).await;
     });
 }

@@ -3,7 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_transport::{
-    ClusterAuthority, Connection, Endpoint, Identity, PeerRole, RevocationSubject, Rights, StreamKind,
+    ClusterAuthority, Connection, Endpoint, EndpointOptions, Identity, Limits, PeerRole, RevocationSubject,
+    Rights, StreamKind,
 };
 use tokio::time::{sleep, timeout};
 
@@ -71,6 +72,51 @@ async fn call_of_a_renewed_client_outlives_its_first_certificate() {
     let unrenewed = copy.connect(node.local_addr()).await.unwrap();
     let renew = || client.set_identity(&client_until(&authority, "a/", soon() + 3600)).unwrap();
     call_outlives(&client, &node, renew, &unrenewed).await;
+}
+
+#[tokio::test]
+async fn older_connection_shows_the_end_of_the_renewed_certificate() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let node = bind(&authority.issue(1).unwrap());
+    let _calls = node.acceptor(StreamKind::Rpc).unwrap();
+    let client = bind(&client_until(&authority, "a/", soon() + 600));
+    let old = client.connect(node.local_addr()).await.unwrap();
+    let _call = old.open(StreamKind::Rpc).await.unwrap();
+    let renewed = client_until(&authority, "a/", soon() + 3600);
+    client.set_identity(&renewed).unwrap();
+    timeout(PATIENCE, old.doubted()).await.unwrap();
+    let ends: Vec<_> = node.connections().iter().map(|peer| peer.rights.expires()).collect();
+    assert_eq!(ends, [renewed.rights().expires(); 2]);
+}
+
+#[tokio::test]
+async fn proof_is_sent_again_when_the_connection_has_room() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let limited = |id, limits| {
+        crate::endpoint_with(&authority, id, EndpointOptions { limits, ..EndpointOptions::default() })
+    };
+    let node = limited(1, Limits { streams_per_connection: 32, ..Limits::default() });
+    let peer = limited(2, Limits { handshake_timeout: Duration::from_secs(1), ..Limits::default() });
+    echo(node.acceptor(StreamKind::Raft).unwrap());
+    let old = peer.connect(node.local_addr()).await.unwrap();
+    let mut streams = Vec::new();
+    while let Ok(stream) = timeout(Duration::from_millis(200), old.open(StreamKind::Raft)).await {
+        streams.push(stream.unwrap());
+    }
+    peer.set_identity(&authority.issue(2).unwrap()).unwrap();
+    // The peer dials again after its first attempt.
+    timeout(PATIENCE, old.doubted()).await.unwrap();
+    let opened = || peer.connections().iter().map(|it| it.streams_total).max();
+    let before = opened();
+    for (mut send, _) in streams.drain(1..) {
+        send.write_frame(b"end").await.unwrap();
+    }
+    let proving = async {
+        while opened() == before {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, proving).await.expect("no stream for the proof");
 }
 
 #[tokio::test]
