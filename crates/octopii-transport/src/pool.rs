@@ -24,7 +24,10 @@ use crate::{Backoff, ConnectError, Connection, Executor, NodeId};
 /// Opens and serves the connections of a [`Pool`].
 pub(crate) trait Dialer: Send + Sync + 'static {
     /// Opens a verified connection to `addr`.
-    fn dial(&self, addr: SocketAddr) -> impl Future<Output = Result<Connection, ConnectError>> + Send;
+    fn dial(
+        self: &Arc<Self>,
+        addr: SocketAddr,
+    ) -> impl Future<Output = Result<Connection, ConnectError>> + Send;
 
     /// Serves the streams of a connection until it is closed. The pool calls this after it has added the
     /// connection.

@@ -4,7 +4,7 @@ mod belonging;
 pub(crate) mod commands;
 pub(crate) mod failover;
 mod feed;
-mod issuer;
+mod other_members;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -47,7 +47,7 @@ const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Time for which lists and backups avoid a node that has broken one off.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
-/// Longest search for a member with a quorum, before a change of the membership.
+/// Longest search for a member with a quorum, before a request that goes to one node only.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
@@ -262,13 +262,17 @@ impl Client {
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
         let body = Bincode::encode(change)?.into();
         let end = self.executor().deadline(self.timeout);
-        if self.nodes.len() > 1 || self.nodes.iter().any(|node| node.host().is_some()) {
-            // Without a quorum anywhere, the answer to the change says what is wrong.
-            let search = (self.timeout / 3).min(QUORUM_SEARCH);
-            let _ = self.find_quorum(self.executor().deadline(search)).await;
-        }
+        // Without a quorum anywhere, the answer to the change says what is wrong.
+        self.prefer_quorum().await;
         let body = self.ask_until(end, MEMBER, body, RetryRule::OnlyIfNotExecuted).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+    }
+
+    /// Looks for a member that reaches a quorum, also behind a balancer. The next request goes there. Returns whether there is one.
+    #[doc(hidden)]
+    pub async fn prefer_quorum(&self) -> bool {
+        let search = (self.timeout / 3).min(QUORUM_SEARCH);
+        self.find_quorum(self.executor().deadline(search)).await.is_ok()
     }
 
     /// Creates a join token on the first node that issues certificates. Requires the role `operator`.

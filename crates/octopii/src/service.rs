@@ -21,7 +21,7 @@ use octopii_rpc::Advice;
 use octopii_rpc::internal::dial_status;
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status, StreamKind};
 use octopii_transport::internal::claims_revocation;
-use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole, Right};
+use octopii_transport::{Address, ConnectError, Connection, Endpoint, NodeId, PeerRole, Right};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -332,8 +332,17 @@ pub(crate) async fn connect_to_member(
     addr: impl Into<Address>,
 ) -> Result<Connection, DialError> {
     let addr = addr.into();
+    expect_member(endpoint, &addr, endpoint.connect(&addr).await)
+}
+
+/// Fails unless the dial of `addr` has led to a member.
+pub(crate) fn expect_member(
+    endpoint: &Endpoint,
+    addr: &Address,
+    connected: Result<Connection, ConnectError>,
+) -> Result<Connection, DialError> {
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
-    let connection = endpoint.connect(&addr).await.map_err(|error| {
+    let connection = connected.map_err(|error| {
         let status = dial_status(endpoint, &error).nested();
         DialError { claims_revocation: status.code == Code::Unavailable && claims_revocation(&error), status }
     })?;

@@ -224,6 +224,9 @@ pub(crate) enum ClusterCommand {
         /// Node that issues the certificates; by default each node issues its own
         #[arg(long, value_name = "ADDR", value_parser = parse::peer)]
         issuer: Option<Address>,
+        /// Renew these members instead, in this order. One member in --node suffices to reach them
+        #[arg(long, value_name = "ID", value_delimiter = ',')]
+        member: Vec<NodeId>,
     },
     /// Issue an identity for a node or a client
     Issue {

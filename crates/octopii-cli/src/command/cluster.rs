@@ -2,6 +2,7 @@
 
 mod backup;
 mod leadership;
+mod rotation;
 mod status;
 
 use std::path::Path;
@@ -13,12 +14,12 @@ use octopii::identity::{
 use octopii::raft::MembershipChange;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
-use octopii::{Address, Client, NodeId};
+use octopii::{Client, NodeId};
 use serde_json::json;
 
 use crate::args::{ClusterCommand, Targeted};
 use crate::context::Context;
-use crate::exit::{Failure, one_line};
+use crate::exit::Failure;
 use crate::members::ClusterStatus;
 use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, WithName, confirm, relative_time, unix_seconds, with_rights};
@@ -32,7 +33,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             return status::show(&client()?, output, wait, may_stop).await;
         }
         ClusterCommand::Init { authority, operator } => return init(output, &authority, &operator),
-        ClusterCommand::Rotate { issuer } => return rotate(&client()?, output, issuer).await,
+        ClusterCommand::Rotate { issuer, member } => {
+            return rotation::rotate(&client()?, output, issuer, &member).await;
+        }
         ClusterCommand::Revoke { id, certificate, authority, yes } => {
             let subject = certificate.map(RevocationSubject::Certificate).or(id.map(RevocationSubject::Node));
             let subject = subject.ok_or_else(|| Failure::failed("name the node to revoke"))?;
@@ -276,23 +279,6 @@ async fn revoked(client: &Client, output: Output) -> Result<(), Failure> {
         output.result(line, &json!(entry));
     }
     Ok(())
-}
-
-async fn rotate(client: &Client, output: Output, issuer: Option<Address>) -> Result<(), Failure> {
-    let mut failed = None;
-    for node in client.nodes() {
-        match client.rotate_identity_of(node, issuer.clone()).await {
-            Ok(hash) => output.result(
-                format_args!("{node} has a new key with the certificate {hash}"),
-                &json!({ "addr": node.to_string(), "certificate": hash }),
-            ),
-            Err(status) => {
-                output.line(format_args!("{node} keeps its key: {}", one_line(&status.message)));
-                failed = Some(status);
-            }
-        }
-    }
-    failed.map_or(Ok(()), |status| Err(status.into()))
 }
 
 fn issue(

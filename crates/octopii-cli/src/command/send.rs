@@ -3,11 +3,9 @@
 mod item;
 mod paired;
 mod release;
+mod to_all;
 mod together;
 mod watch;
-
-use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii::transfer::display_path;
@@ -18,30 +16,18 @@ use crate::context::Context;
 use crate::delivery::printer::also;
 use crate::delivery::{Delivery, Route};
 use crate::exit::{Failure, Kind};
-use crate::members::ClusterStatus;
 use crate::output::{Output, WithName, counted};
 use crate::plan::{Plan, Push};
 use crate::process::signals::Stop;
-
-/// Time limit for asking nodes for the members.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Items in a row that reach no peer before the others are given up. Each costs the timeout of a connection.
 const MAX_UNREACHABLE: usize = 3;
 
 pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Failure> {
-    if let (true, Route::Peers { peers, identity, .. }) = (plan.content.is_to_all, &mut plan.route) {
-        let cluster = ClusterStatus::query(&cx.client(peers, identity.as_deref(), MEMBERS_TIMEOUT)?).await?;
-        cx.close().await;
-        if cluster.members.is_empty() {
-            let message = "the nodes that answer belong to no cluster: name the peers instead of --to-all";
-            return Err(Failure::failed(message));
-        }
-        let members: BTreeSet<_> = cluster.members.into_iter().map(|member| member.addr).collect();
-        *peers = members.into_iter().collect();
-        plan.check_quorum()?;
-    }
-    let mut delivery = plan.route.open(cx, Stop::listen()?).await?;
+    let mut delivery = match plan.content.is_to_all {
+        true => to_all::open(cx, &mut plan).boxed_local().await?,
+        false => plan.route.open(cx, Stop::listen()?).await?,
+    };
     if let (Route::Ticket(meeting), Some(pairing)) = (&plan.route, &delivery.pairing) {
         return paired::send(pairing, &mut delivery.stop, cx.output, &plan, meeting.serves_many()).await;
     }

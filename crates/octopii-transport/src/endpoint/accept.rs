@@ -220,8 +220,12 @@ async fn adopt(shared: Arc<Shared>, remote: SocketAddr, connection: Connection, 
 }
 
 impl Dialer for Shared {
-    async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
-        self.connect(addr).await
+    async fn dial(self: &Arc<Self>, addr: SocketAddr) -> Result<Connection, ConnectError> {
+        let forward = self.forwards.lock().values().find(|forward| forward.alias == addr).cloned();
+        match forward {
+            Some(forward) => forwarding::dial(self, forward).await,
+            None => self.connect(addr).await,
+        }
     }
 
     async fn serve(self: Arc<Self>, connection: Connection) {

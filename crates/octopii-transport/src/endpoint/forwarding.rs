@@ -5,15 +5,16 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, Either, select};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 
 use super::Endpoint;
-use super::shared::Shared;
+use super::shared::{Forward, Shared};
 use crate::address::MAX_ADDRESS;
-use crate::pool::Dialer;
 use crate::socket::canonical;
 use crate::socket::tunnels::carried_address;
 use crate::{Address, ConnectError, Connection, NodeId, PeerRole, RecvStream, SendStream, StreamError};
@@ -31,35 +32,78 @@ const MAX_REASON: usize = 4 << 10;
 /// Bytes that one step copies.
 const STEP: usize = 64 << 10;
 
+/// Time for which an endpoint tries only the address of a member. Forwarded bytes take two hops.
+const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
+
 impl Endpoint {
-    /// Connects to the member `node` through the member of `via`, which reaches it at `address`. Needs the role `operator`
-    /// or `member`. Dropping the future ends the dial.
-    ///
-    /// The result has a remote address of its own, which leads to it until it is closed.
+    /// Connects to the member `node` at its `address`, or else [through](Self::connect_through) the member at `via`. If
+    /// both fail, returns the error of the address. Cancel-safe.
     #[doc(hidden)]
-    pub async fn connect_through(
+    pub async fn connect_either_way(
         &self,
-        via: &Connection,
+        via: &Address,
         node: NodeId,
         address: &Address,
     ) -> Result<Connection, ConnectError> {
-        let shared = Arc::clone(&self.shared);
-        let via = via.clone();
-        let address = address.clone();
-        let dialling = async move {
-            let connecting = timeout(shared.options.connect_timeout, connect(&shared, &via, node, address));
-            connecting.await.unwrap_or(Err(ConnectError::Unreachable(via.remote_addr())))
+        let direct = Box::pin(self.connect_to(node, address));
+        let forwarded = async {
+            self.shared.executor.sleep(DIRECT_HEAD_START).await;
+            let forwarded = self.connect_through(via, node, address).await;
+            forwarded.inspect_err(|e| tracing::debug!("cannot reach node {node} through {via}: {e}"))
         };
-        self.dial(Box::pin(dialling)).await
+        match select(direct, Box::pin(forwarded)).await {
+            Either::Left((Ok(connection), _)) | Either::Right((Ok(connection), _)) => Ok(connection),
+            Either::Left((Err(error), forwarded)) => forwarded.await.or(Err(error)),
+            Either::Right((Err(_), direct)) => direct.await,
+        }
+    }
+
+    /// Connects to the member `node` through the member at `via`, which reaches it at `address`. Needs the role `operator`
+    /// or `member`. Cancel-safe.
+    ///
+    /// The result has a remote address of its own. After the end of the connection, a dial of that address takes the same way.
+    #[doc(hidden)]
+    pub async fn connect_through(
+        &self,
+        via: &Address,
+        node: NodeId,
+        address: &Address,
+    ) -> Result<Connection, ConnectError> {
+        let alias = {
+            let mut forwards = self.shared.forwards.lock();
+            let alias = forwards.get(&node).map_or_else(carried_address, |earlier| earlier.alias);
+            forwards.insert(node, Forward { via: via.clone(), node, address: address.clone(), alias });
+            alias
+        };
+        self.connect(alias).await
     }
 }
 
-async fn connect(
+/// Dials for the pool. Boxed, because it asks the pool for the connection to the forwarding member.
+pub(super) fn dial(
     shared: &Arc<Shared>,
-    via: &Connection,
-    node: NodeId,
-    address: Address,
+    forward: Forward,
+) -> BoxFuture<'_, Result<Connection, ConnectError>> {
+    Box::pin(async move {
+        let via = connect_directly(shared, &forward.via, None).await?;
+        let connecting = timeout(shared.options.connect_timeout, connect(shared, &via, forward));
+        connecting.await.unwrap_or(Err(ConnectError::Unreachable(via.remote_addr())))
+    })
+}
+
+async fn connect_directly(
+    shared: &Arc<Shared>,
+    address: &Address,
+    node: Option<NodeId>,
 ) -> Result<Connection, ConnectError> {
+    match address.ip() {
+        Some(addr) => shared.pool.connect(shared, canonical(addr)).await,
+        None => shared.names.connect(shared, address.host().unwrap_or_default(), node).await,
+    }
+}
+
+async fn connect(shared: &Shared, via: &Connection, forward: Forward) -> Result<Connection, ConnectError> {
+    let Forward { node, address, alias, .. } = forward;
     let refused = |reason: &dyn std::fmt::Display| ConnectError::Refused {
         addr: via.remote_addr(),
         reason: format!("it does not forward to node {node}: {reason}"),
@@ -75,17 +119,13 @@ async fn connect(
     if !failure.is_empty() {
         return Err(refused(&failure.escape_ascii()));
     }
-    let carrier =
-        tcp.dial_within(as_io(shared, send, recv), carried_address()).await.map_err(|e| refused(&e))?;
+    let carrier = tcp.dial_within(as_io(shared, send, recv), alias).await.map_err(|e| refused(&e))?;
     let dialled = shared.over_carrier(carrier).await?;
     let found = dialled.connection.peer().node_id;
     if found != node {
         return Err(ConnectError::WrongNode { addr: address, expected: node, found });
     }
-    let connection = shared.admit(dialled)?;
-    shared.pool.adopt(connection.remote_addr(), &connection);
-    shared.executor.spawn(Arc::clone(shared).serve(connection.clone()));
-    Ok(connection)
+    shared.admit(dialled)
 }
 
 /// Passes the bytes of an operator's stream to the member that it names, and those of the member back.
@@ -93,6 +133,12 @@ pub(super) async fn forward(shared: &Arc<Shared>, mut send: SendStream, mut recv
     let forwarding = async {
         let reading = timeout(shared.options.limits.stream_header_timeout, recv.read_frame(8 + MAX_ADDRESS));
         let Ok(Some(request)) = reading.await.unwrap_or(Ok(None)) else { return Ok(()) };
+        // Behind address translation, a member may not reach its own address.
+        if request.starts_with(&shared.node_id.to_le_bytes()) {
+            send.write_frame(&[]).await?;
+            accept(shared, send, recv).await;
+            return Ok(());
+        }
         let (mut to_member, mut from_member) = match open_to_member(shared, &request).await {
             Ok(stream) => stream,
             Err(reason) => {
@@ -115,11 +161,7 @@ async fn open_to_member(shared: &Arc<Shared>, request: &[u8]) -> Result<(SendStr
     let (node, address) = request.split_first_chunk().ok_or("the request is cut off")?;
     let node = NodeId::from_le_bytes(*node);
     let address = String::from_utf8_lossy(address).parse::<Address>().map_err(|e| e.to_string())?;
-    let connected = match address.ip() {
-        Some(addr) => shared.pool.connect(shared, canonical(addr)).await,
-        None => shared.names.connect(shared, address.host().unwrap_or_default(), Some(node)).await,
-    };
-    let connection = connected.map_err(|e| e.to_string())?;
+    let connection = connect_directly(shared, &address, Some(node)).await.map_err(|e| e.to_string())?;
     let peer = connection.peer();
     if peer.node_id != node || peer.role != PeerRole::Member {
         return Err(format!("{} {} answers at {address}", peer.role, peer.node_id));

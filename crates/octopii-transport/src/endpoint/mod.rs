@@ -162,6 +162,7 @@ impl Endpoint {
             credentials: Mutex::new(Arc::new(credentials)),
             identity_changed: Mutex::default(),
             is_client: false.into(),
+            forwards: Mutex::default(),
             names,
             options,
             mtu,

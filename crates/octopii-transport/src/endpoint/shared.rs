@@ -1,6 +1,6 @@
 //! State shared by the tasks of an endpoint.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,7 +22,8 @@ use crate::pool::Pool;
 use crate::pool::names::Names;
 use crate::socket::closed_ports::ClosedPorts;
 use crate::{
-    ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject, Transport, Tunnels,
+    Address, ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject, Transport,
+    Tunnels,
 };
 
 /// State shared by the tasks of an endpoint.
@@ -63,6 +64,19 @@ pub(crate) struct Shared {
     pub(super) dispatch: Dispatch,
     pub(super) pool: Arc<Pool>,
     pub(crate) names: Arc<Names>,
+    /// The latest way to each member that this endpoint has dialled through another one.
+    pub(super) forwards: Mutex<BTreeMap<NodeId, Forward>>,
+}
+
+/// The way to a member through another member.
+#[derive(Debug, Clone)]
+pub(super) struct Forward {
+    pub(super) via: Address,
+    pub(super) node: NodeId,
+    /// The address at which the other members reach the member.
+    pub(super) address: Address,
+    /// The address that stands for the member in the pool.
+    pub(super) alias: SocketAddr,
 }
 
 /// Minimum time for the last packet of every connection, even if the caller's limit is shorter.

@@ -85,7 +85,7 @@ async fn member_forwards_only_for_an_administrator_and_only_to_a_member() {
     let [first, second] = members(&authority);
     let target = second.local_addr().into();
     let operator = client(&authority, PeerRole::Operator);
-    let via = operator.connect(first.local_addr()).await.unwrap();
+    let via = first.local_addr().into();
     let forwarded = operator.connect_through(&via, 2, &target).await.unwrap();
     assert!(echoes(&forwarded, StreamKind::Rpc, 1 << 20).await);
     // The second member has verified the operator itself.
@@ -96,10 +96,9 @@ async fn member_forwards_only_for_an_administrator_and_only_to_a_member() {
     let other = client(&authority, PeerRole::Client);
     let to_client = operator.connect_through(&via, 100, &other.local_addr().into()).await.unwrap_err();
     assert!(to_client.to_string().contains("client 100 answers at"), "{to_client}");
-    let via = other.connect(first.local_addr()).await.unwrap();
     assert!(matches!(other.connect_through(&via, 2, &target).await, Err(ConnectError::Refused { .. })));
-    let no_member = operator.connect(other.local_addr()).await.unwrap();
-    let through_client = operator.connect_through(&no_member, 2, &target).await;
+    forwarded.close("the next dial takes another way");
+    let through_client = operator.connect_through(&other.local_addr().into(), 2, &target).await;
     assert!(matches!(through_client, Err(ConnectError::Refused { .. })));
 }
 
@@ -137,4 +136,25 @@ async fn refusal_over_udp_does_not_end_the_dial_over_tcp() {
         }
     });
     assert!(client.reconnect(addr).await.unwrap().is_tcp());
+}
+
+#[tokio::test]
+async fn member_out_of_reach_is_dialled_through_another_one_again_and_again() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let [first, second] = members(&authority);
+    let via = first.local_addr().into();
+    let identity = authority.issue_as(100, PeerRole::Operator).unwrap();
+    let operator = crate::external::bind(&identity);
+    operator.set_transport(Transport::Udp);
+    operator.block(second.local_addr());
+    let forwarded = operator.connect_either_way(&via, 2, &second.local_addr().into()).await.unwrap();
+    assert_ne!(forwarded.remote_addr(), second.local_addr());
+    forwarded.close("lost");
+    let again = operator.connect(forwarded.remote_addr()).await.unwrap();
+    assert_eq!(again.peer().node_id, 2);
+    assert!(echoes(&again, StreamKind::Rpc, 10).await);
+
+    // The forwarding member needs no address for itself.
+    let itself = operator.connect_through(&via, 1, &second.local_addr().into()).await.unwrap();
+    assert_eq!(itself.peer().node_id, 1);
 }

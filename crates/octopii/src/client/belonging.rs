@@ -67,12 +67,6 @@ impl Client {
         Ok(connection)
     }
 
-    /// Returns whether the process behind `connection` has been accepted as a member of this client's cluster.
-    pub(super) fn has_accepted(&self, connection: &Connection) -> bool {
-        let accepted = self.belonging.lock().accepted.get(&connection.peer().node_id).copied();
-        accepted.is_some_and(|(instance, _)| connection.instance() == Some(instance))
-    }
-
     /// Asks `node` until the client knows an id. An idle watch sends no other request that would learn it after an upgrade.
     pub(super) async fn adopt_id(&self, node: &Address) {
         while self.belonging.lock().id.is_none() {

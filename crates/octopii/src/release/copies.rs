@@ -6,7 +6,7 @@ use futures_util::future::{BoxFuture, join_all};
 use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
-use octopii_transport::{Address, NodeId};
+use octopii_transport::NodeId;
 use octopii_vfs::create_dir_all_durable;
 use serde::Serialize;
 
@@ -18,6 +18,7 @@ use crate::release::local::manifest::Depth;
 use crate::release::local::repository::{FILES, Repository, device, installed};
 use crate::release::protocol::{Read, Work};
 use crate::release::requests::Wanted;
+use crate::service::Member;
 
 /// Number of attempts to copy a version, a second apart.
 const ATTEMPTS: u32 = 5;
@@ -172,10 +173,8 @@ impl Releases {
         find(&record, version.or(versions.first().copied()))?;
         let mut findings = Vec::new();
         for version in versions {
-            let checks = view
-                .members
-                .iter()
-                .map(async |member| (member.id, self.check(&member.addr, name, version).await));
+            let checks =
+                view.members.iter().map(async |member| (member.id, self.check(member, name, version).await));
             for (node, checked) in join_all(checks).await {
                 let trouble = record.versions[&version].troubles.get(&node);
                 let error = match checked {
@@ -188,7 +187,7 @@ impl Releases {
         Ok(findings)
     }
 
-    async fn check(&self, member: &Address, name: &str, version: u64) -> Result<(), Status> {
+    async fn check(&self, member: &Member, name: &str, version: u64) -> Result<(), Status> {
         match self.client.begin_work(self.client.reach(member).await?, (name, version, Work::Verify)).await? {
             Some(call) => call.finish(None).await,
             None => Ok(()),

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::local::error::Cause;
+use crate::client::Client;
 use crate::client::failover::{MemberConnections, RetryRule};
-use crate::client::{Client, no_answer};
 use crate::release::exchange::call::{Call, OnProgress, is_transient};
 use crate::release::exchange::transfers::{Permit, Transfers, label};
 use crate::release::local::manifest::Depth;
@@ -22,7 +22,7 @@ use crate::release::local::repository::{Repository, installed, unfinished};
 use crate::release::protocol::{
     CHANGE, Demand, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE, VIEW, View, WORK, Work,
 };
-use crate::service::connect_to_member;
+use crate::service::Member;
 
 /// Longest wait of a member for a change.
 pub(crate) const READ_WAIT: Duration = Duration::from_secs(5);
@@ -159,12 +159,6 @@ impl Client {
         }
     }
 
-    /// Connects to one member, and returns the address for calls.
-    pub(crate) async fn reach(&self, member: &Address) -> Result<SocketAddr, Status> {
-        let connecting = self.executor().timeout(self.timeout, connect_to_member(&self.endpoint, member));
-        Ok(connecting.await.ok_or_else(|| no_answer(member))??.remote_addr())
-    }
-
     pub(crate) async fn begin_work(
         &self,
         member: SocketAddr,
@@ -261,7 +255,7 @@ impl Client {
     }
 
     /// Returns the members that are not among the nodes of this client, the last choice first. Without an answer, it knows none.
-    async fn other_members(&self, name: &str, held: Option<u64>) -> Vec<Address> {
+    async fn other_members(&self, name: &str, held: Option<u64>) -> Vec<Member> {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
         let View { members, stored, .. } = self.read_releases(&read).await.unwrap_or_default();
         let known = stored.records.first().zip(held).and_then(|(record, held)| record.versions.get(&held));
@@ -270,7 +264,7 @@ impl Client {
             None => members.iter().map(|member| member.id).collect(),
         };
         let members = nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
-        members.map(|member| member.addr.clone()).filter(|addr| !self.nodes.contains(addr)).collect()
+        members.filter(|member| !self.nodes.contains(&member.addr)).cloned().collect()
     }
 
     /// Names the cause if a node lacks the methods of releases.

@@ -34,6 +34,9 @@ impl Health {
     /// Fails only if no node answers.
     pub(super) async fn examine(client: &Client) -> Result<Self, Failure> {
         let mut cluster = ClusterStatus::query(client).await?;
+        if has_found_other_member(client, &cluster).await {
+            cluster = ClusterStatus::query(client).await?;
+        }
         let mut reports = cluster.reports(client).await;
         let revoked = cluster.verdict(None, &reports).revoked;
         let is_active = |(_, node): &Node<'_>| node.is_active() && !revoked.contains(&node.node_id);
@@ -89,6 +92,16 @@ impl Health {
         };
         Err(Failure::failed(format!("writes could stop without node {id}: {remedy}")))
     }
+}
+
+/// Leaves the only member that has answered, if that member is cut off and its address is that of a balancer.
+async fn has_found_other_member(client: &Client, cluster: &ClusterStatus) -> bool {
+    let [(addr, only)] = cluster.answering_at().collect::<Vec<_>>()[..] else { return false };
+    let is_own_address = only.members.iter().any(|member| member.addr == *addr);
+    if is_own_address || !client.prefer_quorum().await {
+        return false;
+    }
+    client.status_of(addr).await.is_ok_and(|now| now.node_id != only.node_id)
 }
 
 /// Outcomes of a test write through each node.

@@ -1,0 +1,68 @@
+//! `octopii send --to-all`: finds the members, and a way to each of them.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use octopii::raft::Member;
+use octopii::{Address, Client};
+
+use crate::context::Context;
+use crate::delivery::{Delivery, Route};
+use crate::exit::Failure;
+use crate::members::ClusterStatus;
+use crate::plan::{Plan, Push};
+use crate::process::signals::Stop;
+
+/// Time limit for asking nodes for the members.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Replaces the nodes in the route of the plan with the members of their cluster, and opens the route.
+pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Delivery, Failure> {
+    let Route::Peers { peers, identity, .. } = &mut plan.route else {
+        return plan.route.open(cx, Stop::listen()?).await;
+    };
+    let client = cx.client(peers, identity.as_deref(), MEMBERS_TIMEOUT)?;
+    let cluster = ClusterStatus::query(&client).await?;
+    let hidden = hidden_members(&client, &cluster).await;
+    cx.close().await;
+    if cluster.members.is_empty() {
+        let message = "the nodes that answer belong to no cluster: name the peers instead of --to-all";
+        return Err(Failure::failed(message));
+    }
+    let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();
+    *peers = members.into_iter().collect();
+    plan.check_quorum()?;
+    let mut delivery = plan.route.open(cx, Stop::listen()?).await?;
+    if let Some((via, _)) = cluster.answering_at().find(|(_, node)| node.is_active()) {
+        reach(&mut delivery, via, &hidden).await?;
+    }
+    Ok(delivery)
+}
+
+/// Returns the members that run, but have not answered the command at their own address.
+async fn hidden_members<'a>(client: &Client, cluster: &'a ClusterStatus) -> Vec<&'a Member> {
+    let has_answered = |member: &Member| cluster.answers.get(&member.addr).is_some_and(Result::is_ok);
+    let mut silent: Vec<_> = cluster.members.iter().filter(|member| !has_answered(member)).collect();
+    if !silent.is_empty() {
+        // A dead member must not delay a transfer that needs only a quorum.
+        let (verdict, _) = cluster.judge(client).await;
+        silent.retain(|member| verdict.standing.running.contains(&member.id));
+    }
+    silent
+}
+
+/// Gives the `hidden` members the addresses that lead to them through `via`.
+async fn reach(delivery: &mut Delivery, via: &Address, hidden: &[&Member]) -> Result<(), Failure> {
+    let node = &delivery.node;
+    let reaching = join_all(delivery.peers.iter_mut().map(async |(_, address)| {
+        let Some(member) = hidden.iter().find(|member| member.addr == *address) else { return };
+        match node.reach_member(via, member).await {
+            Ok(found) => *address = found.into(),
+            // The transfer tries again, and reports the member.
+            Err(e) => tracing::debug!("found no way to node {}: {e}", member.id),
+        }
+    }));
+    delivery.stop.guard("stopped before anything was sent", pin!(reaching)).await.map(drop)
+}
