@@ -2,11 +2,12 @@
 //!
 //! The functions here replace those of the C library in the whole test binary, including its dependencies:
 //! ring, `getrandom`, std's hash keys and `SystemTime` all call them. On threads outside a simulation they
-//! call the kernel.
+//! call the system.
 #![expect(unsafe_code, reason = "C symbols can only be replaced by C symbols")]
 
 use std::arch::asm;
-use std::ffi::{c_int, c_long, c_uint, c_void};
+use std::ffi::{c_char, c_int, c_long, c_uint, c_void};
+use std::sync::LazyLock;
 
 use crate::simulator::world;
 
@@ -33,7 +34,20 @@ struct Timespec {
 unsafe extern "C" {
     // Returns the location of `errno`. glibc and musl both use this name.
     fn __errno_location() -> *mut c_int;
+    fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
 }
+
+type ClockGettime = unsafe extern "C" fn(c_int, *mut Timespec) -> c_int;
+
+/// The function of the C library, unless that is linked statically. It needs no system call, which would take a third
+/// of a scenario's time.
+static LIBRARY_CLOCK: LazyLock<Option<ClockGettime>> = LazyLock::new(|| {
+    const RTLD_NEXT: *mut c_void = -1_isize as *mut c_void;
+    // SAFETY: the name ends with a zero byte. Its symbol has this signature, and a null pointer becomes `None`.
+    unsafe {
+        std::mem::transmute::<*mut c_void, Option<ClockGettime>>(dlsym(RTLD_NEXT, c"clock_gettime".as_ptr()))
+    }
+});
 
 /// `getrandom(2)`.
 ///
@@ -64,6 +78,10 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
         // SAFETY: the caller guarantees that `time` is valid for writing.
         unsafe { time.write(now) };
         return 0;
+    }
+    if let Some(library_clock) = *LIBRARY_CLOCK {
+        // SAFETY: the caller guarantees that `time` is valid for writing.
+        return unsafe { library_clock(clock, time) };
     }
     // SAFETY: the arguments are those of the system call, and the caller guarantees that `time` is valid.
     unsafe { result(raw(number::CLOCK_GETTIME, [i64::from(clock), time as i64, 0, 0, 0, 0])) as c_int }
