@@ -23,6 +23,6 @@ pub use crate::service::health::Report;
 pub mod direct {
     //! Releases without a cluster, for `octopii send --release`.
 
-    pub use crate::release::direct::{Sender, WayBack, finish_switch, serve};
+    pub use crate::release::direct::{History, Sender, WayBack, finish_switch, serve};
     pub use crate::release::local::source::UnsafeLinks;
 }

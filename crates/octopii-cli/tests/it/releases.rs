@@ -274,3 +274,20 @@ fn a_stopped_sender_cuts_no_command_in_half() {
         assert!(!home.path().join("hosts/web2/site/current").exists());
     }
 }
+
+#[test]
+fn a_host_without_a_turn_goes_back_only_if_its_command_has_failed() {
+    let home = Home::new();
+    add_hosts(&home, &["web1", "web2", "web3"]);
+    let send = |options: &[&str]| {
+        let hosts = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
+        home.run(&[&hosts[..], &["--exec-after", "! grep -q ${HOME##*/} page"], options].concat())
+    };
+    build(&home, "one");
+    succeeded(&send(&[]));
+    build(&home, "web1 web2");
+    failed(&send(&[]), 1, "2 of 3 hosts have not completed");
+    failed(&send(&["--batch", "1", "--undo-on-failure"]), 1, "1 have not gone back");
+    let pages = ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
+    assert_eq!(pages, ["one", "one", "web1 web2"]);
+}

@@ -31,7 +31,7 @@ use crate::release::local::source::{Selection, UnsafeLinks};
 const LOOK: &str = "release.look";
 /// A version, its content, and whether to switch to it instead of receiving it → steps.
 const WORK: &str = "release.work";
-/// Nothing → up to two [`WayBack`]s, the latest first.
+/// Nothing → [`History`].
 const WAYS_BACK: &str = "release.ways_back";
 
 /// The name of every release without a cluster. No release of a cluster can have it.
@@ -45,6 +45,15 @@ struct Found {
     highest: u64,
     /// An intact version with the content.
     equal: Option<u64>,
+}
+
+/// The versions that a host has run.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct History {
+    /// The version of its link, whether or not its command has succeeded.
+    pub linked: Option<u64>,
+    /// Its last good version and the one before it, as far as it has them.
+    pub ways_back: Vec<WayBack>,
 }
 
 /// A version of a host for which its command has succeeded.
@@ -181,7 +190,7 @@ impl Host {
         Ok(())
     }
 
-    async fn ways_back(self: Arc<Self>, context: Context) -> Result<Vec<WayBack>, Status> {
+    async fn ways_back(self: Arc<Self>, context: Context) -> Result<History, Status> {
         let (transfers, site) = self.open(&context).await?;
         let find = |site: &Site| {
             let describe = |version| {
@@ -189,7 +198,8 @@ impl Host {
                 Some(WayBack { version, content: summarize(&manifest).ok()? })
             };
             let latest = site.last_good().or_else(|| site.current());
-            latest.into_iter().chain(site.good_before()).map_while(describe).collect()
+            let ways_back = latest.into_iter().chain(site.good_before()).map_while(describe).collect();
+            History { linked: site.current(), ways_back }
         };
         Ok(transfers.blocking(site, find).await)
     }
@@ -290,8 +300,8 @@ impl Sender {
         self.switch_to(host, version, self.upload.content).await
     }
 
-    /// Returns the last good version of a host and the one before it, as far as it has them.
-    pub async fn ways_back(&self, host: SocketAddr) -> Result<Vec<WayBack>, Status> {
+    /// Returns where a host is, and where it can return to.
+    pub async fn ways_back(&self, host: SocketAddr) -> Result<History, Status> {
         self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error.code {
             Code::Unimplemented => {
                 Status::new(error.code, "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade it")

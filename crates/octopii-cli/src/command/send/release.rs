@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use octopii::Status;
-use octopii::internal::direct::{Sender, WayBack};
+use octopii::internal::direct::{History, Sender, WayBack};
 use serde_json::json;
 
 use crate::delivery::Delivery;
@@ -27,7 +27,7 @@ struct Host {
     version: u64,
     sent_bytes: u64,
     /// Known only with `--undo-on-failure`.
-    ways_back: Vec<WayBack>,
+    history: History,
 }
 
 /// The second half of the command.
@@ -86,20 +86,25 @@ async fn prepare(
     let describe = async |peer: &(String, SocketAddr), upload: Result<(u64, u64), Status>| {
         let (label, addr) = peer.clone();
         let (version, sent_bytes) = upload?;
-        let ways_back = if needs_way_back { sender.ways_back(addr).await? } else { Vec::new() };
-        Ok(Host { label, addr, version, sent_bytes, ways_back })
+        let history = if needs_way_back { sender.ways_back(addr).await? } else { History::default() };
+        Ok(Host { label, addr, version, sent_bytes, history })
     };
     join_all(peers.iter().zip(uploads).map(|(peer, upload)| describe(peer, upload))).await
 }
 
 impl Host {
     fn has_switched_before(&self) -> bool {
-        self.ways_back.first().is_some_and(|way| way.version == self.version)
+        self.history.linked == Some(self.version)
+    }
+
+    /// Returns whether an earlier command has left the host at the new version, with a failed `--exec-after`.
+    fn is_stranded(&self) -> bool {
+        self.has_switched_before() && self.own_way_back().is_some()
     }
 
     /// Returns the last good version before this command, if that is another one than the new version.
     fn own_way_back(&self) -> Option<WayBack> {
-        self.ways_back.first().copied().filter(|way| way.version != self.version)
+        self.history.ways_back.first().copied().filter(|way| way.version != self.version)
     }
 
     /// A host that an earlier command has switched goes back only together with another one of `all`. It can have run the version
@@ -108,9 +113,13 @@ impl Host {
         let is_shared = |way: &&WayBack| {
             all.iter().copied().filter_map(Self::own_way_back).any(|it| it.has_content_of(way))
         };
-        match self.own_way_back().or_else(|| self.ways_back.iter().skip(1).find(is_shared).copied()) {
+        // After a take-back, the version before the last good one is the withdrawn one.
+        let mut older = self.history.ways_back.iter().filter(|way| way.version < self.version);
+        match self.own_way_back().or_else(|| older.find(is_shared).copied()) {
             Some(way) => Ok(way),
-            None if self.ways_back.is_empty() => Err("it has no earlier version to go back to".to_owned()),
+            None if self.history.ways_back.is_empty() => {
+                Err("it has no earlier version to go back to".to_owned())
+            }
             None => Err("it stays, because it had this version before the command".to_owned()),
         }
     }
@@ -129,19 +138,20 @@ impl Switch<'_> {
             begun += batch.len();
             failed = self.switch(batch).await?;
         }
-        // An earlier command can have switched a host that this one has not reached.
+        let goes_back = failed > 0 && options.undoes_on_failure && !self.is_stopped;
         let (reached, rest) = hosts.split_at(begun);
-        let (ahead, waiting): (Vec<_>, Vec<_>) = rest.iter().partition(|host| host.has_switched_before());
-        let switched: Vec<_> = reached.iter().chain(ahead).collect();
+        let (stranded, waiting): (Vec<_>, Vec<_>) =
+            rest.iter().partition(|host| goes_back && host.is_stranded());
         for host in &waiting {
-            let object = json!({ "peer": host.label, "success": false, "error": "its turn has not come" });
-            self.delivery
-                .output
-                .quiet(false)
-                .result(format_args!("{}  has not switched", host.label), &object);
+            print_waiting(self.delivery.output, host);
         }
-        if failed > 0 && options.undoes_on_failure && !self.is_stopped {
-            let result = self.take_back(&switched).await?;
+        if goes_back {
+            let switched: Vec<_> = reached.iter().chain(stranded).collect();
+            let stuck = self.take_back(&switched).await?;
+            let result = match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
+                0 => "all have their earlier version".to_owned(),
+                staying => format!("{staying} have not gone back: send a good build"),
+            };
             return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
         }
         match (failed, waiting.len()) {
@@ -172,8 +182,8 @@ impl Switch<'_> {
         Ok(results.iter().filter(|result| result.is_err()).count())
     }
 
-    /// Returns all these hosts to their last good versions at once, and describes the result.
-    async fn take_back(&mut self, hosts: &[&Host]) -> Result<String, Failure> {
+    /// Returns all these hosts to their last good versions at once, and counts those that have not gone back.
+    async fn take_back(&mut self, hosts: &[&Host]) -> Result<usize, Failure> {
         let sender = self.sender;
         let go_back = async |host: &&Host| {
             let way = host.way_back(hosts)?;
@@ -197,10 +207,7 @@ impl Switch<'_> {
                 Err(error) => print_failure(output, label, error),
             }
         }
-        Ok(match results.iter().filter(|result| result.is_err()).count() {
-            0 => "all have their earlier version".to_owned(),
-            stuck => format!("{stuck} have not gone back: send a good build"),
-        })
+        Ok(results.iter().filter(|result| result.is_err()).count())
     }
 
     /// Waits for commands on the hosts. Only a second signal ends that, because half a restart is worse than a whole one.
@@ -227,6 +234,16 @@ fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: boo
     });
     let size = format!("{}, {}", counted(files, "file"), bytes(size));
     output.result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
+}
+
+fn print_waiting(output: Output, host: &Host) {
+    let state = if host.has_switched_before() {
+        "keeps this version from an earlier command"
+    } else {
+        "has not switched"
+    };
+    let object = json!({ "peer": host.label, "success": false, "error": "its turn has not come" });
+    output.quiet(false).result(format_args!("{}  {state}", host.label), &object);
 }
 
 fn print_failure(output: Output, label: &str, error: &str) {

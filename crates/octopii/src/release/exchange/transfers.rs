@@ -39,6 +39,8 @@ pub(crate) struct Transfers {
     min_free_space: u64,
     /// Locked while this process, as a host of `send --release`, switches and runs its command.
     pub(crate) switching: Arc<tokio::sync::Mutex<()>>,
+    /// Locked while an upload gets its times, so that a rival upload sees them.
+    pub(super) sealing: Arc<Mutex<()>>,
     policy: Policy,
 }
 
@@ -118,6 +120,7 @@ impl Transfers {
             vfs: Arc::clone(vfs),
             min_free_space,
             switching: Arc::default(),
+            sealing: Arc::default(),
             policy,
         }
     }

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -16,6 +17,9 @@ use super::transfers::{Permit, Transfers, outcome, plan_for};
 use crate::release::local::error::DiskError;
 use crate::release::local::repository::{FILES, Repository, unfinished};
 use crate::release::local::source::Selection;
+
+/// Longest wait for an earlier upload. The publisher gives up after 30 s without an answer.
+const EARLIER_UPLOAD: Duration = Duration::from_secs(20);
 
 /// A source with the content that it has had.
 pub(crate) struct Upload {
@@ -62,6 +66,15 @@ impl Upload {
 }
 
 impl Transfers {
+    /// Waits for the end of an earlier upload of `content`. A killed publisher holds its copy until its connection times out. If
+    /// this member refused the repeated command, that would begin anew at another member.
+    pub(crate) async fn wait_for_earlier_upload(&self, repository: &Repository, content: &Content) {
+        let root = unfinished(content, true).join(FILES);
+        let locking = self.blocking_locked(repository, &root, |_| Ok(()));
+        // There may be no earlier copy. The transfer reports every other error.
+        drop(self.service.executor().timeout(EARLIER_UPLOAD, locking).await);
+    }
+
     /// Permits the upload of a version by the node `from`. The result waits for it, and installs it.
     pub(crate) async fn receive_upload(
         &self,
@@ -88,9 +101,12 @@ impl Transfers {
         Ok(Box::pin(async move {
             expectation.ended().await?;
             let repository = repository.knowing(expectation.close());
-            transfers
-                .blocking_locked(&repository, &root, move |repository| repository.seal(version, &content))
-                .await
+            let sealing = Arc::clone(&transfers.sealing);
+            let seal = move |repository: &Repository| {
+                let _alone = sealing.lock();
+                repository.seal(version, &content)
+            };
+            transfers.blocking_locked(&repository, &root, seal).await
         }))
     }
 }

@@ -36,6 +36,8 @@ impl Orders {
         match self.ledger.rollout.as_ref().filter(|rollout| rollout.version == version) {
             Some(rollout) if rollout.is_open() => self.has_turn,
             Some(_) => self.record.head == Some(version),
+            // The command of a withdrawn version can hang, and would hold up the rollout of its fix.
+            None if self.rollout().is_some() => [self.record.head, self.ledger.good].contains(&Some(version)),
             None => true,
         }
     }
@@ -68,5 +70,27 @@ impl Orders {
             || self.rolled_out() != earlier.rolled_out();
         let is_urgent = target.or(self.rolled_out()) == Some(version);
         !self.record.versions.contains_key(&version) || (has_new_target && !is_urgent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn withdrawn_version_gets_no_command_during_the_rollout_of_its_fix() {
+        let mut orders = Orders::default();
+        orders.record.head = Some(1);
+        orders.ledger.rollout = Some(Rollout {
+            id: 3,
+            version: 3,
+            places: 1,
+            undoes_on_failure: false,
+            state: RolloutState::Running,
+            turns: [].into(),
+            reason: None,
+            ended: 0,
+        });
+        assert_eq!([1, 2, 3].map(|version| orders.permits_command(version)), [true, false, false]);
     }
 }

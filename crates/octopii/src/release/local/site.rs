@@ -25,6 +25,8 @@ const STATE: &str = "state";
 const GOOD: &str = "good";
 /// Empty file which says that a full disk has kept changes out of the state.
 const UNSAVED: &str = ".octopii-unsaved";
+/// Empty file which says that one of these changes has made the check due.
+const UNCHECKED: &str = ".octopii-unchecked";
 const CURRENT: &str = "current";
 const NEXT: &str = ".octopii-current";
 
@@ -133,9 +135,8 @@ impl Site {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let mut names = repository.dir.list(Path::new("")).map_err(failed(path))?;
                 let is_own = |name: &str| match name.trim_end_matches(".tmp") {
-                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE | UNSAVED => {
-                        is_reopened
-                    }
+                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE | UNSAVED
+                    | UNCHECKED => is_reopened,
                     own => own == MARKER || name == "lost+found",
                 };
                 if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
@@ -153,6 +154,8 @@ impl Site {
         let is_unsaved = repository.dir.attributes(Path::new(UNSAVED)).is_ok();
         if is_unsaved {
             good = state.announced.take().or(good);
+        }
+        if is_unsaved && repository.dir.attributes(Path::new(UNCHECKED)).is_ok() {
             state.unchecked =
                 repository.dir.read_link(Path::new(CURRENT)).ok().and_then(|to| version_in(to.as_ref()));
         }
@@ -173,7 +176,7 @@ impl Site {
     }
 
     /// Changes the state durably. On a full disk, only this process knows the change until a later call can store it. After a
-    /// crash, both hooks are then due again.
+    /// crash, the command after the switch is then due again, and so is a check that was due.
     pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), DiskError> {
         let mut stored = self.updating.lock();
         let before = self.state();
@@ -198,8 +201,9 @@ impl Site {
             Err(_) => Stored::Behind,
         };
         let is_unsaved = now == Stored::Unsaved;
-        if is_unsaved != (*stored == Stored::Unsaved) {
-            self.mark_unsaved(is_unsaved).map_err(failed(&self.repository.path.join(UNSAVED)))?;
+        if is_unsaved != (*stored == Stored::Unsaved) || is_unsaved && state.unchecked != before.unchecked {
+            self.mark(UNCHECKED, is_unsaved && state.unchecked.is_some())?;
+            self.mark(UNSAVED, is_unsaved)?;
         }
         *stored = now;
         *self.good.lock() = good;
@@ -208,14 +212,14 @@ impl Site {
     }
 
     /// An empty file needs no more space than the link.
-    fn mark_unsaved(&self, is_unsaved: bool) -> io::Result<()> {
+    fn mark(&self, name: &str, is_set: bool) -> Result<(), DiskError> {
         let dir = &self.repository.dir;
-        let mark = Path::new(UNSAVED);
-        match is_unsaved {
-            true => unless(io::ErrorKind::AlreadyExists, dir.open(mark, OpenMode::CreateNew).map(drop))?,
-            false => unless(io::ErrorKind::NotFound, dir.remove_file(mark))?,
-        }
-        dir.sync_dir(Path::new(""))
+        let mark = Path::new(name);
+        let changed = match is_set {
+            true => unless(io::ErrorKind::AlreadyExists, dir.open(mark, OpenMode::CreateNew).map(drop)),
+            false => unless(io::ErrorKind::NotFound, dir.remove_file(mark)),
+        };
+        changed.and_then(|()| dir.sync_dir(Path::new(""))).map_err(failed(&self.repository.path.join(mark)))
     }
 
     /// Returns the latest version for which the command after the switch has succeeded. A service can still run in it. Does not
@@ -427,6 +431,11 @@ mod tests {
         // The service runs version 2, although the stored state still names version 1.
         let site = open();
         assert_eq!((site.current(), site.state().announced), (Some(1), None));
+        assert_eq!(site.state().unchecked, None, "the command must not wait for the cluster and a check");
+        site.update(|state| state.unchecked = Some(1)).unwrap();
+        drop(site);
+        let site = open();
+        assert_eq!(site.state().unchecked, Some(1));
 
         site.update(|state| state.announced = Some(1)).unwrap();
         disk.0.store(false, std::sync::atomic::Ordering::Relaxed);

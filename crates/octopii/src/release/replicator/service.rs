@@ -118,6 +118,11 @@ impl Replicator {
         match work {
             Work::Upload if known.is_committed || !known.holders.is_empty() => Ok(done()),
             Work::Upload => {
+                let earlier = {
+                    let _opening = self.repositories.read().await;
+                    self.repository(&name).await?
+                };
+                self.transfers.wait_for_earlier_upload(&earlier, &known.content).await;
                 let opening = self.repositories.read().await;
                 let repository = self.repository(&name).await?;
                 // The publisher can have left between the end of an upload and its record.

@@ -176,3 +176,29 @@ fn follower_with_a_limit_fits_a_disk_for_two_versions() {
         world.beside(follow, publishing).await;
     });
 }
+
+#[test]
+fn repeated_upload_waits_for_the_copy_of_its_killed_publisher() {
+    run(3, async |world| {
+        write_files(world, "build", 0..1);
+        // This client always begins with the first member, and knows the others only from the cluster.
+        let publisher = world.nodes[0].releases();
+        let put = || publisher.put("site", world.path("build"));
+        let incoming = world.configs[0].data_dir.join("releases/site/incoming");
+        let copy = || {
+            std::fs::File::open(std::fs::read_dir(&incoming).ok()?.next()?.ok()?.path().join("files")).ok()
+        };
+        tokio::select! {
+            ended = put().plan(&super::slowly(10_000)).into_future() => panic!("{ended:?}"),
+            () = until("the upload", || copy().is_some()) => {}
+        }
+        // The transfer of a killed publisher holds this lock until its connection times out.
+        let held = copy().unwrap();
+        until("the lock", || held.try_lock().is_ok()).await;
+        let mut repeated = Box::pin(put().into_future());
+        let early = tokio::time::timeout(Duration::from_secs(3), &mut repeated).await;
+        assert!(early.is_err(), "another member has received everything again");
+        held.unlock().unwrap();
+        repeated.await.unwrap();
+    });
+}
