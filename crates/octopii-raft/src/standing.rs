@@ -33,6 +33,8 @@ pub struct Standing {
     pub unchecked: BTreeSet<NodeId>,
     /// Broken links between running members.
     pub cuts: BTreeSet<Cut>,
+    /// Whether no leader has said which members are behind, as during an election.
+    pub is_lag_unknown: bool,
 }
 
 impl Standing {
@@ -63,6 +65,9 @@ impl Standing {
 
     /// Returns the voters that would store the next entry at once.
     fn sound_voters(&self) -> BTreeSet<NodeId> {
+        if self.is_lag_unknown {
+            return BTreeSet::new();
+        }
         let mut voters = self.running_voters();
         for ailing in [&self.behind, &self.full, &self.damaged, &self.unchecked] {
             voters.retain(|id| !ailing.contains(id));

@@ -52,6 +52,8 @@ pub(crate) struct State {
     pub(crate) latest: Mutex<PeerCertificate>,
     /// The latest identity that this node has shown, in the handshake or after a renewal.
     pub(crate) shown: Mutex<Arc<Identity>>,
+    /// The latest proof of the peer, if it was not valid when it arrived.
+    pub(crate) refused_proof: Mutex<Option<Bytes>>,
     /// Whether this node dialled the connection.
     pub(crate) dialled: bool,
     pub(crate) opened: Instant,
@@ -132,6 +134,7 @@ impl Connection {
             rights: peer.rights().clone(),
             latest: Mutex::new(peer),
             shown: Mutex::new(Arc::clone(&own)),
+            refused_proof: Mutex::default(),
             dialled,
             opened: now,
             activity: Arc::default(),
@@ -425,7 +428,8 @@ impl Connection {
     }
 
     /// Closes the connection after `quiet` without open streams. Never interrupts an open stream.
-    pub(crate) async fn close_when_unused(self, quiet: Duration, reason: &'static [u8]) {
+    #[doc(hidden)]
+    pub async fn close_when_unused(self, quiet: Duration, reason: &'static [u8]) {
         let both = [&self, self.carrying(StreamKind::Raft)].map(|it| &it.state.activity);
         loop {
             let before = both.map(|activity| (activity.total(), 0));

@@ -119,8 +119,8 @@ pub struct Client {
     answered: Arc<Mutex<Option<Address>>>,
     /// Nodes that have broken off a list or a backup, with the time until which the next ones ask them last.
     avoided: Arc<Mutex<Vec<(Address, Instant)>>>,
-    /// Time before which the client does not look for another node behind its only address.
-    next_search: Arc<Mutex<Option<Instant>>>,
+    /// Time before which the client does not look for another node behind its only address. A search holds the lock.
+    next_search: Arc<tokio::sync::Mutex<Option<Instant>>>,
     belonging: Arc<Mutex<belonging::Belonging>>,
     proposer: Arc<Proposer>,
     position: Arc<Mutex<Option<commands::Position>>>,

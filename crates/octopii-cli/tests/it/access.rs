@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
 use crate::joining::Cluster;
-use crate::{failed, free_addresses, stderr, succeeded};
+use crate::{Running, failed, free_addresses, stderr, succeeded};
 
 /// Starts a `kv lock` whose command ends with its standard input, and waits until it has the lock.
 fn hold(cluster: &Cluster, name: &str, identity: &str) -> Child {
@@ -51,6 +51,24 @@ fn holder_keeps_its_lock_only_with_a_renewed_certificate() {
     let ended = renewed.wait_with_output().unwrap();
     succeeded(&ended);
     assert_eq!(stderr(&ended), "");
+}
+
+#[test]
+fn watch_goes_on_with_a_renewed_certificate() {
+    let cluster = Cluster::new();
+    let path = |name| cluster.home.path().join(name);
+    let put = |value| succeeded(&cluster.operator(&["kv", "put", "key", value]));
+    put("before");
+    cluster.issue("101", "next.pem", &["--certificate-ttl", "1h"]);
+    cluster.issue("101", "app.pem", &["--certificate-ttl", "8s"]);
+    let watch = ["kv", "watch", "key", "--from", "1", "--node", &cluster.first, "--identity", "app.pem"];
+    let mut watcher = Running::spawn(&mut cluster.home.command(&watch));
+    assert_eq!(watcher.line()["value"], "before");
+    std::fs::rename(path("next.pem"), path("app.pem")).unwrap();
+    // A connection ends within 2 s after its certificate.
+    std::thread::sleep(std::time::Duration::from_secs(10));
+    put("after");
+    assert_eq!(watcher.line()["value"], "after");
 }
 
 #[test]

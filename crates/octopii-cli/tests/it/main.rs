@@ -196,3 +196,9 @@ fn failed(output: &Output, code: i32, expected: &str) {
     assert_eq!(lines.next(), None, "more than one line: {all}");
     assert!(!all.contains("panicked"), "{all}");
 }
+
+/// Repeats a `status` until it counts a spare voter, and returns its output. On a busy machine, a member can miss a probe.
+fn with_spare_voter(status: impl Fn() -> Output) -> String {
+    let mut shown = (0..30).map(|_| succeeded(&status()));
+    shown.find(|shown| shown.contains("may still fail: 1")).expect("a healthy cluster has a spare voter")
+}

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::balancer::Balancer;
 use crate::joining::Cluster;
-use crate::succeeded;
+use crate::{free_addresses, succeeded};
 
 fn through(cluster: &Cluster, addr: &str, args: &[&str]) -> String {
     succeeded(&cluster.home.run(&[args, &["--node", addr, "--identity", "octopii-operator.pem"]].concat()))
@@ -33,7 +33,8 @@ fn node_joins_through_a_balancer_with_its_own_port() {
     let cluster = Cluster::new();
     let (_second, second) = cluster.join(2, &cluster.first);
     let runtime = OctopiiRuntime::new(1);
-    let balancer = balance(&runtime, &[&second, &second, &second, &cluster.first]);
+    let dead = free_addresses(1)[0].to_string();
+    let balancer = balance(&runtime, &[&dead, &second, &dead, &second, &cluster.first]);
     let (_third, third) = cluster.join(3, &balancer.addr.to_string());
     assert!(through(&cluster, &cluster.first, &["cluster", "status"]).contains(&third));
 }

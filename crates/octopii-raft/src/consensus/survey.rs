@@ -1,7 +1,7 @@
 //! Asks the members what they see of each other.
 //!
 //! Followers do not talk to each other while a leader lives, so only a probe shows whether they could elect the next one.
-//! A survey runs only on request, and leaves no task behind.
+//! A survey runs only on request, and its connections end soon after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +29,9 @@ use crate::standing::{Cut, Standing};
 
 /// Pause before a probe is repeated. The first one can fail on a connection from before a restart.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// Time without a call after which a connection ends that only a probe has needed. Its timers would wake an idle node.
+const QUIET: Duration = Duration::from_secs(5);
 
 /// What the members have told one of them. Nodes exchange it in bincode, so further fields need a new method.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +159,8 @@ fn summarize(voters: Vec<BTreeSet<NodeId>>, answers: &BTreeMap<NodeId, Answer>, 
             }
         }
     }
+    let may_have_older_leader = answers.values().any(|answer| matches!(answer, Answer::OlderRelease));
+    standing.is_lag_unknown = leaders.is_empty() && !may_have_older_leader;
     // A deposed leader may not know it yet.
     if let Some(replication) = leaders.into_iter().max_by_key(|replication| replication.term) {
         standing.behind.extend(&replication.behind);
@@ -218,6 +223,16 @@ async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> 
 
 /// Returns the answer of a member whose consensus runs with its data. `None` if there is none within the time limit.
 async fn probe(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
+    let endpoint = &network.endpoint;
+    let was_connected = endpoint.cached_connection(&member.addr).is_some();
+    let contact = call_until_answered(network, id, member).await;
+    if !was_connected && let Some(connection) = endpoint.cached_connection(&member.addr) {
+        endpoint.executor().spawn(connection.close_when_unused(QUIET, b"unused"));
+    }
+    contact
+}
+
+async fn call_until_answered(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
     let end = Instant::now() + time_limit(network);
     loop {
         match call(network, id, member, end.saturating_duration_since(Instant::now())).await {
@@ -272,6 +287,13 @@ mod tests {
         let beside_older = |applied| standing([seeing(applied), Answer::OlderRelease, Answer::OlderRelease]);
         assert_eq!(beside_older([Some(500); 3]).may_fail(), Some(1));
         assert_eq!(beside_older([Some(500), Some(450), Some(20)]).behind, [3].into());
+    }
+
+    #[test]
+    fn nobody_is_spare_without_the_view_of_a_leader() {
+        let electing = standing([(); 3].map(|()| seeing([Some(500); 3])));
+        assert_eq!(electing.may_fail(), Some(0));
+        assert!(!electing.may_stop(2));
     }
 
     #[test]

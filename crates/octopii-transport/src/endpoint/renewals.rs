@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
@@ -34,6 +35,11 @@ pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
     if is_in_grace || !latest.lock().is_due(&credentials.identity) {
         return;
     }
+    // A proof can arrive before its certificate begins by this clock, or before this node trusts its authority.
+    let refused = connection.state().refused_proof.lock().take();
+    if refused.is_some_and(|proof| accept(shared, connection, proof)) {
+        shared.executor.spawn(dial_again(Arc::clone(shared), connection.clone()));
+    }
     let verified = latest.lock().verify(&credentials.identity);
     if let Err(withdrawal) = verified {
         tracing::info!(peer = connection.peer().node_id, "closed a connection: {withdrawal}");
@@ -47,7 +53,7 @@ pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
 pub(super) fn announce(shared: &Arc<Shared>, connection: &Connection) {
     let current = Arc::clone(&shared.credentials().identity);
     let shown = std::mem::replace(&mut *connection.state().shown.lock(), Arc::clone(&current));
-    if Arc::ptr_eq(&shown, &current) || shown.hash() == current.hash() {
+    if Arc::ptr_eq(&shown, &current) || shown.chain() == current.chain() {
         return;
     }
     let executor = shared.executor.clone();
@@ -90,10 +96,7 @@ pub(super) async fn receive(
 ) {
     let reading = timeout(shared.options.limits.handshake_timeout, recv.read_frame(MAX_PROOF));
     let Ok(Ok(Some(proof))) = reading.await else { return };
-    let Some(binding) = binding(&from) else { return };
-    let own = Arc::clone(&shared.credentials().identity);
-    let successor = from.state().latest.lock().successor(&proof, &binding, &own);
-    let is_renewed = successor.is_some_and(|next| shared.connections.renew(&from, next));
+    let is_renewed = accept(&shared, &from, proof);
     tracing::debug!(peer = from.peer().node_id, is_renewed, "received the proof of a new certificate");
     // An error means that the peer has stopped reading.
     let _ = send.finish();
@@ -101,6 +104,16 @@ pub(super) async fn receive(
     if is_renewed {
         dial_again(shared, from).await;
     }
+}
+
+/// Makes the certificate in `proof` the latest one of the connection, and returns whether it is valid for that.
+fn accept(shared: &Shared, connection: &Connection, proof: Bytes) -> bool {
+    let Some(binding) = binding(connection) else { return false };
+    let own = Arc::clone(&shared.credentials().identity);
+    let successor = connection.state().latest.lock().successor(&proof, &binding, &own);
+    let is_renewed = successor.is_some_and(|next| shared.connections.renew(connection, next));
+    *connection.state().refused_proof.lock() = (!is_renewed).then_some(proof);
+    is_renewed
 }
 
 /// Replaces a connection that this node has dialled. The pool closes the old one after its last stream. Boxed, because

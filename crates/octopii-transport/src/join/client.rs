@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -163,23 +164,32 @@ async fn join_on(
     Err(last)
 }
 
-/// Repeats a request that a node without the authority has refused, until `end`. Each request comes from a new port, so a
-/// balancer can lead it to another node.
+/// Repeats a request that a node without the authority has refused, or that gets no answer, until `end`. Each request
+/// comes from a new port, so a balancer can lead it to another node. All have the same key, and so get the same certificate.
 async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
     request: impl Fn() -> F,
     address: &str,
     end: Instant,
 ) -> Result<IssuedCertificate, JoinError> {
     let mut last = JoinError::Unreachable(address.to_owned());
-    for _ in 0..BALANCED_TRIES {
-        match timeout_at(end, request()).await {
-            Ok(Err(closed @ JoinError::Closed(_))) => last = closed,
-            Ok(answer) => return answer,
-            Err(_) => break,
+    let mut requests = FuturesUnordered::new();
+    let mut tries = 0..BALANCED_TRIES;
+    while Instant::now() < end {
+        requests.extend(tries.next().map(|_| request()));
+        match timeout_at(end.min(Instant::now() + ASK_AGAIN), requests.next()).await {
+            Ok(Some(Err(closed @ JoinError::Closed(_)))) => last = closed,
+            // A balancer has led this request to a dead node, but another one can reach the issuing node.
+            Ok(Some(Err(JoinError::Unreachable(_)))) if matches!(last, JoinError::Closed(_)) => {}
+            Ok(Some(answer)) => return answer,
+            Ok(None) => break,
+            Err(_) => {}
         }
     }
     Err(last)
 }
+
+/// Time without an answer after which a further request begins. The earlier ones go on.
+const ASK_AGAIN: Duration = Duration::from_secs(2);
 
 /// Requests to one address in one round. In both rounds, a random choice among five nodes misses the issuing one in
 /// fewer than one of a million joins.

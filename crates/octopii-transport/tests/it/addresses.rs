@@ -16,10 +16,14 @@ use crate::tcp::{echoes, listening};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Its connections do not time out within a test.
-fn client(authority: &ClusterAuthority, role: PeerRole) -> Endpoint {
+fn with_one_port(authority: &ClusterAuthority, role: PeerRole) -> Endpoint {
     let options = EndpointOptions { idle_timeout: 2 * PATIENCE, ..EndpointOptions::default() };
     let identity = authority.issue_as(100, role).unwrap();
-    let client = Endpoint::bind(&Executor::new(Handle::current()), &identity, options).unwrap();
+    Endpoint::bind(&Executor::new(Handle::current()), &identity, options).unwrap()
+}
+
+fn client(authority: &ClusterAuthority, role: PeerRole) -> Endpoint {
+    let client = with_one_port(authority, role);
     client.allow_temporary_ports();
     client
 }
@@ -33,8 +37,10 @@ async fn client_leaves_a_silent_node_behind_a_balancer() {
     let authority = ClusterAuthority::generate().unwrap();
     let nodes = members(&authority);
     let balancer = Balancer::start(nodes.iter().map(Endpoint::local_addr).collect()).await;
-    let client = client(&authority, PeerRole::Client);
+    // After a slow handshake, a second port would lead to the second node.
+    let client = with_one_port(&authority, PeerRole::Client);
     let first = client.connect(balancer.addr).await.unwrap();
+    client.allow_temporary_ports();
     assert_eq!(first.peer().node_id, 1);
     balancer.silence_first();
     timeout(PATIENCE, first.closed()).await.unwrap();
@@ -122,12 +128,15 @@ async fn source_port_of_tcp_is_no_address_to_dial() {
 async fn refusal_over_udp_does_not_end_the_dial_over_tcp() {
     let authority = ClusterAuthority::generate().unwrap();
     let node = listening(&authority, 1, Limits::default());
-    let stranger = endpoint(&ClusterAuthority::generate().unwrap(), 1);
+    // Another test can have the same port number for TCP.
+    let forwarded_port = tokio::net::TcpSocket::new_v4().unwrap();
+    let mut strangers = (0..100).map(|_| endpoint(&ClusterAuthority::generate().unwrap(), 1));
+    let stranger = strangers.find(|it| forwarded_port.bind(it.local_addr()).is_ok()).unwrap();
     let addr = stranger.local_addr();
     let client = client(&authority, PeerRole::Client);
     assert!(matches!(client.reconnect(addr).await, Err(ConnectError::NotTrusted { .. })));
 
-    let forwarded_port = tokio::net::TcpListener::bind(addr).await.unwrap();
+    let forwarded_port = forwarded_port.listen(8).unwrap();
     let to = node.local_addr();
     tokio::spawn(async move {
         while let Ok((mut near, _)) = forwarded_port.accept().await {
@@ -143,8 +152,7 @@ async fn member_out_of_reach_is_dialled_through_another_one_again_and_again() {
     let authority = ClusterAuthority::generate().unwrap();
     let [first, second] = members(&authority);
     let via = first.local_addr().into();
-    let identity = authority.issue_as(100, PeerRole::Operator).unwrap();
-    let operator = crate::external::bind(&identity);
+    let operator = with_one_port(&authority, PeerRole::Operator);
     operator.set_transport(Transport::Udp);
     operator.block(second.local_addr());
     let forwarded = operator.connect_either_way(&via, 2, &second.local_addr().into()).await.unwrap();

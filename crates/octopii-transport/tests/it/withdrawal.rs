@@ -145,3 +145,22 @@ async fn revocation_of_the_renewed_certificate_ends_the_older_connection() {
     node.revoke(&authority.revoke(RevocationSubject::Certificate(renewed.hash()), 1).unwrap()).await.unwrap();
     ends(&old).await;
 }
+
+#[tokio::test]
+async fn early_proof_counts_when_its_authority_is_trusted() {
+    let old = ClusterAuthority::generate().unwrap();
+    let new = old.successor().unwrap();
+    let node = bind(&old.issue(1).unwrap());
+    echo(node.acceptor(StreamKind::Rpc).unwrap());
+    let identity = old.issue(2).unwrap().trusting(&new).unwrap();
+    let (peer, thief) = (bind(&identity), bind(&identity));
+    let stolen = thief.connect(node.local_addr()).await.unwrap();
+    let connection = peer.connect(node.local_addr()).await.unwrap();
+    let _call = connection.open(StreamKind::Rpc).await.unwrap();
+    peer.set_identity(&new.issue(2).unwrap()).unwrap();
+    sleep(Duration::from_millis(500)).await;
+    node.set_identity(&new.without_predecessors().issue(1).unwrap()).unwrap();
+    ends(&stolen).await;
+    sleep(Duration::from_secs(2)).await;
+    assert!(echoes(&connection, StreamKind::Rpc, 10).await);
+}

@@ -185,11 +185,19 @@ impl Client {
 
     /// Returns whether the address of `asked` now leads to another node, as that of a balancer can.
     async fn find_other(&self, asked: &Connection) -> bool {
-        if self.next_search.lock().is_some_and(|at| self.executor().now() < at) {
+        // All slow requests share one search, because each dial takes a socket and a handshake.
+        let mut next_search = self.next_search.lock().await;
+        let current = self.endpoint.cached_connection(&asked.remote_addr().into());
+        if current.is_some_and(|current| current.instance() != asked.instance()) {
+            return true;
+        }
+        if next_search.is_some_and(|at| self.executor().now() < at) {
             return false;
         }
+        // This pause remains if the request ends during the search.
+        *next_search = Some(self.executor().deadline(SEARCH));
         let is_found = self.executor().timeout(SEARCH, self.endpoint.find_other(asked)).await == Some(true);
-        *self.next_search.lock() = (!is_found).then(|| self.executor().deadline(SEARCH));
+        *next_search = (!is_found).then(|| self.executor().deadline(SEARCH));
         is_found
     }
 
@@ -432,6 +440,28 @@ mod tests {
 
     use super::*;
     use crate::service::streams::{LIST, Part};
+
+    #[tokio::test]
+    async fn slow_requests_share_one_search() {
+        let authority = ClusterAuthority::generate().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let bind = |id| {
+            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default()).unwrap()
+        };
+        let node = bind(1);
+        let own = bind(2);
+        own.allow_temporary_ports();
+        let asked = own.connect(node.local_addr()).await.unwrap();
+        let client =
+            Client::on_endpoint(own, vec![node.local_addr().into()], SEARCH, &crate::Settings::default());
+        let mut ports = std::collections::BTreeSet::new();
+        let mut searching = futures_util::future::join_all((0..50).map(|_| client.find_other(&asked)));
+        while futures_util::FutureExt::now_or_never(&mut searching).is_none() {
+            ports.extend(node.connections().iter().map(|peer| peer.remote));
+            tokio::task::yield_now().await;
+        }
+        assert!(ports.len() < 20, "{ports:?}");
+    }
 
     #[tokio::test]
     async fn list_opens_again_when_tcp_replaces_its_connection() {

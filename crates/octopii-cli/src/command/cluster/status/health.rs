@@ -9,7 +9,7 @@ use octopii::internal::{Report, Verdict};
 use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, Client, NodeId, Status};
 
-use crate::exit::Failure;
+use crate::exit::{Failure, one_line};
 use crate::members::{ClusterStatus, ask_all};
 
 /// A node, with the address at which it has answered.
@@ -86,6 +86,11 @@ impl Health {
             voters.filter(|voter| !running.contains(&voter.id) && !self.verdict.revoked.contains(&voter.id));
         let mut causes: Vec<_> = missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
         causes.extend(self.verdict.ailments());
+        if causes.is_empty() && self.verdict.standing.is_lag_unknown {
+            return Err(Failure::failed(format!(
+                "it is unknown whether node {id} may stop, because the leader has changed during the check: try again"
+            )));
+        }
         let remedy = match causes.is_empty() {
             true => "the cluster has too few voters. Add another one first".to_owned(),
             false => format!("{}. Resolve that first", causes.join(", ")),
@@ -162,6 +167,17 @@ fn explain_outage(cluster: &ClusterStatus, verdict: &Verdict, failed: &BTreeMap<
             "the nodes that answer belong to no cluster: start all initial members, or name a member with --node",
         );
     }
+    if failed.is_empty() {
+        // No write was tried, so the other members can be healthy.
+        let describe = |(_, node): Node<'_>| match verdict.revoked.contains(&node.node_id) {
+            true => format!("node {} is revoked", node.node_id),
+            false => format!("node {} has the role \"{}\"", node.node_id, one_line(&node.role)),
+        };
+        return Failure::failed(format!(
+            "no working member answers this command ({}): name another member with --node, or read the logs of these nodes",
+            cluster.answering_at().map(describe).collect::<Vec<_>>().join(", ")
+        ));
+    }
     let Some(down) = lacks_majority(cluster, verdict) else {
         let cause = failed.values().next().map(|cause| format!(" ({cause})")).unwrap_or_default();
         let ailments = verdict.ailments();
@@ -195,4 +211,30 @@ fn lacks_majority<'a>(cluster: &'a ClusterStatus, verdict: &Verdict) -> Option<V
     let (up, down): (Vec<_>, Vec<_>) =
         cluster.members.iter().filter(|member| member.voter).partition(|member| works(member.id));
     (up.len() <= down.len()).then_some(down)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn removed_node_is_no_evidence_of_an_outage() {
+        let addr = |id| format!("192.0.2.{id}:4701").parse::<Address>().unwrap();
+        let members =
+            Vec::from([1, 2, 3].map(|id| Member { id, addr: addr(id), voter: true, matched: None }));
+        let status = json!({
+            "node_id": 1, "addr": "192.0.2.1:4701", "version": "", "role": "removed", "term": 1, "members": members,
+        });
+        let cluster = ClusterStatus {
+            answers: [(addr(1), Ok(serde_json::from_value(status).unwrap()))].into(),
+            members,
+        };
+        let message = explain_outage(&cluster, &cluster.verdict(None, &[]), &BTreeMap::new()).to_string();
+        assert!(
+            message.starts_with("no working member answers this command (node 1 has the role"),
+            "{message}"
+        );
+    }
 }
