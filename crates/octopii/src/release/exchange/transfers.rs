@@ -39,10 +39,12 @@ pub(crate) struct Transfers {
     min_free_space: u64,
     /// Locked while this process, as a host of `send --release`, switches and runs its command.
     pub(crate) switching: Arc<tokio::sync::Mutex<()>>,
-    /// Locked while an upload gets its times, so that a rival upload sees them.
-    pub(super) sealing: Arc<Mutex<()>>,
+    /// The locks of [`sealing`](Self::sealing) that are in use.
+    sealing: Arc<Mutex<BTreeMap<PathBuf, SealLock>>>,
     policy: Policy,
 }
+
+type SealLock = Arc<Mutex<()>>;
 
 #[derive(Debug, Clone, Default)]
 struct Policy(Arc<Mutex<BTreeMap<Bytes, Arc<Expected>>>>);
@@ -138,6 +140,13 @@ impl Transfers {
         needed: u64,
     ) -> Result<(), DiskError> {
         if self.room(&repository.path) < needed { repository.tidy(wanted, Abandoned::All) } else { Ok(()) }
+    }
+
+    /// Returns the lock under which an upload to `repository` gets its times, so that a rival upload sees them.
+    pub(super) fn sealing(&self, repository: &Repository) -> SealLock {
+        let mut locks = self.sealing.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(repository.path.clone()).or_default())
     }
 
     pub(crate) fn expect(&self, label: Bytes, permit: Permit) -> Result<Expectation, Status> {

@@ -101,7 +101,7 @@ impl Transfers {
         Ok(Box::pin(async move {
             expectation.ended().await?;
             let repository = repository.knowing(expectation.close());
-            let sealing = Arc::clone(&transfers.sealing);
+            let sealing = transfers.sealing(&repository);
             let seal = move |repository: &Repository| {
                 let _alone = sealing.lock();
                 repository.seal(version, &content)

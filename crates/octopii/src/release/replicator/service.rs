@@ -123,6 +123,11 @@ impl Replicator {
                     self.repository(&name).await?
                 };
                 self.transfers.wait_for_earlier_upload(&earlier, &known.content).await;
+                // The earlier upload can have been one of this version.
+                let known = self.read(&name).await?.1.versions.remove(&version).ok_or_else(gone)?;
+                if known.is_committed || !known.holders.is_empty() {
+                    return Ok(done());
+                }
                 let opening = self.repositories.read().await;
                 let repository = self.repository(&name).await?;
                 // The publisher can have left between the end of an upload and its record.
