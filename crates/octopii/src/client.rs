@@ -335,6 +335,12 @@ impl Client {
         self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
     }
 
+    /// Gives a signed revocation to one peer of any role, such as a receiver of files.
+    #[doc(hidden)]
+    pub async fn revoke_at(&self, peer: &Address, request: &RevokeRequest) -> Result<(), Status> {
+        self.rpc.call(peer.clone(), REVOKE, request, self.timeout).await
+    }
+
     /// Returns the revocations that are in force and durable on the first node that answers.
     pub async fn revoked(&self) -> Result<Vec<RevokedSummary>, Status> {
         self.ask_typed(LIST_REVOKED, &(), RetryRule::ReadOnly).await

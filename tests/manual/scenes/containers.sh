@@ -48,3 +48,4 @@ nft 'flush chain ip wall in
     add chain ip wall balance { type nat hook output priority -100; }
     add rule ip wall balance udp dport 4700 dnat to numgen inc mod 2 map { 0 : 10.0.0.1, 1 : 10.0.0.2 } : 14701'
 octopii cluster status --node 10.0.0.2:4700 | grep 'may still fail: 0'
+octopii send notes.txt --to-all --quorum 2 --node 10.0.0.2:4700

@@ -200,6 +200,9 @@ pub(crate) enum ClusterCommand {
         /// Do not ask on a terminal before the revocation of a member
         #[arg(long)]
         yes: bool,
+        /// Tell each `recv` or `share` in --node, whatever its role, instead of a cluster
+        #[arg(long, requires = "authority")]
+        at_receivers: bool,
     },
     /// List the revoked nodes and certificates
     Revoked,

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::args::{ClusterCommand, Targeted};
 use crate::context::Context;
-use crate::exit::Failure;
+use crate::exit::{Failure, one_line};
 use crate::members::ClusterStatus;
 use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, WithName, confirm, relative_time, unix_seconds, with_rights};
@@ -36,11 +36,14 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
         ClusterCommand::Rotate { issuer, member } => {
             return rotation::rotate(&client()?, output, issuer, &member).await;
         }
-        ClusterCommand::Revoke { id, certificate, authority, yes } => {
+        ClusterCommand::Revoke { id, certificate, authority, yes, at_receivers } => {
             let subject = certificate.map(RevocationSubject::Certificate).or(id.map(RevocationSubject::Node));
             let subject = subject.ok_or_else(|| Failure::failed("name the node to revoke"))?;
             let request = revoke_request(subject, authority.as_deref())?;
             let client = client()?;
+            if at_receivers {
+                return revoke_at_receivers(&client, output, &request).await;
+            }
             confirm_for_member(&client, subject, yes).await?;
             return revoke(&client, output, subject, &request).await;
         }
@@ -147,7 +150,8 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
     output.line(
         "For each authority in turn: restart the issuing node with --authority FILE, then run `octopii cluster rotate` for \
          every node, the issuing node last.\n\
-         From the second authority on, the operator needs the new identity: --identity octopii-operator-new.pem",
+         From the second authority on, the operator needs the new identity: --identity octopii-operator-new.pem\n\
+         Before the third one, give every client an identity from the second authority. Otherwise its connections end.",
     );
     Ok(())
 }
@@ -232,6 +236,27 @@ async fn revoke(
         _ => {}
     }
     Ok(())
+}
+
+/// Receivers do not talk to each other, so each one needs the revocation. A failure does not stop the others.
+async fn revoke_at_receivers(
+    client: &Client,
+    output: Output,
+    request: &RevokeRequest,
+) -> Result<(), Failure> {
+    let mut failed = None;
+    for peer in client.nodes() {
+        let addr = peer.to_string();
+        match client.revoke_at(peer, request).await {
+            Ok(()) => output.result(format_args!("{addr}  ok"), &json!({ "addr": addr, "ok": true })),
+            Err(status) => {
+                let object = json!({ "addr": addr, "ok": false, "error": status.message });
+                output.result(format_args!("{addr}  failed: {}", one_line(&status.message)), &object);
+                failed = Some(status);
+            }
+        }
+    }
+    failed.map_or(Ok(()), |status| Err(status.into()))
 }
 
 /// Returns the node of a certificate, with its other valid certificates. `None` if no issuing node answers or

@@ -118,3 +118,24 @@ fn send_does_not_repeat_old_revocations() {
     succeeded(&sent);
     assert!(!stderr(&sent).contains("revoked"), "{}", stderr(&sent));
 }
+
+#[test]
+fn every_receiver_gets_the_revocation_whatever_its_role() {
+    let cluster = Cluster::new();
+    let home = &cluster.home;
+    cluster.issue("100", "receiver.pem", &[]);
+    cluster.issue("101", "stolen.pem", &[]);
+    let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
+    let listen = |at: usize| {
+        home.start(&["recv", &format!("in{at}"), "--bind", &addresses[at], "--identity", "receiver.pem"])
+    };
+    let _receivers = [0, 1].map(listen);
+    let revoke = ["cluster", "revoke", "101", "--at-receivers", "--authority", "octopii-authority.pem"];
+    succeeded(&home.run(
+        &[&revoke[..], &["--node", &addresses.join(","), "--identity", "octopii-operator.pem"]].concat(),
+    ));
+    for addr in &addresses {
+        let refused = stderr(&home.run(&["ls", addr, "--identity", "stolen.pem"]));
+        assert!(refused.contains("is revoked"), "{refused}");
+    }
+}

@@ -79,6 +79,7 @@ fn status_through_one_member_is_that_of_the_cluster() {
     }
     let status = ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
     let shown = crate::with_spare_voter(|| home.run(&status));
+    assert!(shown.contains(" leader"), "{shown}");
     assert!(shown.contains("node 2 answers the members, but this command does not reach it"), "{shown}");
     assert!(shown.contains("may still fail: 1") && !shown.contains("cluster replace"), "{shown}");
 

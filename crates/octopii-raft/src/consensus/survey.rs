@@ -116,7 +116,8 @@ async fn collect(local: &LocalNode, network: &Network) -> Result<Survey, Consens
     let (own, answers) = join(view(local, network), join_all(asking)).await;
     let mut answers = BTreeMap::from_iter(answers);
     answers.insert(local.node_id, Answer::View(own?));
-    Ok(summarize(membership.get_joint_config().clone(), &answers, committed))
+    let leader = local.leader().map(|(id, _)| id);
+    Ok(summarize(membership.get_joint_config().clone(), &answers, committed, leader))
 }
 
 async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer {
@@ -135,7 +136,12 @@ async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer 
 }
 
 /// Combines the `answers` of all members. The entry `committed` was committed before they were asked.
-fn summarize(voters: Vec<BTreeSet<NodeId>>, answers: &BTreeMap<NodeId, Answer>, committed: u64) -> Survey {
+fn summarize(
+    voters: Vec<BTreeSet<NodeId>>,
+    answers: &BTreeMap<NodeId, Answer>,
+    committed: u64,
+    leader: Option<NodeId>,
+) -> Survey {
     let mut survey = Survey::default();
     let mut standing = Standing { voters, ..Standing::default() };
     let mut leaders = Vec::new();
@@ -159,8 +165,8 @@ fn summarize(voters: Vec<BTreeSet<NodeId>>, answers: &BTreeMap<NodeId, Answer>, 
             }
         }
     }
-    let may_have_older_leader = answers.values().any(|answer| matches!(answer, Answer::OlderRelease));
-    standing.is_lag_unknown = leaders.is_empty() && !may_have_older_leader;
+    let has_older_leader = matches!(leader.and_then(|id| answers.get(&id)), Some(Answer::OlderRelease));
+    standing.is_lag_unknown = leaders.is_empty() && !has_older_leader;
     // A deposed leader may not know it yet.
     if let Some(replication) = leaders.into_iter().max_by_key(|replication| replication.term) {
         standing.behind.extend(&replication.behind);
@@ -279,7 +285,7 @@ mod tests {
     }
 
     fn standing(answers: [Answer; 3]) -> Standing {
-        summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500).standing
+        summarize(vec![[1, 2, 3].into()], &(1..).zip(answers).collect(), 500, Some(2)).standing
     }
 
     #[test]
@@ -291,7 +297,7 @@ mod tests {
 
     #[test]
     fn nobody_is_spare_without_the_view_of_a_leader() {
-        let electing = standing([(); 3].map(|()| seeing([Some(500); 3])));
+        let electing = standing([seeing([Some(500); 3]), seeing([Some(500); 3]), Answer::OlderRelease]);
         assert_eq!(electing.may_fail(), Some(0));
         assert!(!electing.may_stop(2));
     }

@@ -86,8 +86,9 @@ pub(super) fn dial(
 ) -> BoxFuture<'_, Result<Connection, ConnectError>> {
     Box::pin(async move {
         let via = connect_directly(shared, &forward.via, None).await?;
+        let silent = ConnectError::Unreachable(forward.address.ip().unwrap_or(via.remote_addr()));
         let connecting = timeout(shared.options.connect_timeout, connect(shared, &via, forward));
-        connecting.await.unwrap_or(Err(ConnectError::Unreachable(via.remote_addr())))
+        connecting.await.unwrap_or(Err(silent))
     })
 }
 

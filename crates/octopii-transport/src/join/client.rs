@@ -174,12 +174,14 @@ async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
     let mut last = JoinError::Unreachable(address.to_owned());
     let mut requests = FuturesUnordered::new();
     let mut tries = 0..BALANCED_TRIES;
+    let mut dead_ends = 0..DEAD_ENDS;
     while Instant::now() < end {
         requests.extend(tries.next().map(|_| request()));
         match timeout_at(end.min(Instant::now() + ASK_AGAIN), requests.next()).await {
             Ok(Some(Err(closed @ JoinError::Closed(_)))) => last = closed,
-            // A balancer has led this request to a dead node, but another one can reach the issuing node.
-            Ok(Some(Err(JoinError::Unreachable(_)))) if matches!(last, JoinError::Closed(_)) => {}
+            // A balancer can have led this request to a dead node, and another one to the issuing node.
+            Ok(Some(Err(JoinError::Unreachable(_))))
+                if dead_ends.next().is_some() || matches!(last, JoinError::Closed(_)) => {}
             Ok(Some(answer)) => return answer,
             Ok(None) => break,
             Err(_) => {}
@@ -187,6 +189,9 @@ async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
     }
     Err(last)
 }
+
+/// Requests in one round that may find no node, before any node has answered at the address.
+const DEAD_ENDS: usize = 4;
 
 /// Time without an answer after which a further request begins. The earlier ones go on.
 const ASK_AGAIN: Duration = Duration::from_secs(2);

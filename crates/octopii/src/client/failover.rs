@@ -185,7 +185,14 @@ impl Client {
 
     /// Returns whether the address of `asked` now leads to another node, as that of a balancer can.
     async fn find_other(&self, asked: &Connection) -> bool {
-        // All slow requests share one search, because each dial takes a socket and a handshake.
+        let client = self.clone();
+        let asked = asked.clone();
+        // Other requests can wait for this search, so it must not end or pause with its own request.
+        self.executor().spawn(async move { client.search(&asked).await }).await.unwrap_or(false)
+    }
+
+    /// All slow requests share one search, because each dial takes a socket and a handshake.
+    async fn search(&self, asked: &Connection) -> bool {
         let mut next_search = self.next_search.lock().await;
         let current = self.endpoint.cached_connection(&asked.remote_addr().into());
         if current.is_some_and(|current| current.instance() != asked.instance()) {
@@ -194,8 +201,6 @@ impl Client {
         if next_search.is_some_and(|at| self.executor().now() < at) {
             return false;
         }
-        // This pause remains if the request ends during the search.
-        *next_search = Some(self.executor().deadline(SEARCH));
         let is_found = self.executor().timeout(SEARCH, self.endpoint.find_other(asked)).await == Some(true);
         *next_search = (!is_found).then(|| self.executor().deadline(SEARCH));
         is_found

@@ -6,12 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_raft::ConsensusError;
 use octopii_rpc::{Bincode, Code, Codec, Status};
-use octopii_transport::{Address, NodeId};
+use octopii_transport::{Address, Endpoint, EndpointOptions, NodeId};
 
+use crate::client::client_bind_address;
 use crate::service::{
     CHECK_COMMIT, INCARNATIONS, MEMBER, MembershipChange, NodeStatus, STATUS, ask_any_member,
 };
-use crate::{Client, OctopiiNode};
+use crate::{Client, OctopiiNode, Settings};
 
 /// Attempts for each step of a join, and the pause between them. An election or another change can delay a step.
 const ATTEMPTS: u32 = 5;
@@ -30,8 +31,11 @@ impl OctopiiNode {
         let consensus = self.consensus()?;
         let id = self.node_id();
         // A removed node still has a membership, and must not return.
-        if consensus.status().members.is_empty() {
-            self.retry(|| self.ask_to_be_added(members, replaces)).await?;
+        if consensus.status().members.is_empty() && self.ask_to_be_added(members, replaces).await.is_err() {
+            let mut all = Box::pin(self.members_behind(members)).await;
+            all.retain(|addr| !members.contains(addr));
+            all.extend_from_slice(members);
+            self.retry(|| self.ask_to_be_added(&all, replaces)).await?;
         }
         let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
         while let Err(error) = consensus.current_revision().await {
@@ -99,6 +103,43 @@ impl OctopiiNode {
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn move_member(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
         self.consensus()?.move_member(id, addr).await
+    }
+
+    /// Returns a client of `via` whose connections this node can use too. Only for a node that no peer dials.
+    #[doc(hidden)]
+    pub fn client_of(&self, via: Address, timeout: Duration) -> Client {
+        self.parts.endpoint.allow_temporary_ports();
+        Client::on_endpoint(self.parts.endpoint.clone(), vec![via], timeout, &Settings::default())
+    }
+
+    /// Asks for the addresses of the members themselves, as a client. Returns none without an answer.
+    ///
+    /// A member cannot rely on a balancer. Its one UDP port can always lead to a dead node, and its two TCP connections to
+    /// different nodes.
+    async fn members_behind(&self, addresses: &[Address]) -> Vec<Address> {
+        if self.parts.transfers.vfs.is_simulated() {
+            return Vec::new();
+        }
+        let asking = async {
+            let options =
+                EndpointOptions { bind: client_bind_address(addresses), ..EndpointOptions::default() };
+            let timeout = options.connect_timeout;
+            let endpoint = Endpoint::bind(self.executor(), &self.parts.endpoint.identity(), options);
+            let endpoint = endpoint.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
+            endpoint.allow_temporary_ports();
+            let client = Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Settings::default());
+            let members = client.members().await;
+            client.close().await;
+            members
+        };
+        let members =
+            asking.await.inspect_err(|status| tracing::debug!("cannot learn the members: {status}"));
+        members
+            .into_iter()
+            .flatten()
+            .filter(|member| member.id != self.node_id())
+            .map(|member| member.addr)
+            .collect()
     }
 
     async fn ask_to_be_added(&self, members: &[Address], replaces: Option<NodeId>) -> Result<(), Status> {

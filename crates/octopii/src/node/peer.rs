@@ -12,7 +12,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::OctopiiNode;
-use crate::service::Member;
 
 /// A peer of a node. Messages, calls and transfers share one connection. The node opens it when it is first
 /// needed, and again after a loss. Cloning is cheap.
@@ -121,13 +120,6 @@ impl OctopiiNode {
         let peer = self.peer(address.ip().unwrap_or_else(|| connection.remote_addr()));
         peer.identify(&connection);
         Ok(peer)
-    }
-
-    /// Connects to a member, if necessary through the member at `via`. Returns the address that leads to it.
-    #[doc(hidden)]
-    pub async fn reach_member(&self, via: &Address, member: &Member) -> Result<SocketAddr, ConnectError> {
-        let connection = self.parts.endpoint.connect_either_way(via, member.id, &member.addr).await?;
-        Ok(connection.remote_addr())
     }
 
     /// Returns the oldest message from any peer, and waits for one if necessary. The peer's `send` completes

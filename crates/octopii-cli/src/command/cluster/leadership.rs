@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::exit::Failure;
 use crate::members::ClusterStatus;
 use crate::output::CommandLine;
+use crate::output::log::ADVICE;
 
 /// Pause between two looks at the leader.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -21,6 +22,10 @@ pub(super) async fn transfer_and_wait(client: &Client, to: NodeId, limit: Durati
     let before = ClusterStatus::query(client).await?;
     let term = before.answers.values().flatten().map(|node| node.term).max().unwrap_or(0);
     let (verdict, _) = before.judge(client).await;
+    let ailments = verdict.ailments();
+    if !ailments.is_empty() {
+        tracing::warn!(target: ADVICE, "the next leader may not serve every member: {}", ailments.join(", "));
+    }
     client.change_membership(&MembershipChange::TransferLeader { to }).await?;
     if verdict.full.contains(&to) {
         sleep(FULL_LEADER_STAYS).await;

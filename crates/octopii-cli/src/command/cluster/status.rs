@@ -80,6 +80,9 @@ fn print(health: &Health, output: Output) {
             .line(format_args!("the members were not checked, so none counts as spare: {}", status.message));
     }
     if health.outcome.is_ok() {
+        if let Some(leader) = cluster.unseen_leader() {
+            output.line(format_args!("node {leader} is the leader"));
+        }
         let members = cluster.members.iter().filter(|member| !verdict.revoked.contains(&member.id));
         members
             .filter_map(|member| advice::for_member(health, member))
@@ -109,6 +112,12 @@ fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output
     for (addr, answer) in &cluster.answers {
         let member = || cluster.members.iter().find(|member| member.addr == *addr).map(|member| member.id);
         let id = answer.as_ref().map_or_else(|_| member(), |node| Some(node.node_id));
+        let is_forwarded =
+            |(_, node): (_, &NodeStatus)| Some(node.node_id) == id && verdict.dialled.contains(&node.node_id);
+        if answer.is_err() && !output.is_json() && cluster.answering_at().any(is_forwarded) {
+            // The member has a row with the address at which it has answered.
+            continue;
+        }
         let addr = addr.to_string();
         let lag = id.and_then(|id| verdict.lag.get(&id).copied());
         let shown_id = id.map_or_else(|| "?".to_owned(), |id| id.to_string());
@@ -203,6 +212,13 @@ pub(super) async fn spare(client: &Client, cluster: &ClusterStatus, old: NodeId)
 }
 
 impl ClusterStatus {
+    /// Returns the leader, if the command knows it only from other members.
+    fn unseen_leader(&self) -> Option<NodeId> {
+        let active = || self.answers.values().flatten().filter(|node| node.is_active());
+        let leader = active().max_by_key(|node| node.term)?.leader?;
+        active().all(|node| node.node_id != leader).then_some(leader)
+    }
+
     /// Returns nodes that could join: they do not belong to a cluster, but there is one.
     fn non_members(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
         // A new member has no membership until it has received its snapshot.

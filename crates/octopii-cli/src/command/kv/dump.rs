@@ -25,6 +25,9 @@ const FIELDS: &str = "key value key_hex value_hex lease revision created modifie
 /// The fields of the HTTP API of Consul, whose values are base64 too.
 const CONSUL_API: [&str; 7] = ["Key", "Value", "Flags", "LockIndex", "CreateIndex", "ModifyIndex", "Session"];
 
+/// The fields with which Consul keeps equal keys apart.
+const CONSUL_SCOPE: [&str; 2] = ["namespace", "partition"];
+
 /// Receives a key and its value.
 type Sink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
 
@@ -45,7 +48,7 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
     }
     let text = Text { input, utf16, ready: VecDeque::new(), left };
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
-    let mut keys = Keys { sink, left, is_in_etcd: false, leased: 0, has_values: None };
+    let mut keys = Keys { sink, left, is_in_etcd: false, leased: 0, has_values: None, scope: None };
     // A syntax error means that the input has not ended.
     while let Err(more) = json.end() {
         match if more.is_syntax() { keys.deserialize(&mut json) } else { Err(more) } {
@@ -73,6 +76,8 @@ struct Keys<'a> {
     leased: u64,
     /// Whether any key has had a value, or `None` before the first key.
     has_values: Option<bool>,
+    /// The namespace and the partition of the first key from Consul.
+    scope: Option<[Option<Value>; 2]>,
 }
 
 impl Keys<'_> {
@@ -83,6 +88,13 @@ impl Keys<'_> {
         }
         let is_etcd = self.is_in_etcd || has("create_revision") || has("mod_revision");
         let is_consul = is_from_consul(fields)?;
+        let scope = CONSUL_SCOPE.map(|name| fields.get(name).filter(|it| *it != "default").cloned());
+        if is_consul && *self.scope.get_or_insert_with(|| scope.clone()) != scope {
+            return Err(
+                "keys of several namespaces or partitions could replace each other: export one at a time"
+                    .to_owned(),
+            );
+        }
         let (key, value) =
             match (bytes(fields, "key", is_etcd)?, bytes(fields, "value", is_etcd || is_consul)?) {
                 (None, None) if has("header") || has("kvs") => return Ok(()),
@@ -106,7 +118,7 @@ impl Keys<'_> {
 ///
 /// No advice removes `flags`, because the base64 of such an object would then count as the value.
 fn is_from_consul(fields: &Map<String, Value>) -> Result<bool, String> {
-    let has_scope = ["namespace", "partition"].iter().any(|name| fields.contains_key(*name));
+    let has_scope = CONSUL_SCOPE.iter().any(|name| fields.contains_key(*name));
     match fields.get("flags") {
         None if has_scope => {
             Err("an object of Consul needs its field `flags`: export the keys again".to_owned())
@@ -305,5 +317,13 @@ mod tests {
         let (input, left) = (BufReader::new(io::repeat(b'a')), &Cell::new(100));
         let error = io::copy(&mut Text { input, utf16: None, ready: VecDeque::new(), left }, &mut io::sink());
         assert!(error.unwrap_err().to_string().contains("exceeds 8 MiB"));
+    }
+
+    #[test]
+    fn namespaces_of_consul_are_not_merged() {
+        let key = |namespace| format!(r#"{{"key":"e","flags":0,"value":"YQ==","namespace":"{namespace}"}}"#);
+        let import = |second| read(format!("[{},{}]", key("a"), key(second)).as_bytes(), &mut |_, _| Ok(()));
+        assert_eq!(import("a"), Ok(0));
+        assert!(import("b").unwrap_err().contains("several namespaces"));
     }
 }

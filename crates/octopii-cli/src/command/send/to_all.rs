@@ -35,8 +35,12 @@ pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Deli
     *peers = members.into_iter().collect();
     plan.check_quorum()?;
     let mut delivery = plan.route.open(cx, Stop::listen()?).await?;
-    if let Some((via, _)) = cluster.answering_at().find(|(_, node)| node.is_active()) {
-        reach(&mut delivery, via, &hidden).await?;
+    if !hidden.is_empty()
+        && let Some((via, _)) = cluster.answering_at().find(|(_, node)| node.is_active())
+    {
+        let client = delivery.node.client_of(via.clone(), MEMBERS_TIMEOUT);
+        let reaching = reach(&client, &hidden, &mut delivery.peers);
+        delivery.stop.guard("stopped before anything was sent", pin!(reaching)).await?;
     }
     Ok(delivery)
 }
@@ -46,6 +50,8 @@ async fn hidden_members<'a>(client: &Client, cluster: &'a ClusterStatus) -> Vec<
     let has_answered = |member: &Member| cluster.answers.get(&member.addr).is_some_and(Result::is_ok);
     let mut silent: Vec<_> = cluster.members.iter().filter(|member| !has_answered(member)).collect();
     if !silent.is_empty() {
+        // Behind a balancer, a member that is cut off can have answered.
+        client.prefer_quorum().await;
         // A dead member must not delay a transfer that needs only a quorum.
         let (verdict, _) = cluster.judge(client).await;
         silent.retain(|member| verdict.standing.running.contains(&member.id));
@@ -53,16 +59,16 @@ async fn hidden_members<'a>(client: &Client, cluster: &'a ClusterStatus) -> Vec<
     silent
 }
 
-/// Gives the `hidden` members the addresses that lead to them through `via`.
-async fn reach(delivery: &mut Delivery, via: &Address, hidden: &[&Member]) -> Result<(), Failure> {
-    let node = &delivery.node;
-    let reaching = join_all(delivery.peers.iter_mut().map(async |(_, address)| {
+/// Gives the `hidden` members among the `peers` the addresses that lead to them through the node of the client.
+async fn reach(client: &Client, hidden: &[&Member], peers: &mut [(String, Address)]) {
+    client.prefer_quorum().await;
+    let reaching = peers.iter_mut().map(async |(_, address)| {
         let Some(member) = hidden.iter().find(|member| member.addr == *address) else { return };
-        match node.reach_member(via, member).await {
+        match client.reach(member).await {
             Ok(found) => *address = found.into(),
             // The transfer tries again, and reports the member.
-            Err(e) => tracing::debug!("found no way to node {}: {e}", member.id),
+            Err(status) => tracing::debug!("found no way to node {}: {status}", member.id),
         }
-    }));
-    delivery.stop.guard("stopped before anything was sent", pin!(reaching)).await.map(drop)
+    });
+    join_all(reaching).await;
 }

@@ -195,7 +195,7 @@ fn explain_outage(cluster: &ClusterStatus, verdict: &Verdict, failed: &BTreeMap<
         false => format!("start node {id} at {addr}"),
     };
     Failure::failed(format!(
-        "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If they run, check the network to them. Only \
+        "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If they run, ask them too, and check the network to them. Only \
          if they are lost for good, use `octopii cluster recover`",
         voters - down.len(),
         voters / 2 + 1,
