@@ -449,9 +449,14 @@ mod tests {
     fn updates_at_the_same_time_are_all_kept() {
         let (dir, vfs) = (tempfile::tempdir().unwrap(), Arc::new(octopii_vfs::RealVfs) as Arc<dyn Vfs>);
         let site = Site::open(&vfs, dir.path(), "site", false).unwrap();
+        // Without the pause, the threads of a busy machine run one after the other.
+        let count = |state: &mut State| {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            state.moved += 1;
+        };
         std::thread::scope(|threads| {
             for _ in 0..4 {
-                threads.spawn(|| (0..10).for_each(|_| site.update(|state| state.moved += 1).unwrap()));
+                threads.spawn(|| (0..10).for_each(|_| site.update(count).unwrap()));
             }
         });
         drop(site);
