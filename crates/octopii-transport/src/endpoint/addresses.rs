@@ -8,7 +8,7 @@ use super::Endpoint;
 use crate::pool::Dialer;
 use crate::socket::tunnels::is_carried;
 use crate::socket::with_port;
-use crate::{Connection, PeerRole};
+use crate::{BindError, Connection, EndpointOptions, PeerRole};
 
 impl Endpoint {
     /// States that no peer depends on the port of this endpoint. It then dials from a new port if an address stays silent,
@@ -16,6 +16,17 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn allow_temporary_ports(&self) {
         self.shared.is_client.store(self.shared.tcp.is_some(), Relaxed);
+    }
+
+    /// Binds an endpoint with temporary ports. It has the identity, the transport and the dial timeout of this one.
+    #[doc(hidden)]
+    pub fn bind_client(&self, bind: SocketAddr) -> Result<Self, BindError> {
+        let connect_timeout = self.shared.options.connect_timeout;
+        let options = EndpointOptions { bind, connect_timeout, ..EndpointOptions::default() };
+        let client = Self::bind(&self.shared.executor, &self.identity(), options)?;
+        client.set_transport(self.shared.transport(bind));
+        client.allow_temporary_ports();
+        Ok(client)
     }
 
     /// Returns whether [`allow_temporary_ports`](Self::allow_temporary_ports) is in effect.

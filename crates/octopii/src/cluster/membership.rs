@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_raft::ConsensusError;
 use octopii_rpc::{Bincode, Code, Codec, Status};
-use octopii_transport::{Address, Endpoint, EndpointOptions, NodeId};
+use octopii_transport::{Address, NodeId};
 
 use crate::client::client_bind_address;
 use crate::service::{
@@ -32,10 +32,13 @@ impl OctopiiNode {
         let id = self.node_id();
         // A removed node still has a membership, and must not return.
         if consensus.status().members.is_empty() && self.ask_to_be_added(members, replaces).await.is_err() {
-            let mut all = Box::pin(self.members_behind(members)).await;
-            all.retain(|addr| !members.contains(addr));
-            all.extend_from_slice(members);
-            self.retry(|| self.ask_to_be_added(&all, replaces)).await?;
+            let ask_all = || async {
+                let mut all = Box::pin(self.members_behind(members)).await;
+                all.retain(|addr| !members.contains(addr));
+                all.extend_from_slice(members);
+                self.ask_to_be_added(&all, replaces).await
+            };
+            self.retry(ask_all).await?;
         }
         let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
         while let Err(error) = consensus.current_revision().await {
@@ -117,16 +120,13 @@ impl OctopiiNode {
     /// A member cannot rely on a balancer. Its one UDP port can always lead to a dead node, and its two TCP connections to
     /// different nodes.
     async fn members_behind(&self, addresses: &[Address]) -> Vec<Address> {
-        if self.parts.transfers.vfs.is_simulated() {
+        if self.parts.vfs.is_simulated() {
             return Vec::new();
         }
         let asking = async {
-            let options =
-                EndpointOptions { bind: client_bind_address(addresses), ..EndpointOptions::default() };
-            let timeout = options.connect_timeout;
-            let endpoint = Endpoint::bind(self.executor(), &self.parts.endpoint.identity(), options);
+            let endpoint = self.parts.endpoint.bind_client(client_bind_address(addresses));
             let endpoint = endpoint.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
-            endpoint.allow_temporary_ports();
+            let timeout = self.parts.config.raft.request_timeout;
             let client = Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Settings::default());
             let members = client.members().await;
             client.close().await;

@@ -446,6 +446,7 @@ mod tests {
 
     /// A follower records its cluster while its command after the switch ends.
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "a pause lets real threads overlap")]
     fn updates_at_the_same_time_are_all_kept() {
         let (dir, vfs) = (tempfile::tempdir().unwrap(), Arc::new(octopii_vfs::RealVfs) as Arc<dyn Vfs>);
         let site = Site::open(&vfs, dir.path(), "site", false).unwrap();
