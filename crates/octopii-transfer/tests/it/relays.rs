@@ -203,11 +203,12 @@ async fn slow_relay_is_bypassed() {
     let nodes = disks.iter().zip(2..);
     let peers: Vec<_> = nodes.map(|(disk, id)| Node::with(id, disk.shared(), quick())).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    // 256 blocks at 0.25 s each would take more than a minute.
-    disks[0].set_read_delay(Duration::from_millis(250));
+    // 256 reads would take 154 s. The relay must be much slower than the others on a busy machine too, but a block
+    // must take less than the 3 s of a stall.
+    disks[0].set_read_delay(Duration::from_millis(600));
     let data = content(64 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
-    let options = SendOptions { timeout: Some(Duration::from_secs(40)), ..SendOptions::new("file") };
+    let options = SendOptions { timeout: Some(Duration::from_secs(96)), ..SendOptions::new("file") };
     let results = a.transfer.send_to_all(&source, addrs(&peers), chain(options)).await;
     assert_all_have(&peers, &results, &data);
 }
