@@ -335,9 +335,15 @@ impl Client {
         self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
     }
 
-    /// Gives a signed revocation to one peer of any role, such as a receiver of files.
+    /// Gives a signed revocation to a receiver or a share of any role. Refuses a node of a cluster, where a revocation
+    /// can end the quorum.
     #[doc(hidden)]
     pub async fn revoke_at(&self, peer: &Address, request: &RevokeRequest) -> Result<(), Status> {
+        let status: NodeStatus = self.rpc.call(peer.clone(), STATUS, &(), self.timeout).await?;
+        if !status.members.is_empty() {
+            let message = "a node of a cluster answers, so nothing was revoked there: name only receivers with --node, or leave out --at-receivers";
+            return Err(Status::new(Code::FailedPrecondition, message));
+        }
         self.rpc.call(peer.clone(), REVOKE, request, self.timeout).await
     }
 

@@ -244,12 +244,6 @@ async fn revoke_at_receivers(
     output: Output,
     request: &RevokeRequest,
 ) -> Result<(), Failure> {
-    // OCTOPII_NODES often names a cluster, where a revocation can end the quorum. Receivers report no members.
-    if ClusterStatus::query(client).await.is_ok_and(|cluster| !cluster.members.is_empty()) {
-        return Err(Failure::failed(
-            "a node of a cluster answers, so nothing was revoked: name only receivers with --node, or leave out --at-receivers",
-        ));
-    }
     let mut failed = None;
     for peer in client.nodes() {
         let addr = peer.to_string();

@@ -126,7 +126,7 @@ impl OctopiiNode {
         let asking = async {
             let endpoint = self.parts.endpoint.bind_client(client_bind_address(addresses));
             let endpoint = endpoint.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
-            let timeout = self.parts.config.raft.request_timeout;
+            let timeout = self.parts.config.raft.request_timeout.saturating_mul(2);
             let client = Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Settings::default());
             let members = client.members().await;
             client.close().await;
