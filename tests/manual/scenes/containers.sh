@@ -27,6 +27,8 @@ await 'on node3 "grep ^ready log"'
 nft 'add table ip wall; add chain ip wall in { type filter hook input priority 0; }; add rule ip wall in ip saddr { 10.0.0.1, 10.0.0.3 } drop'
 echo notes >notes.txt
 #> end
+octopii send notes.txt --to-all
+octopii cluster rotate --issuer 10.0.0.1:14701 --member 3 | grep '^10.0.0.3:14701 has a new key'
 for n in 1 2 3; do on node$n 'grep -rq notes data/inbox'; done
 octopii release put notes notes.txt
 await 'octopii release verify notes'

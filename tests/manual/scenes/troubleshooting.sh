@@ -9,7 +9,6 @@ echo report | tee report.txt site/index.html /mnt/photos/cat.jpg
 head -c 3000000 /dev/urandom >big.iso
 (cd staging; octopii cluster init)
 install -m 644 octopii-operator.pem copied.pem
-ssh vault umount -l /usr/local/bin
 ssh web1 'mkdir /mnt/usb; mount -t tmpfs -o size=1m none /mnt/usb'
 octopii send /mnt/photos web1:/srv
 rm /mnt/photos/cat.jpg
