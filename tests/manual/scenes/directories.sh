@@ -13,3 +13,8 @@ octopii send links web1:/srv
 ssh web1 test ! -L /srv/links/link
 octopii send --links links web1:/srv
 ssh web1 test -L /srv/links/link
+# -a keeps the links inside a directory, but follows one that is an argument.
+ln -s app/main.py named
+ln app/main.py second
+octopii send -a named second links web1:/srv/archive
+ssh web1 'cd /srv/archive && test -L links/link && test ! -L named && test -f named && test ! named -ef second'

@@ -8,3 +8,7 @@ ssh web2 mkdir -p /srv
 test -f backups/tuesday/uploads/photo.jpg
 test ! -e backups/monday/news.html
 ssh web2 test -f /srv/www/css/main.css
+status=0
+octopii rsync -a --fake-super dist/ web1:/srv/refused/ || status=$?
+test $status = 4
+ssh web1 test ! -e /srv/refused

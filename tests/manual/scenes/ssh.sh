@@ -8,3 +8,5 @@ echo "h1 { color: teal }" >site/css/main.css
 #> end
 cmp big.iso copies/big.iso
 ssh web2 test -f /srv/site/css/main.css
+octopii send site/ web1:/srv/slash
+ssh web1 test -f /srv/slash/site/index.html
