@@ -128,7 +128,7 @@ pub enum TransferError {
         error: Arc<TransferError>,
     },
     /// The peer violated the protocol.
-    #[error("protocol violation by the peer: {0}; run the same Octopii release on both sides")]
+    #[error("protocol violation by the peer: {0}; run the same version of Octopii on both sides")]
     Protocol(&'static str),
     /// The sender cancelled the transfer.
     #[error("the sender cancelled the transfer")]

@@ -84,7 +84,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The peer uses another protocol version. Another attempt will not help.
-    #[error("{0} uses another protocol version: run the same Octopii release on both nodes")]
+    #[error("{0} uses another protocol version: run the same version of Octopii on both nodes")]
     WireVersion(SocketAddr),
     /// The host name cannot be resolved.
     #[error("{host} cannot be found: {reason}; check the host name")]

@@ -16,6 +16,11 @@ impl DiskStateMachine for Names {
         Ok(id)
     }
 
+    // Each command adds a name. Without this method, they would fill the disk and stop the node.
+    fn needs_space(&self, _name: &[u8]) -> bool {
+        true
+    }
+
     fn query(&self, state: &StateView, name: &[u8]) -> Result<Bytes, MachineError> {
         Ok(state.get(name)?.unwrap_or_default())
     }

@@ -1,4 +1,4 @@
-//! A toolkit for distributed services over one QUIC port: file transfer, RPC, a write-ahead log and
+//! A toolkit for distributed services over QUIC: file transfer, RPC, a write-ahead log and
 //! consensus.
 //!
 //! A node runs on its own threads and verifies the certificate of every peer. By default, it acknowledges

@@ -1,4 +1,4 @@
-"""The deliberate differences, which docs/reference/rsync.md lists.
+"""The deliberate differences, which docs/reference/rsync.md summarizes.
 
 An exception takes out of the results of rsync and Octopii what it explains, and nothing else.
 """

@@ -181,7 +181,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let machine = machine(dir.path());
             let error = apply(&machine, 1, newer).unwrap_err().to_string();
-            assert!(error.contains("newer release"), "{error}");
+            assert!(error.contains("newer version"), "{error}");
             assert!(apply(&machine, 2, Commands::Batch([].into())).is_err());
         }
     }

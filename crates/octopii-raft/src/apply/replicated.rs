@@ -107,7 +107,7 @@ impl ReplicatedState {
             EntryPayload::Normal(Commands::Upgrade(upgrade)) => self.upgrade(upgrade, entry.log_id.index)?,
             EntryPayload::Normal(Commands::Newer { kind, .. }) => {
                 return Err(io::Error::other(format!(
-                    "entry {} has the kind {kind} of a newer release of Octopii: start this node with that release",
+                    "entry {} has the kind {kind} of a newer version of Octopii: start this node with that version",
                     entry.log_id.index
                 )));
             }

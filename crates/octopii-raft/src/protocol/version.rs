@@ -73,5 +73,5 @@ pub(crate) fn check_number(number: u32) -> Result<(), String> {
 
 /// Returns the reason why the member `node` keeps the cluster from a version of this program.
 pub(crate) fn runs_older_release(node: NodeId) -> String {
-    format!("node {node} runs an older release of Octopii")
+    format!("node {node} runs an older version of Octopii")
 }

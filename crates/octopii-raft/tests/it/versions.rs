@@ -43,10 +43,10 @@ async fn version_rises_only_when_every_member_supports_it() {
     };
     // On a busy machine, a member can miss a request.
     let obstacles = [obstacle().await, obstacle().await, obstacle().await];
-    assert!(obstacles.contains(&"node 3 runs an older release of Octopii".to_owned()), "{obstacles:?}");
+    assert!(obstacles.contains(&"node 3 runs an older version of Octopii".to_owned()), "{obstacles:?}");
     let has_logged =
         |node: &Node, text| node.endpoint.monitor().events().iter().any(|it| it.message.contains(text));
-    let held_back = "keeps version 2: node 3 runs an older release";
+    let held_back = "keeps version 2: node 3 runs an older version of Octopii";
     eventually("an event", || nodes.iter().any(|node| has_logged(node, held_back))).await;
     drop(server);
     older.close(Duration::from_secs(1)).await;
@@ -75,7 +75,7 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     assert_eq!(version(&node), 5, "only the store has the version");
     let (older, _server) = older_node(&mut cluster, 2).await;
     let error = node.consensus.add_learner(2, older.local_addr()).await.unwrap_err();
-    assert!(matches!(&error, ConsensusError::Refused(why) if why.contains("older release")), "{error}");
+    assert!(matches!(&error, ConsensusError::Refused(why) if why.contains("older version")), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

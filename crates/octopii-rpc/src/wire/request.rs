@@ -101,13 +101,13 @@ impl RequestFrame {
         if version != VERSION {
             return Err(Status::new(
                 Code::Unimplemented,
-                format!("unknown request version {version}: run the same Octopii release on both nodes"),
+                format!("unknown request version {version}: run the same version of Octopii on both nodes"),
             ));
         }
         let unknown = |what| {
             Status::new(
                 Code::Unimplemented,
-                format!("unknown {what}: run the same Octopii release on both nodes"),
+                format!("unknown {what}: run the same version of Octopii on both nodes"),
             )
         };
         let shape = frame.try_get_u8().map_err(malformed)?;

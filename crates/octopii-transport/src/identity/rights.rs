@@ -270,7 +270,7 @@ impl FromStr for Rights {
         };
         let rights = text.split_terminator(',').try_fold(Self::default(), add);
         let exact = rights.filter(|rights| rights.to_string() == text);
-        exact.ok_or(IdentityError::Rights("are unknown to this release: upgrade Octopii"))
+        exact.ok_or(IdentityError::Rights("are unknown to this version: upgrade Octopii"))
     }
 }
 

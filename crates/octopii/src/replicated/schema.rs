@@ -94,7 +94,7 @@ pub(super) fn encode(description: &impl Serialize) -> Vec<u8> {
 
 pub(super) fn decode<T: DeserializeOwned>(description: &[u8]) -> Result<T, String> {
     Bincode::decode(description)
-        .map_err(|e| format!("a newer release of Octopii has described the types ({e})"))
+        .map_err(|e| format!("a newer version of Octopii has described the types ({e})"))
 }
 
 /// Returns the position of the version that reads `stored`. `versions` is not empty, and ends with the newest one.

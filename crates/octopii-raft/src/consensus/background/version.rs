@@ -16,7 +16,7 @@ pub(crate) async fn run(network: Network, is_member: bool) {
         let now = network.machine.version().number;
         if now > known {
             record(format!(
-                "the cluster version has risen from {known} to {now}: a release without this version can no longer start on \
+                "the cluster version has risen from {known} to {now}: a version of Octopii that lacks it can no longer start on \
                  this data, or join"
             ));
         }

@@ -54,7 +54,7 @@ impl fmt::Display for Rise {
         } else {
             format!("when {}", conditions.join(" and "))
         };
-        write!(f, ", rises to {} {when}; after that, older releases cannot return", self.newest)
+        write!(f, ", rises to {} {when}; after that, older versions of Octopii cannot return", self.newest)
     }
 }
 
