@@ -5,6 +5,7 @@ mod client;
 mod cluster;
 mod fetch;
 mod habits;
+pub(crate) mod help;
 mod http;
 mod node;
 mod parse;
@@ -33,16 +34,16 @@ pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
-pub(crate) use self::ssh::{Remote, SshArgs, Transport};
+pub(crate) use self::ssh::{Remote, SshArgs, Transport, data_port};
 pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
 use crate::context::Context;
 use crate::exit::Failure;
 
-/// Send files, run a replicated key-value store and manage clusters
+/// Copy files verified and durable, roll out releases, and share state between machines
 #[derive(Debug, Parser)]
-#[command(name = "octopii", bin_name = "octopii", version = env!("OCTOPII_VERSION"), about, after_help = crate::exit::HELP_FOOTER)]
+#[command(name = "octopii", bin_name = "octopii", version = env!("OCTOPII_VERSION"))]
 #[command(mut_subcommands = expand_paths)]
 pub(crate) struct Args {
     /// Print JSON, one object per line
@@ -54,18 +55,12 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Demonstrate all features on three local nodes: send a file, kill the leader, lose no data
-    Demo(Demo),
-    /// Run a local three-node cluster until Ctrl-C
-    Up(Up),
-    /// Run one node until Ctrl-C
-    Node(Node),
-    /// Send files and directories to other machines: over ssh, with a ticket, or to peers
+    /// Copy files and directories to other machines
     Send(Send),
-    /// Receive files and directories from another machine, or from peers
-    Recv(Recv),
-    /// Fetch a file or directory over ssh, or from a peer that shares it
+    /// Copy files and directories from another machine
     Get(Get),
+    /// List files on another machine
+    Ls(Ls),
     /// Copy files with the options, paths and exit codes of rsync
     #[command(disable_help_flag = true)]
     Rsync {
@@ -73,27 +68,32 @@ pub(crate) enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },
-    /// Share directories until Ctrl-C, read-only
+    /// Receive files without ssh: with a ticket, or from peers
+    Recv(Recv),
+    /// Let peers fetch from directories, until Ctrl-C
     Share(Share),
-    /// List files over ssh, or those that a peer shares
-    Ls(Ls),
-    /// Publish and follow versions of a directory that the cluster keeps
+    /// Publish versions of a directory, and let machines follow them
     Release(Targeted<ReleaseCommand>),
     /// Read and write the replicated key-value store
     Kv(Targeted<KvCommand>),
     /// Call a method of a peer in JSON, or list its methods
     Call(Call),
-    /// Manage the members and certificates of a cluster
+    /// Run a local three-node cluster until Ctrl-C
+    Up(Up),
+    /// Run one node until Ctrl-C
+    Node(Node),
+    /// Manage the members, backups and certificates of a cluster
     Cluster(Targeted<ClusterCommand>),
     /// Create, list and revoke join tokens
     Token(Targeted<TokenCommand>),
     /// Create, list and revoke the bearer tokens of the HTTP gateway
-    #[command(after_help = "Example:\n  TOKEN=$(octopii http-token create --name billing --prefix billing/)")]
     HttpToken(Targeted<HttpTokenCommand>),
     /// Inspect, verify and salvage write-ahead logs
     #[command(subcommand)]
     Wal(WalCommand),
-    /// Print the script with which a shell completes commands and options
+    /// Watch three local nodes send a file and survive a kill
+    Demo(Demo),
+    /// Print the script with which a shell completes commands
     Completions {
         /// Shell that will load the script
         shell: clap_complete::Shell,

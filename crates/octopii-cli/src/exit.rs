@@ -10,29 +10,6 @@ use octopii::network::ConnectError;
 use octopii::transfer::{FetchError, display_path, display_text};
 use octopii::{Code, Status, TransferError};
 
-/// Shown at the end of `--help`.
-pub(crate) const HELP_FOOTER: &str =
-    "Exit codes: 0 success; 1 failure; 2 wrong usage; 3 unknown outcome (a change may have been \
-made); 4 no node could be reached; 5 the key or the release does not exist; 6 a condition does not hold; 130 interrupted.
-
-Environment:
-  OCTOPII_NODES      nodes to ask, for client commands (--node)
-  OCTOPII_TRANSPORT  auto, udp or tcp, for commands that dial (--transport)
-  OCTOPII_IDENTITY   certificate and key of client commands (--identity); nodes ignore it
-  OCTOPII_TICKET     ticket for `send` and `recv`, which other users cannot read there
-  OCTOPII_SSH        command that logs in to a host (-e)
-  OCTOPII_STATE_DIR  where this user's local nodes and commands share an authority
-  OCTOPII_LOG        what to log to standard error, such as debug
-`octopii node --help` lists the variables that nodes read.";
-
-/// Shown at the end of `octopii node --help`.
-pub(crate) const NODE_VARIABLES: &str = "\
-Environment, where the option is not given:
-  OCTOPII_DATA_DIR, OCTOPII_BIND, OCTOPII_AUTHORITY   --data-dir, --bind, --authority
-  OCTOPII_NODE_ID, OCTOPII_NODE_IDENTITY              --id, --identity
-  OCTOPII_JOIN                                        the join token itself, instead of --join
-  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS and so on      every other setting of the configuration file";
-
 /// Error of a command.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {

@@ -105,6 +105,7 @@ fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&
         program,
         may_upload,
         transport,
+        data_port: args.data_port.unwrap_or(0),
         retries,
     }
 }

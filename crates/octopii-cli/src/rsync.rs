@@ -36,6 +36,7 @@ use self::options::Options;
 use self::output::Printer;
 use self::output::messages::Messages;
 use self::paths::Paths;
+use crate::args::help;
 use crate::context::Context;
 use crate::output::write;
 
@@ -54,7 +55,7 @@ Copy files as rsync does, verified and durable
 Usage: octopii rsync [OPTION]... SOURCE... [[USER@]HOST:]DESTINATION
        octopii rsync [OPTION]... [USER@]HOST:SOURCE... [DESTINATION]
 
-Paths, options and exit codes are those of `man rsync`. A link named rsync to this program does the same.
+Paths, options and exit codes are those of `man rsync`. A link named rsync to this program does the same. \
 An option that is not listed here is refused with exit code 4.
 ";
 
@@ -77,11 +78,12 @@ pub(crate) async fn run(cx: &mut Context, words: &[OsString]) -> u8 {
 
 async fn try_run(cx: &mut Context, words: &[OsString]) -> Result<u8, Error> {
     let options = Arc::new(Options::parse(words)?);
-    if options.help || options.version {
-        write(
-            if options.help { format!("{USAGE}{}", options::listing()) } else { VERSION.to_owned() }
-                .as_bytes(),
-        );
+    if options.help {
+        write(help::of_own_parser("rsync", &format!("{USAGE}{}", options::listing())).as_bytes());
+        return Ok(0);
+    }
+    if options.version {
+        write(VERSION.as_bytes());
         return Ok(0);
     }
     let paths = Paths::new(&options)?;

@@ -13,9 +13,7 @@ use crate::exit::{Failure, forbid};
 const TRANSACTION_HELP: &str = "\
 Conditions: value KEY VALUE, revision KEY REVISION, absent KEY
 Operations: put KEY VALUE, del KEY, get KEY
-If a condition does not hold, the exit code is 6.
-
-Example: octopii kv txn if value owner ann then put owner bob del offer else get owner";
+If a condition does not hold, the exit code is 6.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
@@ -67,7 +65,6 @@ pub(crate) enum KvCommand {
         with_revision: bool,
     },
     /// Print changes as they happen, or run a command after them, until Ctrl-C
-    #[command(after_help = "Example: octopii kv watch app/ -- ./reload")]
     Watch {
         #[command(flatten)]
         prefix: Prefix,
@@ -102,7 +99,6 @@ pub(crate) enum KvCommand {
         words: Vec<OsString>,
     },
     /// Run a command while holding a lock; $OCTOPII_LOCK_TOKEN is its fencing token
-    #[command(after_help = "Example: octopii kv lock nightly -- ./make-report")]
     Lock {
         name: String,
         /// Time after which the lock is free if this process is gone
@@ -116,10 +112,7 @@ pub(crate) enum KvCommand {
         command: Vec<OsString>,
     },
     /// Run a command, and keep a key as long as it runs
-    #[command(
-        allow_negative_numbers = true,
-        after_help = "Example: octopii kv hold web/a 10.0.0.7 -- ./server"
-    )]
+    #[command(allow_negative_numbers = true)]
     Hold {
         key: OsString,
         value: OsString,

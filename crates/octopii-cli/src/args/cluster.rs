@@ -211,9 +211,8 @@ pub(crate) enum ClusterCommand {
         /// Only certificates of this node
         id: Option<NodeId>,
     },
-    /// Create the files for replacing the authority in three steps; see "Replace the authority" in
-    /// docs/operations/identity.md
-    #[command(alias = "succeed")]
+    /// Create the files for replacing the authority in three steps
+    #[command(alias = "succeed", after_help = "docs/operations/identity.md describes the steps.")]
     ReplaceAuthority {
         /// File of the current authority
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]

@@ -46,14 +46,15 @@ pub(crate) struct Ls {
 
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "octopii get [OPTIONS] <[USER@]HOST:PATH>... [DEST]\n       octopii get [OPTIONS] <PEER:PATH>... [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]",
-    after_help = "Example: octopii get web1:/var/log/today.log copies/"
+    override_usage = "octopii get [OPTIONS] <[USER@]HOST:PATH>... [DEST]\n       octopii get [OPTIONS] <PEER:PATH>... [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]"
 )]
 pub(crate) struct Get {
-    /// Files or directories on hosts that ssh reaches, such as web1:/srv/site or 'web1:logs/*.log', or those that peers
-    /// share, such as web1:4700:logs/today.log. The last of several arguments is the local destination: the new name, or a
-    /// directory if it ends with a slash or follows several sources, or - for standard output. Default: the current directory
-    #[arg(required = true, value_name = "PEER:PATH... [DEST]")]
+    /// The sources, and then the destination [default: the current directory]. A source is one of:
+    ///   web1:logs/app.log   on a host that ssh reaches
+    ///   'web1:logs/*.log'   all matches there
+    ///   web1:4700:logs/a    shared by a peer
+    /// DEST is the new name, or a directory if it ends with a slash or follows several sources. - is standard output
+    #[arg(required = true, value_name = "PEER:PATH... [DEST]", verbatim_doc_comment)]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 from the first of the peers that has it
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]

@@ -9,6 +9,14 @@ use octopii::{Address, NodeId};
 use super::http::HttpArgs;
 use super::{DialArgs, parse};
 
+const VARIABLES: &str = "\
+Environment, where the option is not given:
+  OCTOPII_DATA_DIR, OCTOPII_BIND          --data-dir, --bind
+  OCTOPII_NODE_ID, OCTOPII_NODE_IDENTITY  --id, --identity
+  OCTOPII_AUTHORITY                       --authority
+  OCTOPII_JOIN                            the token itself, instead of --join
+  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS    and so on for every other setting";
+
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
     /// Send this file instead of a generated one
@@ -22,14 +30,14 @@ pub(crate) struct Demo {
     pub(crate) sabotage: Option<Sabotage>,
 }
 
-/// Faults that the demo can inject to test its own checks.
+/// Faults that the demo can inject to test its own checks. A doc comment on a value would spread the help over many lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Sabotage {
-    /// Flip one byte of a received file.
+    // Flip one byte of a received file.
     ReceivedByte,
-    /// Remove an acknowledged key.
+    // Remove an acknowledged key.
     AcknowledgedKey,
-    /// Do not restart the killed node.
+    // Do not restart the killed node.
     Restart,
 }
 
@@ -47,7 +55,7 @@ pub(crate) struct Up {
 pub(crate) const DEFAULT_PORT: u16 = 4701;
 
 #[derive(Debug, Args)]
-#[command(after_help = crate::exit::NODE_VARIABLES)]
+#[command(after_help = VARIABLES)]
 pub(crate) struct Node {
     /// Configuration file (TOML); command-line options take precedence
     #[arg(long, value_name = "FILE")]

@@ -5,7 +5,7 @@ mod generated;
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::Args;
+use super::{Args, help};
 
 const INTRODUCTION: &str = "\
 # Commands
@@ -29,7 +29,7 @@ struct Flag {
 
 #[test]
 fn reference_page_is_current() {
-    let mut root = Args::command();
+    let mut root = help::command();
     root.build();
     let commands: Vec<_> = visible(&root).map(|command| (command, flags(command, Some(&root)))).collect();
     let owners = |flag: &Flag| -> Vec<_> {
@@ -139,16 +139,15 @@ fn flags(command: &Command, parent: Option<&Command>) -> Vec<Flag> {
 fn flag(arg: &Arg) -> Option<Flag> {
     let mut meaning = sentence(&arg.get_help()?.to_string());
     if arg.get_action().takes_values() {
-        for value in arg.get_possible_values() {
-            let help =
-                value.get_help().map_or(String::new(), |help| format!(": {}", sentence(&help.to_string())));
-            meaning += &format!("<br>`{}`{help}", value.get_name());
+        let values: Vec<_> =
+            arg.get_possible_values().iter().map(|it| format!("`{}`", it.get_name())).collect();
+        if !values.is_empty() {
+            meaning += &format!(" Values: {}.", values.join(", "));
         }
         if let [default] = arg.get_default_values()
             && !default.is_empty()
         {
-            let space = if arg.get_possible_values().is_empty() { " " } else { "<br>" };
-            meaning += &format!("{space}Default: `{}`.", default.display());
+            meaning += &format!(" Default: `{}`.", default.display());
         }
     }
     if let Some(variable) = arg.get_env() {
@@ -169,11 +168,8 @@ fn about(command: &Command) -> String {
 }
 
 fn footer(command: &Command) -> String {
-    // The help has all exit codes in one line.
-    let split = |text: String, digit| text.replace(&format!("; {digit}"), &format!("\n  {digit}"));
-    let block =
-        |text: String| format!("```text\n{}\n```\n\n", (1..=9).fold(text.replace(": 0 ", ":\n  0 "), split));
-    command.get_after_help().map(ToString::to_string).map_or(String::new(), block)
+    let text = command.get_after_long_help().or(command.get_after_help());
+    text.map_or(String::new(), |text| format!("```text\n{text}\n```\n\n"))
 }
 
 /// Turns a text of the help into Markdown.
@@ -183,13 +179,19 @@ fn sentence(help: &str) -> String {
         _ => word.replace('*', "\\*").replace('<', "\\<"),
     };
     let prose = |text: &str| text.split(' ').map(word).collect::<Vec<_>>().join(" ");
+    // An indented line is a row of a list: a form of the argument, at least two spaces, and its meaning.
+    let line = |line: &str| match line.strip_prefix("  ").and_then(|row| row.split_once("  ")) {
+        Some((form, meaning)) => format!("`{form}`: {}", meaning.trim_start()),
+        None => line.to_owned(),
+    };
+    let help = help.lines().map(line).collect::<Vec<_>>().join("\n");
     let help = match help.strip_suffix(']').and_then(|help| help.split_once(" [default")) {
         Some((text, default)) => format!("{text}. Default{default}"),
-        None => help.to_owned(),
+        None => help,
     };
     let parts =
         help.split('`').enumerate().map(|(at, part)| if at % 2 == 0 { prose(part) } else { part.to_owned() });
-    format!("{}.", parts.collect::<Vec<_>>().join("`"))
+    format!("{}.", parts.collect::<Vec<_>>().join("`")).replace('\n', "<br>")
 }
 
 /// Removes repetitions, and keeps the order.

@@ -14,9 +14,7 @@ use super::patterns::PatternArgs;
 const HOOKS_HELP: &str = "\
 Both commands run in sh, in the directory of the version, with these variables:
   OCTOPII_RELEASE_VERSION  number of the version
-  OCTOPII_RELEASE_PATH     real path of its files
-
-Example: octopii release follow site /srv/site --check './test' --exec 'nginx -s reload'";
+  OCTOPII_RELEASE_PATH     real path of its files";
 
 fn name(text: &str) -> Result<String, String> {
     octopii::internal::check_name(text).map(|()| text.to_owned())

@@ -20,7 +20,11 @@ pub(crate) struct SshArgs {
     /// Fail if the host has no suitable Octopii, instead of uploading this one
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
-    /// What carries the data
+    /// UDP port for the data on each host, for a rule in its firewall [default: a free one]
+    #[arg(long, value_name = "PORT", env = "OCTOPII_DATA_PORT", value_parser = data_port, help_heading = SSH)]
+    pub(crate) data_port: Option<u16>,
+    /// What carries the data. auto takes UDP if it works, and otherwise the ssh connection, or TCP to a peer or a ticket
+    /// with --tcp
     #[arg(
         long,
         value_enum,
@@ -32,16 +36,21 @@ pub(crate) struct SshArgs {
     pub(crate) transport: Transport,
 }
 
+/// Parses the value of `--data-port` or of its variable. An empty one means 0, a free port.
+pub(crate) fn data_port(text: &str) -> Result<u16, &'static str> {
+    if text.is_empty() {
+        return Ok(0);
+    }
+    text.parse().map_err(|_| "--data-port and OCTOPII_DATA_PORT take one port, such as 4720")
+}
+
+/// `--transport` explains the values, because their own doc comments would spread the whole help over twice as many lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Transport {
-    /// UDP if it works. Otherwise the ssh connection, or TCP for a peer or a ticket
     #[default]
     Auto,
-    /// Only UDP
     Udp,
-    /// Only TCP. A peer or the command that prints a ticket needs --tcp
     Tcp,
-    /// Only the ssh connection
     Ssh,
 }
 

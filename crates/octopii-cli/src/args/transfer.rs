@@ -18,7 +18,7 @@ use crate::compat::ExistingNames;
 pub(super) const DIRECTORIES: &str = "Directories";
 pub(super) const METADATA: &str = "Links and metadata";
 const PEERS: &str = "Several peers and acknowledgements";
-const RELEASE: &str = "Switching a whole directory at once";
+const RELEASE: &str = "Switching a whole directory at once, with --release";
 const STREAMS: &str = "Pipes and commands";
 const SPEED: &str = "Speed and interruptions";
 const OUTPUT: &str = "Output";
@@ -29,11 +29,13 @@ const TICKET: &str = "Printed tickets";
     override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]"
 )]
 pub(crate) struct Send {
-    /// Files and directories to send. With nothing after them, the command prints what to type on the other
-    /// machine. After them: directories on hosts that ssh reaches, such as web1:/srv (for one file also its full path), or the ticket that `octopii recv` prints there (- reads it from standard input), or
-    /// the addresses of peers, such as host.example.com:4700. With --stdin or --exec: the name for the received file.
-    /// Write ./photo:1 for a file with a name like an address
-    #[arg(required = true, value_name = "PATH... [HOST:DIR... | TICKET | PEER...]")]
+    /// Files and directories, and then where they go:
+    ///   web1:dir    a directory on a host that ssh reaches
+    ///   nothing     print a ticket for the other machine
+    ///   TICKET      from `octopii recv` there; - for standard input
+    ///   web1:4700   a peer
+    /// One file can also go to its full path. Write ./photo:1 for a file with a name like an address
+    #[arg(required = true, value_name = "PATH... [HOST:DIR... | TICKET | PEER...]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// One file or directory: its name at the receivers
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
@@ -52,17 +54,18 @@ pub(crate) struct Send {
     /// there
     #[arg(long, value_name = "N", conflicts_with = "watch", help_heading = PEERS)]
     pub(crate) quorum: Option<NonZeroUsize>,
-    /// Send standard input to one peer. A pipe does not show that its writer has failed, so prefer --exec
+    /// Send standard input to one peer, as the file NAME. A pipe does not show that its writer has failed, so prefer --exec
     #[arg(long, conflicts_with_all = ["watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) stdin: bool,
-    /// Run a shell command and send its output to one peer. The peer keeps it only if the command succeeds, with
+    /// Run a shell command and send its output to one peer, as the file NAME. The peer keeps it only if the command succeeds, with
     /// every part of a pipeline
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) exec: Option<OsString>,
-    /// Files: acknowledgement to wait for at each peer (directories are always durable) [default: durable, or
-    /// verified if the peer stores no file]
+    /// Files: what to wait for. received: all bytes are verified, but the file has no name yet. verified: it has its name,
+    /// but a power cut can lose it. durable: it is on the disk, as directories always are [default: durable, or verified if
+    /// the peer stores no file]
     #[arg(long, value_enum, value_name = "LEVEL", help_heading = PEERS)]
     pub(crate) ack: Option<Ack>,
     /// Let every sender with this identity and NAME update the same directory at the peer, such as
@@ -75,19 +78,19 @@ pub(crate) struct Send {
         "allow_changing",
     ])]
     pub(crate) release: bool,
-    /// With --release: command to run on each host after its switch, in the directory of the version
+    /// Command to run on each host after its switch, in the directory of the version
     #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
     pub(crate) exec_after: Option<OsString>,
-    /// With --release: let only this many hosts at a time switch and run that command, such as 2 or 25%; the first failure halts
+    /// Let only this many hosts at a time switch and run --exec-after, such as 2 or 25%; the first failure halts
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
-    /// With --release: after a failure, take the switched hosts back
+    /// After a failure, take the switched hosts back
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
-    /// With --release: send the content of links that are absolute or lead out of the source, instead of the links
+    /// Send the content of links that are absolute or lead out of the source, instead of the links
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) copy_unsafe_links: bool,
-    /// Time limit of the command after the switch
+    /// Time limit of --exec-after
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m", help_heading = RELEASE)]
     pub(crate) hook_timeout: Duration,
     #[command(flatten)]
@@ -129,8 +132,8 @@ pub(crate) struct TransferArgs {
     /// Only list the files to send and to remove, in a single attempt
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
-    /// Also keep all links, hard links, special files, owners, special bits, extended attributes and ACLs, as far
-    /// as the peer allows; see `recv --links`, `recv --privileged` and `share --archive`
+    /// Also keep symbolic links inside directories, hard links, special files, owners, special bits, extended attributes
+    /// and ACLs. A peer must allow some of them
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) archive: bool,
     /// No effect, like -A and -X: -a keeps hard links, ACLs and extended attributes
@@ -206,14 +209,12 @@ pub(crate) struct TicketArgs {
     pub(crate) tcp: bool,
 }
 
-/// Acknowledgement to wait for.
+/// Acknowledgement to wait for. `--ack` explains the values, because their own doc comments would spread the whole help
+/// over twice as many lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Ack {
-    /// The peer has received and verified all bytes, but has not named the file yet
     Received,
-    /// The file has its name and the correct SHA-256; a power cut at the peer can still lose it
     Verified,
-    /// The file is on stable storage
     Durable,
 }
 

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
-use super::{Args, habits};
+use super::{Args, habits, help};
 use crate::exit::Failure;
 use crate::output::command_line::TYPED;
 use crate::output::{Output, escape_lines, log};
@@ -14,14 +14,14 @@ use crate::output::{Output, escape_lines, log};
 /// Parses the arguments of this process, or exits. Records the typed options for printed commands.
 pub(crate) fn parse_or_exit() -> Args {
     let mut command = Args::command();
-    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(|e| without_help(&e));
+    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(without_help);
     TYPED.get_or_init(|| typed_options(&command, &matches));
-    Args::from_arg_matches(&matches).unwrap_or_else(|e| exit(&e))
+    Args::from_arg_matches(&matches).unwrap_or_else(|e| exit(e))
 }
 
 /// Accepts a complete `send` or `get` with the `-h` of rsync, as in `-avh`. Otherwise exits with `error`. The help in its
 /// place would exit with 0, and a script would take that for a copy.
-fn without_help(error: &clap::Error) -> ArgMatches {
+fn without_help(error: clap::Error) -> ArgMatches {
     let asks_for_help = std::env::args_os().any(|arg| arg == "-h" || arg == "--help");
     let ignored = Arg::new("human-readable").short('h').action(ArgAction::Count);
     let ignore = |command: clap::Command| command.disable_help_flag(true).arg(ignored.clone());
@@ -32,17 +32,49 @@ fn without_help(error: &clap::Error) -> ArgMatches {
         ),
         Ok(matches) => matches,
         // The help also hides the errors behind the -h, such as an unknown option.
-        Err(e) if error.kind() == ErrorKind::DisplayHelp && !asks_for_help && e.use_stderr() => exit(&e),
+        Err(e) if error.kind() == ErrorKind::DisplayHelp && !asks_for_help && e.use_stderr() => exit(e),
         Err(_) => exit(error),
     }
 }
 
 /// Exits with a usage error, in the same way as clap.
 pub(crate) fn exit_with_usage_error(message: impl fmt::Display) -> ! {
-    exit(&Args::command().error(ErrorKind::ValueValidation, message))
+    exit(typed_command().error(ErrorKind::ValueValidation, message))
 }
 
-fn exit(error: &clap::Error) -> ! {
+/// Returns the innermost command that the arguments of this process name, even if they are wrong.
+fn typed_command() -> clap::Command {
+    let lenient = Args::command().ignore_errors(true).disable_help_flag(true);
+    let matches = lenient.try_get_matches().unwrap_or_default();
+    let mut command = Args::command();
+    command.build();
+    innermost(&command, &matches).0.clone()
+}
+
+fn innermost<'a>(command: &'a clap::Command, matches: &'a ArgMatches) -> (&'a clap::Command, &'a ArgMatches) {
+    if let Some((name, matches)) = matches.subcommand()
+        && let Some(command) = command.find_subcommand(name)
+    {
+        return innermost(command, matches);
+    }
+    (command, matches)
+}
+
+/// Completes what the plain parser has to say: the help gets its layout, and an error gets the usage of its command.
+fn complete(mut error: clap::Error) -> clap::Error {
+    if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) {
+        let is_brief = std::env::args_os().any(|arg| arg == "-h");
+        let command = if is_brief { help::brief() } else { help::command() };
+        return command.try_get_matches().err().unwrap_or(error);
+    }
+    if error.get(ContextKind::Usage).is_none() {
+        error.insert(ContextKind::Usage, ContextValue::StyledStr(typed_command().render_usage()));
+    }
+    error
+}
+
+fn exit(error: clap::Error) -> ! {
+    let error = complete(error);
     if !error.use_stderr() {
         // The user asked for the help or the version.
         error.exit();
@@ -70,11 +102,7 @@ fn exit(error: &clap::Error) -> ! {
 
 /// Returns the options of the innermost command. They include the global ones.
 fn typed_options(command: &clap::Command, matches: &ArgMatches) -> Vec<(String, Option<std::ffi::OsString>)> {
-    if let Some((name, matches)) = matches.subcommand()
-        && let Some(command) = command.find_subcommand(name)
-    {
-        return typed_options(command, matches);
-    }
+    let (command, matches) = innermost(command, matches);
     let mut typed = Vec::new();
     for id in matches.ids().filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)) {
         let Some(arg) = command.get_arguments().find(|arg| arg.get_id() == id) else { continue };

@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use octopii::transfer::display_path;
 use serde_json::json;
 
-use crate::args::Args;
+use crate::args::{Args, help};
 use crate::exit::Failure;
 use crate::output::Output;
 
@@ -29,6 +29,6 @@ pub(crate) fn print_completions(output: &Output, shell: Shell) {
 /// Writes `octopii.1`, `octopii-kv.1`, `octopii-kv-put.1` and so on. Creates `dir` if it is missing.
 pub(crate) fn write_man_pages(dir: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(Args::command(), dir))
+        .and_then(|()| clap_mangen::generate_to(help::command(), dir))
         .map_err(|e| Failure::failed(format!("cannot write man pages to {}: {e}", display_path(dir))))
 }

@@ -143,10 +143,7 @@ pub(super) fn listing() -> String {
     let group = |(title, names): (&str, [&str; 2])| {
         let names = names.iter().flat_map(|names| names.split_whitespace());
         let names: Vec<_> = names.map(|name| format!("{}{name}", &"--"[..name.len().min(2)])).collect();
-        format!(
-            "\n{title}:\n{}",
-            names.chunks(6).map(|line| format!("  {}\n", line.join(" "))).collect::<String>()
-        )
+        format!("\n{title}:\n  {}\n", names.join(" "))
     };
     groups.map(group).concat()
 }

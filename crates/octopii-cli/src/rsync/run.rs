@@ -86,6 +86,7 @@ pub(super) async fn run(
         may_upload: true,
         time_limit: options.time_limit(),
         transport: transport()?,
+        data_port: data_port()?,
         retries,
     };
     let session = Session::open(cx, &hosts, &mut stop, &permit).await.map_err(refusal)?;
@@ -111,6 +112,12 @@ fn transport() -> Result<Transport, Error> {
         Error::new(ExitCode::USAGE, format!("OCTOPII_TRANSPORT is {word:?}: set it to auto, udp, tcp or ssh"))
     };
     Transport::from_str(&word.to_string_lossy(), false).map_err(unknown)
+}
+
+fn data_port() -> Result<u16, Error> {
+    let word = std::env::var_os("OCTOPII_DATA_PORT").unwrap_or_default();
+    let wrong = |reason| Error::new(ExitCode::USAGE, format!("{word:?} is no port: {reason}"));
+    crate::args::data_port(&word.to_string_lossy()).map_err(wrong)
 }
 
 /// Returns whether a new remote side, which knows nothing of the lost one, can safely do the job again.

@@ -27,6 +27,7 @@ use super::throttle::{Sending, Throttle};
 use crate::args::Transport;
 use crate::exit::Failure;
 use crate::output::Output;
+use crate::output::log::ADVICE;
 
 /// Time by which the first UDP datagram can arrive later than a ping on the ssh connection.
 const FIRST_DATAGRAM: Duration = Duration::from_millis(80);
@@ -99,7 +100,7 @@ impl Host {
         let mut failures = 0;
         let mut pause = FIRST_PAUSE;
         loop {
-            let port = self.addr().map_or(0, |addr| addr.port());
+            let port = self.addr().map_or(self.request.port, |addr| addr.port());
             let login = self.common.logins.start(&self.target, Request { port, ..self.request.clone() });
             let Some(login) = unless(&mut closing, Box::pin(login)).await else { return };
             let begun = Instant::now();
@@ -133,6 +134,15 @@ impl Host {
         self.state.borrow().reached.as_ref().map(|reached| reached.addr)
     }
 
+    /// Warns if the host has not got the port that the user has chosen. Its firewall then probably blocks UDP.
+    fn warn_of_other_port(&self, port: u16) {
+        let chosen = self.request.port;
+        if chosen != 0 && chosen != port {
+            let host = &self.target.host;
+            tracing::warn!(target: ADVICE, "{host} listens on port {port}, because {chosen} is in use or needs root: give each simultaneous command a port of its own, from 1024 on");
+        }
+    }
+
     /// Uses one ssh connection. Returns why it was lost, or `None` if the command has closed it.
     async fn serve(
         &self,
@@ -141,6 +151,9 @@ impl Host {
         closing: &mut watch::Receiver<bool>,
     ) -> Option<Failure> {
         let Login { process, channel, started } = login;
+        if self.addr().is_none() {
+            self.warn_of_other_port(started.addr.port());
+        }
         let (pongs, latest) = watch::channel(Pong::default());
         let moving = channel.carry(pipe, LOST, |message| match message {
             Message::Pong(pong) => {

@@ -60,6 +60,8 @@ pub(crate) struct Hosts {
     /// Longest silence of a host during its login, if the user has set one.
     pub(crate) time_limit: Option<Duration>,
     pub(crate) transport: Transport,
+    /// Port on which each host should listen, or 0 for a free one.
+    pub(crate) data_port: u16,
     /// Maximum number of consecutive logins that fail after a lost connection.
     pub(crate) retries: u32,
 }
@@ -70,6 +72,8 @@ pub(super) struct Logins {
     pub(super) transport: Transport,
     /// The command for the login shell.
     command: String,
+    /// Whether the user has chosen how that command starts Octopii, as with `--rsync-path='sudo rsync'`.
+    has_own_launch: bool,
     may_upload: bool,
     time_limit: Option<Duration>,
     output: Output,
@@ -117,6 +121,7 @@ impl Logins {
             program,
             transport: hosts.transport,
             command: bootstrap::command(&hosts.launch, hosts.task, hosts.transport),
+            has_own_launch: !matches!(hosts.launch, Launch::Script),
             may_upload: hosts.may_upload,
             time_limit: hosts.time_limit,
             output,
@@ -255,6 +260,11 @@ impl Logins {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Failure::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
+            )),
+            // ssh reports its own failures with 255, so the login has worked.
+            Some(1..=254) if self.has_own_launch => Failure::unreachable(format!(
+                "cannot start Octopii on {login}: {}; check that --rsync-path works there without a terminal",
+                reason.trim_end_matches('.')
             )),
             _ => Failure::unreachable(format!(
                 "cannot log in to {login}: {}; check that `{} {login}` works",

@@ -38,7 +38,7 @@ pub(super) struct Request {
     pub(super) identity: String,
     /// Node of the command. The other certificates belong to hosts, which can only relay.
     pub(super) client: NodeId,
-    /// UDP port of an earlier remote side that this one replaces, or 0.
+    /// UDP port of an earlier remote side that this one replaces, the port that the user has chosen, or 0.
     pub(super) port: u16,
     pub(super) path: OsString,
     pub(super) task: Task,

@@ -73,18 +73,11 @@ impl Session {
             let file = hosts.file.clone().map(|name| (name, task));
             let identity = issue(node_id)?.to_pem();
             let more = hosts.more.clone();
-            let request = Request {
-                identity,
-                client,
-                port: 0,
-                path,
-                task,
-                file,
-                more,
-                tcp,
-                bulk,
-                job: hosts.job.clone(),
-            };
+            // Only one remote side on a host can have the port.
+            let is_first = paths[..index].iter().all(|other| other.host != target.host);
+            let port = if is_first { hosts.data_port } else { 0 };
+            let request =
+                Request { identity, client, port, path, task, file, more, tcp, bulk, job: hosts.job.clone() };
             let common = Arc::clone(&session.common);
             let state = watch::Sender::default();
             states.push((target.clone(), state.subscribe()));

@@ -17,6 +17,7 @@ mod demo;
 mod excluding;
 mod fourth_fixture;
 mod gateway;
+mod help;
 mod interrupted;
 mod jobs;
 mod joining;
@@ -79,6 +80,7 @@ impl Home {
             "OCTOPII_NODES",
             "OCTOPII_IDENTITY",
             "OCTOPII_DATA_DIR",
+            "OCTOPII_DATA_PORT",
             "OCTOPII_BIND",
             "OCTOPII_LOG",
             "OCTOPII_JOIN",

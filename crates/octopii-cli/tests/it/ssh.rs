@@ -2,6 +2,7 @@
 
 mod as_typed;
 mod backups;
+mod data_port;
 mod overlap;
 mod rsync;
 mod telling;

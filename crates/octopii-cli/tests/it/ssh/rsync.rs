@@ -118,6 +118,15 @@ fn rsync_path_puts_its_words_before_octopii() {
 }
 
 #[test]
+fn sudo_that_wants_a_password_is_not_taken_for_a_failed_login() {
+    let scene = scene();
+    scene.put_program("bin/sudo", "echo 'sudo: a password is required' >&2; exit 1");
+    let run = |host| scene.run(&["rsync", "--rsync-path=sudo rsync", "site/index.html", host]);
+    failed(&run("web1:"), 255, "a password is required; check that --rsync-path works");
+    failed(&run("web9:"), 255, "cannot log in to web9");
+}
+
+#[test]
 fn an_empty_list_creates_a_directory_and_partial_files_stay_in_place() {
     let scene = scene();
     succeeded(&rsync(&scene, "-r --delete --files-from=/dev/null site www/"));
