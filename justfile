@@ -3,6 +3,9 @@
 # With a TMPDIR, .cargo/runner keeps the files of the tests out of memory.
 on_disk := 'TMPDIR="${TMPDIR:-/var/tmp}"'
 
+# The peers of the benchmarks that Debian lacks.
+with_peers := 'PATH="$PATH:$PWD/target/syq/syq-0.7.1.data/scripts:$PWD/target/garage/bin"'
+
 default:
     @just --list
 
@@ -174,20 +177,30 @@ _needs command package:
 # Run the benchmarks of docs/reference/benchmarks.md: `just bench --help`
 bench *args:
     cargo build --release -p octopii-cli -p octopii-bench
-    target/release/octopii-bench {{args}}
+    {{with_peers}} target/release/octopii-bench {{args}}
+
+# Measure the README's rows with one build, and write their tables and their picture, as root. Takes a quarter of an hour after the build
+bench-readme: bench-tools _release-peers
+    cargo build --release -p octopii-cli -p octopii-bench
+    cd crates/octopii-bench-peers && cargo build --release --locked --no-default-features --features rpc --bin rpc-peers
+    {{with_peers}} crates/octopii-bench/readme/measure > target/speed.md
+    crates/octopii-bench/readme/write target/speed.md
 
 # Measure transfers on long and on busy links, and calls on a lossy one: `just bench-links long_links`
 bench-links *names="long_links busy_links compare_lanes":
     cargo test -p octopii-sim -p octopii-rpc --test it -- --ignored --nocapture --test-threads 1 {{names}}
 
 # Install the programs that the benchmarks compare with, as root
-bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3")
-    command -v syq >/dev/null || cargo install --locked syq --version 0.7.1
+bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3") (_needs "pip" "python3-pip")
+    [ -d target/syq/syq-0.7.1.data ] || { pip download -q --no-deps --python-version 3.13.4 -d target/syq syq==0.7.1 \
+        && python3 -m zipfile --extract target/syq/*.whl target/syq && chmod +x target/syq/*.data/scripts/syq; }
 
 # Compare releases with Garage, rclone and etcd, as root. Installs Garage below the target directory (needs micromamba)
-bench-releases *args: (_needs "rclone" "rclone") (_needs "etcd" "etcd-server") (_needs "etcdctl" "etcd-client") (_needs "ip" "iproute2") (_needs "rsync" "rsync") (_needs "sqlite3" "sqlite3")
+bench-releases *args: _release-peers
+    just bench releases {{args}}
+
+_release-peers: (_needs "rclone" "rclone") (_needs "etcd" "etcd-server") (_needs "etcdctl" "etcd-client") (_needs "ip" "iproute2") (_needs "rsync" "rsync") (_needs "sqlite3" "sqlite3")
     [ -x target/garage/bin/garage ] || micromamba create -y -q -p "$PWD/target/garage" -c conda-forge garage=2.2.0
-    PATH="$PATH:$PWD/target/garage/bin" just bench releases {{args}}
 
 # Compare the log with other logs. This crate has its own workspace and settings
 bench-peers *args:
@@ -206,11 +219,10 @@ bench-rpc-ethernet *args:
 reference:
     OCTOPII_WRITE_REFERENCE=1 cargo test --tests reference_page
 
-# Draw the README's pictures, from a run of the demo and from docs/reference/benchmarks.md
+# Draw the README's picture of the demo
 picture:
     cargo build --release
     docs/images/draw-demo target/release/octopii
-    docs/images/draw-speed
 
 # Check licences, sources and the direction of dependencies (needs cargo-deny)
 deny:

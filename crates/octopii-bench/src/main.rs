@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use octopii_bench::Outcome;
 
-use crate::workload::file_tools::{busy_link, network};
+use crate::workload::file_tools::{busy_link, many_hosts, network};
 use crate::workload::{
     beside, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store, transfer, trees,
     wal,
@@ -125,9 +125,9 @@ enum Layer {
     Large,
     /// The `--jobs` between two hosts, compared with syq, rsync and scp; needs root; not measured by default
     FileTools,
-    /// A small file and one of `--mib` to a host of ssh, with and without UDP, compared with scp; needs root; not
-    /// measured by default
-    Ssh,
+    /// A file of `--mib` over ssh to `--receivers` behind links of `--mbit`, compared with scp; needs root; not measured
+    /// by default
+    ManyHosts,
     /// A changed file of `--mib`, or `--versions`, compared with rsync; needs root; not measured by default
     Changed,
     /// A file of `--mib` over long links of `--mbit`, compared with rsync and scp; needs root; not measured by default
@@ -208,7 +208,7 @@ fn main() -> Outcome<()> {
             Layer::FileTools => {
                 network::measure(dir, rounds, (args.mib, &args.tree), &args.jobs, &args.tools)?;
             }
-            Layer::Ssh => file_tools::over_ssh(dir, rounds, args.mib)?,
+            Layer::ManyHosts => many_hosts::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
             Layer::BusyLink => busy_link::measure(dir, args.mbit, &args.queues, &args.first)?,

@@ -3,8 +3,10 @@
 //! Each measurement covers a whole client process, and a sync at the receiver. The server is already running.
 
 pub(crate) mod busy_link;
+pub(crate) mod many_hosts;
 pub(crate) mod network;
 mod servers;
+mod ssh;
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -21,38 +23,6 @@ use crate::hosts::Link;
 use crate::workload::file_tools::servers::{Cost, Servers, Tool};
 
 const MIB: usize = 1 << 20;
-
-/// Measures `octopii send FILE HOST:DIR` beside scp, with and without UDP. Both include the login.
-pub(crate) fn over_ssh(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
-    println!(
-        "\n### One command over ssh, on one machine, durable\n\n\
-         | file | UDP | scp, seconds | octopii, seconds | seconds longer | of scp's speed | lowest to highest |\n\
-         |---|---|---|---|---|---|---|"
-    );
-    let servers = &Servers::start(dir, Link::loopback()?)?;
-    let files = [("4 KiB".to_owned(), dir.join("small.bin")), (format!("{mib} MiB"), dir.join("large.bin"))];
-    write_random(&files[0].1, 4096)?;
-    write_random(&files[1].1, mib * MIB)?;
-    for udp in ["open", "blocked"] {
-        if udp == "blocked" {
-            servers.block_udp()?;
-        }
-        for (size, file) in &files {
-            let subject =
-                |tool| -> Subject<'_, f64> { Box::new(move || Ok(servers.copy(tool, file, None)?.seconds)) };
-            let mut taken = in_turn(rounds, &mut [Tool::Scp, Tool::OctopiiSsh].map(subject))?;
-            let mut ratios = ratios(&taken[0], &taken[1]);
-            let (scp, ours, ratio) = (median(&mut taken[0]), median(&mut taken[1]), median(&mut ratios));
-            println!(
-                "| {size} | {udp} | {scp:.2} | {ours:.2} | {:.2} | {ratio:.2} | {:.2} to {:.2} |",
-                ours - scp,
-                ratios[0],
-                ratios[ratios.len() - 1]
-            );
-        }
-    }
-    Ok(())
-}
 
 /// Prints a row for one file between two hosts, over UDP and with UDP dropped.
 pub(crate) fn without_udp(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {

@@ -31,6 +31,10 @@ pub(crate) enum Job {
     File,
     /// The same file to tmpfs, which stands for a fast disk
     Tmpfs,
+    /// The same file to tmpfs, while a firewall drops UDP
+    BlockedUdp,
+    /// A file of 4 KiB, for which only the login counts
+    SmallFile,
     /// Real files
     Tree,
     /// The same files over a slow link
@@ -54,17 +58,29 @@ pub(crate) fn measure(
     );
     let run = |program: &str, args: &[&str]| output(Command::new(program).args(args).current_dir(dir));
     for &job in jobs {
-        let there = if job == Job::Tmpfs { Path::new("/dev/shm") } else { dir };
+        let there = if matches!(job, Job::Tmpfs | Job::BlockedUdp) { Path::new("/dev/shm") } else { dir };
         let servers = Servers::start(there, Link::two_hosts((job == Job::SlowTree).then_some(SLOW))?)?;
-        let mut tools = vec![Tool::Octopii, Tool::OctopiiSsh, Tool::Syq, Tool::RsyncSsh];
+        let mut tools = vec![Tool::OctopiiSsh, Tool::Syq, Tool::RsyncSsh];
         let (name, source, older) = match job {
             Job::File | Job::Tmpfs => {
                 write_random(&dir.join("file"), mib * MIB)?;
-                tools.extend([Tool::SyqSha256, Tool::Scp]);
+                tools.extend([Tool::Scp, Tool::SyqSha256, Tool::Octopii]);
                 let place = if job == Job::Tmpfs { " to tmpfs" } else { "" };
                 (format!("file of {mib} MiB{place}"), "file", None)
             }
+            Job::BlockedUdp => {
+                write_random(&dir.join("file"), mib * MIB)?;
+                servers.block_udp()?;
+                tools.push(Tool::Scp);
+                (format!("file of {mib} MiB to tmpfs, UDP blocked"), "file", None)
+            }
+            Job::SmallFile => {
+                write_random(&dir.join("file"), 4096)?;
+                tools.push(Tool::Scp);
+                ("file of 4 KiB".to_owned(), "file", None)
+            }
             Job::Tree | Job::SlowTree => {
+                tools.push(Tool::OctopiiRsync);
                 run("sh", &["-ec", COPY_TREE, &tree.canonicalize()?.to_string_lossy()])?;
                 let sizes = run("find", &["tree", "-type", "f", "-printf", "%s\n"])?;
                 let mib = sizes.lines().map(str::parse::<usize>).sum::<Result<usize, _>>()? / MIB;
@@ -72,6 +88,7 @@ pub(crate) fn measure(
                 (format!("{} files, {mib} MiB{rate}", sizes.lines().count()), "tree", None)
             }
             Job::Database => {
+                tools.push(Tool::OctopiiRsync);
                 let older = dir.join("older.db");
                 run("sqlite3", &["older.db", CREATE_ROWS])?;
                 std::fs::copy(&older, dir.join("rows.db"))?;
@@ -101,7 +118,7 @@ fn print_row(job: &str, tool: Tool, costs: &[Cost], octopii: &[Cost]) {
     let mut seconds = all(costs, |cost| cost.seconds);
     let mut ratios = ratios(&seconds, &all(octopii, |cost| cost.seconds));
     println!(
-        "| {job} | {tool:?} | {:.2} | {:.1} | {:.1} | {:.2} | {:.2} to {:.2} |",
+        "| {job} | {tool:?} | {:.3} | {:.1} | {:.1} | {:.2} | {:.2} to {:.2} |",
         median(&mut seconds),
         median(&mut all(costs, |cost| cost.cpu_seconds)),
         median(&mut all(costs, |cost| cost.sent_bytes as f64 / MIB as f64)),

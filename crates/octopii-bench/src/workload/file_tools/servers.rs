@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use octopii_bench::Outcome;
 
+use super::ssh::{self, SSH_OPTIONS};
 use crate::hosts::{Daemon, Host, Link, output};
 use crate::process::octopii_command;
 use crate::{cpu, memory};
@@ -45,28 +46,18 @@ pub(super) struct Servers {
     dir: tempfile::TempDir,
 }
 
-/// Selects the cipher that is fastest on processors with AES instructions.
-const SSH_OPTIONS: &str = "-F none -i user -c aes128-gcm@openssh.com -o StrictHostKeyChecking=no \
-                           -o UserKnownHostsFile=/dev/null -o BatchMode=yes";
-
 impl Servers {
     pub(super) fn start(parent: &Path, link: Link) -> Outcome<Self> {
         let (dir, program) = (tempfile::tempdir_in(parent)?, octopii_command()?);
         let home = dir.path().display();
-        let programs = program.parent().ok_or("the command has no directory")?.display();
-        let prepare = r#"mkdir -p there /run/sshd
-            for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+        let prepare = r#"mkdir there
             "$0" cluster init; "$0" cluster issue --id 2 --out receiver.pem"#;
         output(Command::new("sh").args(["-ec", prepare]).arg(&program).current_dir(&dir))?;
         let rsyncd = format!(
             "uid = root\ngid = root\nuse chroot = no\nreverse lookup = no\n[there]\npath = {home}/there\nread only = no\n"
         );
         std::fs::write(dir.path().join("rsyncd.conf"), rsyncd)?;
-        let sshd = format!(
-            "HostKey {home}/host\nAuthorizedKeysFile {home}/user.pub\nStrictModes no\nUsePAM no\nPidFile none\n\
-             SetEnv HOME={home} PATH={programs}:/usr/bin:/bin\nSubsystem sftp internal-sftp\n"
-        );
-        std::fs::write(dir.path().join("sshd.conf"), sshd)?;
+        ssh::create_keys(dir.path())?;
         let start = |program: &Path, args: &str| {
             let mut command = link.server().command(program);
             command
@@ -82,8 +73,7 @@ impl Servers {
         let octopii = start(&program, &receive)?;
         let others = [
             start("rsync".as_ref(), "--daemon --no-detach --config=rsyncd.conf")?,
-            // sshd requires an absolute path to itself.
-            start("/usr/sbin/sshd".as_ref(), "-D -e -f sshd.conf")?,
+            ssh::start_server(link.server(), dir.path(), dir.path())?,
         ];
         std::thread::sleep(Duration::from_millis(700));
         Ok(Self { octopii, _others: others, link, dir })

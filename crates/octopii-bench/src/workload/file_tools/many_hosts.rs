@@ -1,0 +1,83 @@
+//! One file over ssh to many hosts, each behind its own limited link, compared with one scp for each host.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use octopii_bench::Outcome;
+use octopii_bench::report::{Subject, in_turn, median};
+
+use super::ssh::{self, SSH_OPTIONS};
+use super::{MIB, write_random};
+use crate::hosts::{Daemon, output};
+use crate::process::octopii_command;
+use crate::workload::distribute::LimitedNetwork;
+
+/// A sender, which is node 0 of the network, and hosts with sshd.
+struct Machines {
+    _servers: Vec<Daemon>,
+    network: LimitedNetwork,
+    dir: tempfile::TempDir,
+}
+
+pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize, hosts: usize, mbit: u32) -> Outcome<()> {
+    println!(
+        "\n### {mib} MiB over ssh, with links of {mbit} Mbit/s\n\n| tool | hosts | seconds |\n|---|---|---|"
+    );
+    let machines = &Machines::start(dir, hosts, mbit)?;
+    write_random(&machines.dir.path().join("file"), mib * MIB)?;
+    let send = format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS}' file "$@""#);
+    let scp = format!(r#"printf '%s\0' "$@" | xargs -0 -n 1 -P 0 scp -q {SSH_OPTIONS} file"#);
+    let rows = [("OctopiiSsh", &send, 1), ("OctopiiSsh", &send, hosts), ("Scp", &scp, hosts)];
+    let mut subjects: Vec<Subject<'_, f64>> = Vec::new();
+    for (_, line, hosts) in rows {
+        subjects.push(Box::new(move || machines.copy(line, hosts)));
+    }
+    for ((tool, _, hosts), mut seconds) in rows.into_iter().zip(in_turn(rounds, &mut subjects)?) {
+        println!("| {tool} | {hosts} | {:.3} |", median(&mut seconds));
+    }
+    Ok(())
+}
+
+impl Machines {
+    fn start(parent: &Path, hosts: usize, mbit: u32) -> Outcome<Self> {
+        let dir = tempfile::tempdir_in(parent)?;
+        let network = LimitedNetwork::make(hosts + 1, mbit)?;
+        ssh::create_keys(dir.path())?;
+        let mut servers = Vec::new();
+        for host in 1..=hosts {
+            let home = home(dir.path(), host);
+            std::fs::create_dir(&home)?;
+            servers.push(ssh::start_server(&network.nodes[host], dir.path(), &home)?);
+        }
+        std::thread::sleep(Duration::from_millis(700));
+        Ok(Self { _servers: servers, network, dir })
+    }
+
+    /// Runs `line` with the destinations on the first `hosts` as its arguments. Returns the seconds until the copies are
+    /// durable. Then compares and removes them.
+    fn copy(&self, line: &str, hosts: usize) -> Outcome<f64> {
+        let dir = self.dir.path();
+        let mut client = self.network.nodes[0].command("sh");
+        client.args(["-c", line]).arg(octopii_command()?).current_dir(dir).env("HOME", dir);
+        for host in 1..=hosts {
+            client.arg(format!("{}:{}/", LimitedNetwork::ip(host), home(dir, host).display()));
+        }
+        let sync = || output(Command::new("sync").arg("-f").arg(dir));
+        sync()?;
+        let begun = Instant::now();
+        output(&mut client)?;
+        sync()?;
+        let seconds = begun.elapsed().as_secs_f64();
+        for host in 1..=hosts {
+            let copy = home(dir, host).join("file");
+            output(Command::new("cmp").arg(dir.join("file")).arg(&copy))?;
+            std::fs::remove_file(copy)?;
+        }
+        Ok(seconds)
+    }
+}
+
+fn home(dir: &Path, host: usize) -> PathBuf {
+    dir.join(format!("home{host}"))
+}
