@@ -58,7 +58,7 @@ Exit codes:
 Environment (`octopii node --help` has the variables of a node):
   OCTOPII_NODES      nodes to ask, for client commands (--node)
   OCTOPII_TRANSPORT  auto, udp or tcp, for commands that dial (--transport)
-  OCTOPII_IDENTITY   certificate and key of client commands, not of nodes
+  OCTOPII_IDENTITY   certificate and key of clients (--identity), not of nodes
   OCTOPII_TICKET     ticket for `send` and `recv`, hidden from other users
   OCTOPII_SSH        command that logs in to a host (-e)
   OCTOPII_DATA_PORT  UDP port on a host of ssh (--data-port)
@@ -77,7 +77,8 @@ pub(crate) fn command() -> Command {
 
 /// Like [`command`], but `send` and `get` show only their everyday options.
 pub(super) fn brief() -> Command {
-    let send = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]";
+    let send =
+        "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>...";
     let get = "octopii get [OPTIONS] <[USER@]HOST:PATH>... [DEST]";
     command()
         .mut_subcommand("send", |command| shorten(command, send))
@@ -140,7 +141,7 @@ fn shorten(command: Command, usage: &'static str) -> Command {
         let arg = arg.help(EVERYDAY_OPTIONS[place].1).display_order(place);
         arg.help_heading("Everyday options (--help lists all)").hide_env(true)
     };
-    // These take the place of the options that clap would add later, and show.
+    // clap would add `--help` and the global `--json` later, where `mut_args` cannot hide them.
     let help = Arg::new("help").short('h').long("help").action(ArgAction::Help);
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
     command.disable_help_flag(true).args([help, json]).override_usage(usage).mut_args(shorten_option)

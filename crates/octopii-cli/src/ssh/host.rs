@@ -3,6 +3,7 @@
 //! The node knows a host under one address for the whole command. If possible, that is its UDP address, even in a
 //! tunnel: the other hosts relay to that address. A host that has moved into its tunnel stays there.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
@@ -13,6 +14,7 @@ use octopii::internal::pipe::Pipe;
 use octopii::network::Tunnels;
 use octopii::rpc::ECHO;
 use octopii::{Bytes, NodeId, OctopiiNode};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -53,6 +55,8 @@ pub(super) struct Common {
     pub(super) logins: Logins,
     pub(super) node: OctopiiNode,
     pub(super) tunnels: Tunnels,
+    /// For each address, the index of the host that the node knows under it.
+    pub(super) owners: Mutex<BTreeMap<SocketAddr, usize>>,
     pub(super) output: Output,
     /// Maximum number of consecutive logins that fail after a loss.
     pub(super) retries: u32,
@@ -195,6 +199,7 @@ impl Host {
             },
             false => None,
         };
+        let direct = direct.filter(|addr| self.claim(*addr));
         let addr = known.or(direct).unwrap_or_else(|| self.tunnel_address(started));
         match direct {
             Some(_) => self.report(word, format_args!("connected over {path}, to {addr}")),
@@ -274,12 +279,17 @@ impl Host {
         }
     }
 
+    /// Reserves `addr` for this host, unless another host has it. Hosts at two sites can have the same private address
+    /// and port. Under one address, only one of them would get the files, and both would be reported with its result.
+    fn claim(&self, addr: SocketAddr) -> bool {
+        *self.common.owners.lock().entry(addr).or_insert(self.index) == self.index
+    }
+
     /// Returns the address for a host that UDP has not reached.
     fn tunnel_address(&self, started: &Started) -> SocketAddr {
-        let Common { node, tunnels, .. } = &*self.common;
         let addr = started.addr;
-        let is_dialable = addr.is_ipv4() || node.local_addr().is_ipv6();
-        if is_dialable && !addr.ip().is_loopback() && !tunnels.contains(addr) {
+        let is_dialable = addr.is_ipv4() || self.common.node.local_addr().is_ipv6();
+        if is_dialable && !addr.ip().is_loopback() && self.claim(addr) {
             return addr;
         }
         // Every host has the same loopback address, so each gets another one here.

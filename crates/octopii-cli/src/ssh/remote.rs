@@ -192,7 +192,13 @@ async fn start(
             builder.share_path(if archive { share.archive() } else { share })
         })),
     };
-    let node = node::start(cx, identity, bind, true, tunnels, tcp, &permit).await?;
+    let mut node = node::start(cx, identity.clone(), bind, true, tunnels, tcp, &permit).await;
+    if node.is_err() && bind.port() != 0 {
+        // A simultaneous command can have taken the port since the check, or another program has it for TCP.
+        let free = SocketAddr::new(bind.ip(), 0);
+        node = node::start(cx, identity, free, true, tunnels, tcp, &permit).await;
+    }
+    let node = node?;
     if bulk {
         node.set_bulk_route(BulkRoute::Listen);
     }

@@ -62,7 +62,15 @@ impl Session {
         }
         let logins = Logins::new(hosts, output, node.executor().clone());
         let is_closing = watch::Sender::new(false);
-        let common = Arc::new(Common { logins, node, tunnels, output, retries, is_closing });
+        let common = Arc::new(Common {
+            logins,
+            node,
+            tunnels,
+            owners: Default::default(),
+            output,
+            retries,
+            is_closing,
+        });
         let mut session = Self { common, hosts: Vec::new(), tasks: JoinSet::new() };
         let mut states = Vec::new();
         for (index, target) in paths.iter().cloned().enumerate() {
@@ -73,9 +81,9 @@ impl Session {
             let file = hosts.file.clone().map(|name| (name, task));
             let identity = issue(node_id)?.to_pem();
             let more = hosts.more.clone();
-            // Only one remote side on a host can have the port.
+            // Only one remote side on a host can have the port, and a tunnel needs none.
             let is_first = paths[..index].iter().all(|other| other.host != target.host);
-            let port = if is_first { hosts.data_port } else { 0 };
+            let port = if is_first && hosts.transport != Transport::Ssh { hosts.data_port } else { 0 };
             let request =
                 Request { identity, client, port, path, task, file, more, tcp, bulk, job: hosts.job.clone() };
             let common = Arc::clone(&session.common);

@@ -49,7 +49,7 @@ fn usage_error_shows_the_usage_of_its_own_command() {
     let cases = [
         // The command finds these after parsing.
         (&["kv", "watch", "--exact"][..], "kv watch"),
-        (&["kv", "--identity", "get", "watch", "--exact"], "kv watch"),
+        (&["kv", "--timeout", "1s", "watch", "--exact"], "kv watch"),
         (&["send", "--transport", "ssh", "."], "send"),
         (&["send", "-av", "-h", ".", "web1:"], "send"),
         // The parser finds these.

@@ -1,6 +1,6 @@
 //! `--data-port`, the host's port for a rule in its firewall.
 
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 
 use super::{Scene, WITH_UDP};
 use crate::{failed, succeeded};
@@ -35,6 +35,15 @@ fn port_in_use_gives_a_warning_and_the_copy() {
 }
 
 #[test]
+fn port_that_fails_only_at_the_start_of_the_node_gives_a_warning_too() {
+    let scene = Scene::new(&[WITH_UDP]);
+    let port = free_port();
+    let _holder = TcpListener::bind(format!("{WITH_UDP}:{port}")).unwrap();
+    let args = ["send", "--transport", "tcp", "--data-port", &port, "site", &format!("{WITH_UDP}:")];
+    scene.warns(&args, &format!("{port} is in use"));
+}
+
+#[test]
 fn host_that_is_named_twice_does_not_wait_for_its_own_port() {
     let scene = Scene::new(&[WITH_UDP]);
     let [first, second] = ["a", "b"].map(|dir| format!("{WITH_UDP}:{dir}"));
@@ -54,4 +63,24 @@ fn rsync_reads_the_variable() {
     let output = command.env("OCTOPII_DATA_PORT", &port).env("OCTOPII_LOG", "warn").output().unwrap();
     succeeded(&output);
     assert!(crate::stderr(&output).contains(&format!("{port} is in use")), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs namespaces: just system-tests"]
+fn hosts_at_two_sites_with_one_address_and_port_both_get_the_copy() {
+    let scene = Scene::new(&["near", "far"]);
+    scene.put("site-network", r#"ip link set lo up && ip address add 10.9.0.1/32 dev lo && exec "$@""#);
+    let address = "export SSH_CONNECTION='10.9.0.1 50000 10.9.0.1 22'";
+    scene.put("hosts/near/profile", address);
+    // The far host has a network of its own, and answers after the near one.
+    let elsewhere = r#"sleep 2; PATH=$PATH:/sbin; exec unshare --net sh ../../site-network sh -c "$2""#;
+    scene.put("hosts/far/profile", format!("{address}; {elsewhere}"));
+
+    let mut command =
+        scene.0.program("unshare", &["--net", "sh", "site-network", env!("CARGO_BIN_EXE_octopii")]);
+    command.args(["send", "-e", "sh login", "--data-port", "4720", "site", "near:", "far:"]);
+    succeeded(&command.output().unwrap());
+    for host in ["near", "far"] {
+        assert_eq!(scene.text(format!("hosts/{host}/site/index.html")), "index");
+    }
 }
