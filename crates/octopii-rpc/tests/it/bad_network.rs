@@ -218,7 +218,7 @@ async fn small_calls_use_their_own_streams_on_lossy_paths() {
     assert_eq!(streams_of_ten_calls().await, 10);
 }
 
-/// Measures the cost of a lane with packet loss. docs/reference/benchmarks.md contains the results.
+/// Measures the cost of a lane with packet loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a benchmark: just bench-links"]
 async fn compare_lanes_and_streams_on_a_lossy_path() {
