@@ -130,6 +130,14 @@ impl Command {
         (listens, transport.unwrap_or_default().into())
     }
 
+    /// Returns whether the command uses the store or the releases of the nodes that `octopii up` starts.
+    pub(crate) fn asks_local_nodes(&self) -> bool {
+        let (Self::Kv(Targeted { target, .. }) | Self::Release(Targeted { target, .. })) = self else {
+            return false;
+        };
+        parse::peers(LOCAL_NODES).is_ok_and(|local| local == target.nodes.concat())
+    }
+
     /// Returns whether the command opens a port for a bulk connection. A service opens no port unasked.
     pub(crate) fn listens_for_bulk(&self) -> bool {
         match self {
@@ -167,7 +175,7 @@ pub(crate) struct Targeted<C: Subcommand> {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct Target {
-    /// Nodes to ask; the next one is tried if a node does not answer
+    /// Nodes to ask, by default those of `octopii up`; the next one is tried if a node does not answer
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", global = true, default_value = LOCAL_NODES)]
     pub(crate) nodes: Vec<Addresses>,
     /// Time limit; 0 for none

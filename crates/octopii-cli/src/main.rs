@@ -128,12 +128,19 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
     let mut cx = Context::new(runtime.clone(), output);
     (cx.settings.endpoint.tcp, cx.settings.endpoint.transport) = command.network();
     cx.settings.endpoint.listens_for_bulk = command.listens_for_bulk();
+    let asks_local_nodes = command.asks_local_nodes();
     let outcome = runtime.block_on(async {
         let outcome = dispatch(&mut cx, command).await;
         cx.close().await;
         outcome
     });
     runtime.shutdown(std::time::Duration::from_secs(2));
+    let outcome = outcome.map_err(|failure| match failure.kind {
+        Kind::Unreachable if asks_local_nodes => Failure::unreachable(format!(
+            "{failure}; `octopii up` starts the local nodes, and --node names others"
+        )),
+        _ => failure,
+    });
     outcome.and_then(|()| output::write_error().map_or(Ok(()), Err))
 }
 

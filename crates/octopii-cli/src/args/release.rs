@@ -42,6 +42,7 @@ pub(crate) enum ReleaseCommand {
     Follow(ReleaseFollow),
     /// Make a kept or staged version the current one; also continues or overrides a halted rollout
     Use {
+        /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
         version: u64,
@@ -54,6 +55,7 @@ pub(crate) enum ReleaseCommand {
     },
     /// Return to the previous version; a second undo leads back. During a rollout: cancel it
     Undo {
+        /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
         /// End an --exec that still runs for another version, instead of waiting for it
@@ -64,6 +66,7 @@ pub(crate) enum ReleaseCommand {
     },
     /// Show the versions with their holders, and the version or the error of each follower
     Status {
+        /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
     },
@@ -71,6 +74,7 @@ pub(crate) enum ReleaseCommand {
     List,
     /// Copy a version into a new or empty directory
     Get {
+        /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
         dir: PathBuf,
@@ -80,6 +84,7 @@ pub(crate) enum ReleaseCommand {
     },
     /// Remove a version, or a whole release
     Rm {
+        /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
         #[arg(required_unless_present = "all")]
@@ -90,6 +95,7 @@ pub(crate) enum ReleaseCommand {
     },
     /// Let every member read its copies; a member replaces a damaged one
     Verify {
+        /// Name of the release, such as site
         #[arg(value_parser = name)]
         name: String,
         /// Version to check [default: all]
@@ -99,6 +105,7 @@ pub(crate) enum ReleaseCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ReleasePut {
+    /// Name of the release, such as site
     #[arg(value_parser = name)]
     pub(crate) name: String,
     /// Directory or file to publish
@@ -130,6 +137,7 @@ pub(crate) struct ReleasePut {
 
 #[derive(Debug, Args)]
 pub(crate) struct ReleaseFollow {
+    /// Name of the release, such as site
     #[arg(value_parser = name)]
     pub(crate) name: String,
     /// New or empty directory for the versions and the link current

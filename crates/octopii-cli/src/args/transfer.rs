@@ -26,7 +26,8 @@ const TICKET: &str = "Printed tickets";
 
 #[derive(Debug, Clone, Args)]
 #[command(
-    override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]"
+    override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]",
+    after_help = "The copy is DIR/NAME, also with a slash after the source. --as renames it.\nFor sudo on the host, use: octopii rsync --rsync-path='sudo rsync'"
 )]
 pub(crate) struct Send {
     /// Files and directories, and then where they go:
@@ -34,8 +35,8 @@ pub(crate) struct Send {
     ///   nothing     print a ticket for the other machine
     ///   TICKET      from `octopii recv` there; - for standard input
     ///   web1:4700   a peer
-    /// One file can also go to its full path. Write ./photo:1 for a file with a name like an address
-    #[arg(required = true, value_name = "PATH... [HOST:DIR... | TICKET | PEER...]", verbatim_doc_comment)]
+    /// One file can also go to a full path that exists, or ends with its name. Write ./photo:1 for a file with a name like an address
+    #[arg(required = true, value_name = "PATH... [DESTINATION]", verbatim_doc_comment)]
     pub(crate) paths_and_peers: Vec<OsString>,
     /// One file or directory: its name at the receivers
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]

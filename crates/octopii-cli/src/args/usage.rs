@@ -67,8 +67,15 @@ fn complete(mut error: clap::Error) -> clap::Error {
         let command = if is_brief { help::brief() } else { help::command() };
         return command.try_get_matches().err().unwrap_or(error);
     }
+    let mut command = typed_command();
     if error.get(ContextKind::Usage).is_none() {
-        error.insert(ContextKind::Usage, ContextValue::StyledStr(typed_command().render_usage()));
+        error.insert(ContextKind::Usage, ContextValue::StyledStr(command.render_usage()));
+    }
+    let is_copy = matches!(command.get_bin_name(), Some("octopii send" | "octopii get"));
+    if is_copy && error.kind() == ErrorKind::UnknownArgument {
+        // clap would advise taking the option for a path.
+        let tip = "`octopii rsync` has the options of rsync, such as -L, -u and --rsync-path='sudo rsync'";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }

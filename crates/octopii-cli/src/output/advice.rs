@@ -17,15 +17,24 @@ pub(crate) fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Pa
     tracing::warn!(target: ADVICE, "{first}{others}: a link among the arguments is followed; to keep it as a link, copy its directory");
 }
 
-/// Warns if the new directory for a single `file` has a name like that of a file.
-pub(crate) fn warn_if_meant_as_name(dir: &Path, file: &OsStr) {
-    let name = dir.file_name().unwrap_or_default();
-    if dir.extension().is_some_and(|own| Some(own) == Path::new(file).extension() || own == "bak")
-        || name.as_encoded_bytes().starts_with(file.as_encoded_bytes())
+/// Warns that a single `file` gets a new directory. With scp, that path would be the name of the file.
+pub(crate) fn warn_of_new_directory(dir: &Path, file: &OsStr) {
+    let copy = display_path(&dir.join(file));
+    let name = quoted(dir.file_name().unwrap_or_default());
+    tracing::warn!(target: ADVICE, "the destination becomes a directory, so the copy is {copy}; --as {name} renames a file, and a final slash avoids this warning");
+}
+
+/// Warns if a destination that does not exist seems to be written for a shell, or to begin with a port.
+pub(crate) fn warn_of_literal_path(dir: &Path) {
+    let text = dir.to_string_lossy();
+    let shown = display_path(dir);
+    if text.starts_with('$') || text.contains("\\ ") {
+        tracing::warn!(target: ADVICE, "{shown} is created as it is written, because no shell reads it: quote it once, and write ~/ for the home");
+    } else if let Some((first, _)) = text.split_once('/')
+        && let Ok(port) = first.parse::<u16>()
+        && !Path::new(first).exists()
     {
-        let copy = display_path(&dir.join(file));
-        let name = quoted(name);
-        tracing::warn!(target: ADVICE, "the destination becomes a directory, so the copy is {copy}; --as {name} renames a file");
+        tracing::warn!(target: ADVICE, "{shown} is created in the home directory; for another port of ssh, use -e 'ssh -p {port}'");
     }
 }
 

@@ -192,6 +192,11 @@ impl Options {
                         )
                     };
                     options.set_value(&name, value).ok_or_else(wrong)?;
+                } else if name == "data-port" {
+                    return Err(Error::new(
+                        ExitCode::UNSUPPORTED,
+                        format!("Octopii has no option {typed} here: set OCTOPII_DATA_PORT"),
+                    ));
                 } else if is_long && name.len() == 1 || options.set(&name).is_none() {
                     return Err(Error::new(
                         ExitCode::UNSUPPORTED,

@@ -207,7 +207,7 @@ impl Host {
             None => {
                 let host = &self.target.host;
                 let message = format!(
-                    "{path} does not reach {host}: open its firewall, or leave out --transport {word} and OCTOPII_TRANSPORT"
+                    "{path} does not reach {host}: open a port in its firewall and name it with --data-port or OCTOPII_DATA_PORT, or leave out --transport {word} and OCTOPII_TRANSPORT"
                 );
                 return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
             }

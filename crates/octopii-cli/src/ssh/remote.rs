@@ -223,6 +223,9 @@ fn expand(typed: &OsStr) -> Result<PathBuf, Failure> {
 /// Returns the directory to receive into. If `typed` is the full path for the only `file`, also returns its name.
 fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<String>), Failure> {
     let path = expand(typed)?;
+    if !path.exists() && !path.parent().is_some_and(Path::is_dir) {
+        advice::warn_of_literal_path(&path);
+    }
     let name = path.file_name().filter(|name| file.is_some() && names_file(typed, name));
     Ok(match name.filter(|_| path.is_file() || name == file && !path.exists()) {
         Some(name) => (Path::new(".").join(path.with_file_name("")), Some(encode_name(name))),
@@ -231,7 +234,7 @@ fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<St
                 && name.is_some()
                 && !path.exists()
             {
-                advice::warn_if_meant_as_name(&path, file);
+                advice::warn_of_new_directory(&path, file);
             }
             (path, None)
         }

@@ -45,6 +45,12 @@ fn commands_for_files_come_first_however_the_help_is_requested() {
 }
 
 #[test]
+fn unknown_option_of_a_copy_leads_to_rsync() {
+    let error = stderr(&Home::new().run(&["send", "-L", ".", "web1:"]));
+    assert!(error.contains("`octopii rsync` has the options") && !error.contains("as a value"), "{error}");
+}
+
+#[test]
 fn usage_error_shows_the_usage_of_its_own_command() {
     let cases = [
         // The command finds these after parsing.

@@ -62,7 +62,12 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
         chain.first().cloned().ok_or_else(|| failed(certificate, "it contains no certificate in PEM"))?;
     let secret = PrivateKeyDer::from_pem_slice(&content(key)?)
         .map_err(|_| failed(key, "it contains no private key in PEM without a password"))?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    #[allow(
+        deprecated,
+        reason = "newer versions of rustls prefer aws-lc; ARCHITECTURE.md says why we use ring"
+    )]
+    let provider = rustls::crypto::ring::default_provider();
+    let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|e| failed(key, &format!("it is not usable with {}: {e}", certificate.display())))?;

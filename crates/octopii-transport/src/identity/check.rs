@@ -23,7 +23,7 @@ impl Identity {
     /// Like [`check`](Self::check), for an endpoint that only dials. It does not need the usage `serverAuth`.
     pub fn check_as_client(&self) -> Result<(), IdentityError> {
         self.check_usage(KeyUsage::client_auth(), "clientAuth")?;
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = super::key::ring_provider();
         match CertifiedKey::from_der(self.chain(), self.key(), &provider) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InconsistentKeys(_)) => Err(IdentityError::Unacceptable(
@@ -68,7 +68,7 @@ pub(super) fn verify_chain(
     roots: &RootCertStore,
     usage: KeyUsage,
 ) -> Result<(), Error> {
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let algorithms = super::key::ring_provider().signature_verification_algorithms.all;
     let own = EndEntityCert::try_from(&chain[0])?;
     own.verify_for_usage(algorithms, &roots.roots, &chain[1..], UnixTime::now(), usage, None, None).map(drop)
 }

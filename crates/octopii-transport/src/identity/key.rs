@@ -169,7 +169,7 @@ fn verify_issued(
     let mut roots = RootCertStore::empty();
     let added = roots.add(authority.clone().into_owned());
     let verified = added.and_then(|()| {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = ring_provider().signature_verification_algorithms;
         let certificate = ParsedCertificate::try_from(certificate)?;
         verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], UnixTime::now(), algorithms.all)
     });
@@ -193,6 +193,12 @@ impl fmt::Debug for NodeKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeKey").finish_non_exhaustive()
     }
+}
+
+/// Returns the algorithms of ring, in the form of rustls.
+#[allow(deprecated, reason = "newer versions of rustls prefer aws-lc; ARCHITECTURE.md says why we use ring")]
+pub(super) fn ring_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ fn derived(secret: &[u8], purpose: &[u8]) -> ring::hmac::Tag {
 }
 
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = super::key::ring_provider();
     // AES-128 is as strong as the keys of the handshake, and needs ten rounds instead of fourteen.
     provider
         .cipher_suites

@@ -381,3 +381,25 @@ fn a_stopped_get_fails_only_without_its_file() {
     let status = getting.child.wait().unwrap();
     assert_eq!(status.code(), Some(if scene.path("in/big").exists() { 0 } else { 130 }));
 }
+
+#[test]
+fn destination_that_scp_would_read_differently_gets_a_warning() {
+    let scene = Scene::new(&["web1"]);
+    scene.warns(&["send", "login", "web1:tool"], "the copy is tool/login; --as tool renames");
+    scene.warns(&["send", "site", "web1:$HOME/www/"], "no shell reads it");
+    scene.warns(&["send", "site", r"web1:My\ Files/"], "no shell reads it");
+    scene.warns(&["send", "site", "web1:2222/tmp"], "-e 'ssh -p 2222'");
+    for quiet in ["web1:tool", "web1:other/", "web1:2222/new/"] {
+        assert_eq!(scene.warnings(&["send", "login", quiet]), [""; 0]);
+    }
+}
+
+#[test]
+fn link_in_the_place_of_a_directory_is_named() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/real/old", "old");
+    symlink("real", scene.path("hosts/web1/site")).unwrap();
+    let output = scene.run(&["send", "site", "web1:"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(format!("{output:?}").contains("as a symbolic link"), "{output:?}");
+}

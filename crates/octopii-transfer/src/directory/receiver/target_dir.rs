@@ -265,6 +265,11 @@ impl Opening<'_> {
                     return Ok(Err(why));
                 }
             }
+            (Ok(EntryKind::Link), _) if to.existing == Existing::Replace => {
+                let message = "the name exists at the receiver as a symbolic link, which is never followed; send it \
+                               under the name of the link's target";
+                return Err(TransferError::unacceptable(FailureCode::Exists, message));
+            }
             (Ok(_), _) if to.existing != Existing::KeepBoth => return Err(to.existing.refusal()),
             (Ok(_), _) => return Ok(Err("it is not a directory")),
             (Err(e), _) if e.kind() != io::ErrorKind::NotFound => return Err(store("looking at", e)),

@@ -115,7 +115,7 @@ impl PartialFile {
         let stem = format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&name.0[..16]));
         let path = dir.join(format!("{stem}{TEMPORARY_SUFFIX}"));
         let journal = dir.join(format!("{stem}{JOURNAL_SUFFIX}"));
-        let failed = |e| TransferError::store("opening a file to resume in", dir, e);
+        let failed = |e| TransferError::store("creating a file in", dir, e);
         let temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
             // Another transfer has the lock, or has just removed the file.
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
