@@ -345,6 +345,10 @@ fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
             format!("cannot follow this link: {e}; to keep it as a link, send its directory with -a"),
         ),
         0 => Failure::at(path, format!("{e}; {hint}")),
+        _ if looks_remote(path) => Failure::at(
+            path,
+            format!("{e}; `send` takes local sources, and `octopii get` fetches from a host"),
+        ),
         _ => Failure::at(path, e),
     };
     let metadata = path.metadata().map_err(missing)?;
