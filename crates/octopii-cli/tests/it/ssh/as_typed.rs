@@ -407,5 +407,5 @@ fn link_in_the_place_of_a_directory_is_named() {
 #[test]
 fn source_on_a_host_leads_to_get() {
     let scene = Scene::new(&["web1"]);
-    crate::failed(&scene.run(&["send", "web1:app.conf", "web1:copies/"]), 1, "`octopii get` fetches");
+    failed(&scene.run(&["send", "web1:app.conf", "web1:copies/"]), 1, "`octopii get` fetches");
 }

@@ -3,7 +3,7 @@
 use std::net::{TcpListener, UdpSocket};
 
 use super::{Scene, WITH_UDP};
-use crate::{failed, succeeded};
+use crate::{failed, stderr, succeeded};
 
 /// Returns a port that no other test gets.
 fn free_port() -> String {
@@ -17,7 +17,7 @@ fn host_listens_on_the_chosen_port() {
     let copy = format!("{WITH_UDP}:site");
     for args in [&["send", "site", &format!("{WITH_UDP}:")][..], &["get", &copy, "back/"], &["ls", &copy]] {
         let output = scene.run(&[args, &["--transport", "udp", "--data-port", &port]].concat());
-        let printed = succeeded(&output) + &crate::stderr(&output);
+        let printed = succeeded(&output) + &stderr(&output);
         assert!(printed.contains(&format!("connected over UDP, to {WITH_UDP}:{port}\n")), "{printed}");
     }
 }
@@ -62,7 +62,7 @@ fn rsync_reads_the_variable() {
     let port = holder.local_addr().unwrap().port().to_string();
     let output = command.env("OCTOPII_DATA_PORT", &port).env("OCTOPII_LOG", "warn").output().unwrap();
     succeeded(&output);
-    assert!(crate::stderr(&output).contains(&format!("{port} is in use")), "{output:?}");
+    assert!(stderr(&output).contains(&format!("{port} is in use")), "{output:?}");
 }
 
 #[test]
