@@ -32,6 +32,8 @@ pub(crate) fn warn_of_literal_path(dir: &Path) {
         tracing::warn!(target: ADVICE, "{shown} is created as it is written, because no shell reads it: quote it once, and write ~/ for the home");
     } else if let Some((first, _)) = text.split_once('/')
         && let Ok(port) = first.parse::<u16>()
+        // Ports of ssh usually end like this, and years rarely do.
+        && port % 100 == 22
         && !Path::new(first).exists()
     {
         tracing::warn!(target: ADVICE, "{shown} is created in the home directory; for another port of ssh, use -e 'ssh -p {port}'");
