@@ -130,9 +130,12 @@ impl Command {
         (listens, transport.unwrap_or_default().into())
     }
 
-    /// Returns whether the command uses the store or the releases of the nodes that `octopii up` starts.
+    /// Returns whether the command asks the nodes that `octopii up` starts.
     pub(crate) fn asks_local_nodes(&self) -> bool {
-        let (Self::Kv(Targeted { target, .. }) | Self::Release(Targeted { target, .. })) = self else {
+        let (Self::Kv(Targeted { target, .. })
+        | Self::Release(Targeted { target, .. })
+        | Self::Cluster(Targeted { target, .. })) = self
+        else {
             return false;
         };
         parse::peers(LOCAL_NODES).is_ok_and(|local| local == target.nodes.concat())

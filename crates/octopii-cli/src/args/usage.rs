@@ -72,7 +72,8 @@ fn complete(mut error: clap::Error) -> clap::Error {
         error.insert(ContextKind::Usage, ContextValue::StyledStr(command.render_usage()));
     }
     let is_copy = matches!(command.get_bin_name(), Some("octopii send" | "octopii get"));
-    if is_copy && error.kind() == ErrorKind::UnknownArgument {
+    let is_typo = error.get(ContextKind::SuggestedArg).is_some();
+    if is_copy && error.kind() == ErrorKind::UnknownArgument && !is_typo {
         // clap would advise taking the option for a path.
         let tip = "`octopii rsync` has the options of rsync, such as -L, -u and --rsync-path='sudo rsync'";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

@@ -157,6 +157,10 @@ async fn start(
     let known = connection.split(' ').nth(2).and_then(|ip| ip.parse::<IpAddr>().ok());
     let known = known.map(|ip| ip.to_canonical()).filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let bind = reclaim(SocketAddr::new(known.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)).await;
+    let place = match task {
+        Task::Receive { dry_run, .. } => Place::prepare(&typed, file.as_deref(), dry_run)?,
+        Task::Share { .. } | Task::Rsync | Task::Release => Place::default(),
+    };
     let own = Arc::new(OnceLock::new());
     let answer = OnceLock::new();
     let permit = |builder: NodeBuilder| match task {
@@ -172,9 +176,8 @@ async fn start(
             })))
         }
         Task::Receive { delete, force, archive, dry_run } => {
-            let (path, name) = split_file(&typed, file.as_deref())?;
-            let (missing, stand_in) = prepare_directory(&path, dry_run).map_err(Failure::failed)?;
-            let dir = stand_in.as_ref().map_or(path.as_path(), TempDir::path);
+            let Place { path, name, missing, stand_in } = place.clone();
+            let dir = stand_in.as_deref().map_or(path.as_path(), TempDir::path);
             // The login is the consent to replace files.
             let inbox = InboxPolicy::new(dir).existing(Existing::Replace).privileged(archive);
             let files = ClientFiles { client, inbox, name };
@@ -208,6 +211,26 @@ async fn start(
     let shared = shared.pop().unwrap_or_default();
     let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared, more };
     Ok((node, started))
+}
+
+/// The place for received files. It is prepared once, even if the node needs a second start.
+#[derive(Clone, Default)]
+struct Place {
+    path: PathBuf,
+    /// Name of the only file, if the user has typed its full path.
+    name: Option<String>,
+    /// The directories of `path` that did not exist before.
+    missing: Vec<PathBuf>,
+    /// An empty directory that a dry run uses in place of a missing `path`.
+    stand_in: Option<Arc<TempDir>>,
+}
+
+impl Place {
+    fn prepare(typed: &OsStr, file: Option<&OsStr>, dry_run: bool) -> Result<Self, Failure> {
+        let (path, name) = split_file(typed, file)?;
+        let (missing, stand_in) = prepare_directory(&path, dry_run).map_err(Failure::failed)?;
+        Ok(Self { path, name, missing, stand_in: stand_in.map(Arc::new) })
+    }
 }
 
 /// Replaces `~` by the home directory. No shell sees the path.
@@ -347,7 +370,7 @@ struct ClientTrees {
     inbox: TreeInbox,
     /// The destination and the directories above it, as far as they were missing.
     missing: Vec<PathBuf>,
-    _stand_in: Option<TempDir>,
+    _stand_in: Option<Arc<TempDir>>,
 }
 
 impl TreePolicy for ClientTrees {
