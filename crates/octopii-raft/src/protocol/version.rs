@@ -67,7 +67,7 @@ pub(crate) fn check_number(number: u32) -> Result<(), String> {
     }
     Err(format!(
         "the cluster has version {number}, which is newer than version {LATEST} of this program: start this node with a newer \
-         release of Octopii"
+         version of Octopii"
     ))
 }
 
