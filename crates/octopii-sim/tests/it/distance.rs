@@ -254,7 +254,7 @@ fn busy_links() {
     }
 }
 
-/// Prints the table of docs/reference/benchmarks.md.
+/// Prints the shares of a long link for docs/reference/benchmarks.md.
 #[test]
 #[ignore = "a benchmark: just bench-links"]
 fn long_links() {

@@ -4,7 +4,7 @@
 //! files, and syncs again. The second sync makes the new names durable, including those of new directories.
 //! Only then does the receiver report the files.
 //!
-//! On the machine of `docs/reference/benchmarks.md`, this takes 0.08 s for 10,000 files of 4 KiB. Separate syncs take
+//! On a virtual machine with two cores, this takes 0.08 s for 10,000 files of 4 KiB. Separate syncs take
 //! 0.5 to 1.7 s, with up to 32 in parallel.
 //!
 //! A sync of the whole file system is not reliable everywhere. The receiver then syncs each file before its
