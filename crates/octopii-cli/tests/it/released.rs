@@ -1,4 +1,4 @@
-//! Tests of the option values and JSON fields of the release at commit 5af57d0.
+//! Tests of the option values and JSON fields of earlier releases.
 
 use std::fs;
 
@@ -78,4 +78,13 @@ fn results_have_their_earlier_fields() {
     assert_eq!(sent["travelled"], sent["sent_bytes"].as_u64().unwrap());
     assert_eq!(receiver.line()["not_done"], 1);
     assert_eq!(send(&home, "file", &address)["travelled"], 3);
+}
+
+#[test]
+fn results_count_the_bytes_of_bulk_connections() {
+    let home = Home::new();
+    let (_receiver, address) = prepare(&home, "own");
+    for path in ["photos", "file"] {
+        assert_eq!(send(&home, path, &address)["bulk_tcp_bytes"], 0, "{path}");
+    }
 }

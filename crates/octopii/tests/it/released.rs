@@ -1,6 +1,7 @@
 //! Tests that programs of earlier releases still compile, and that their names keep their meaning.
 
 mod examples;
+mod names_3d68cae;
 mod names_5af57d0;
 mod names_5c5066d;
 mod names_6830065;
@@ -12,7 +13,7 @@ use std::path::Path;
 
 use octopii::{
     Advice, ClusterAuthority, Config, EntryFailure, ExistingTree, INBOX, IdentitySource, Links, OctopiiNode,
-    OctopiiRuntime, RealVfs, Revoked, TreeInbox, TreeOptions, TreeReport, Vfs,
+    OctopiiRuntime, RealVfs, Revoked, Settings, TreeInbox, TreeOptions, TreeReport, Vfs,
 };
 use octopii_vfs::OpenMode;
 use tempfile::tempdir;
@@ -51,6 +52,14 @@ fn first_release_sends_directories() {
         sender.shutdown().await;
         receiver.shutdown().await;
     });
+}
+
+#[test]
+fn setting_of_bulk_connections_keeps_its_name() {
+    let home = tempdir().unwrap();
+    let file = home.path().join("octopii.toml");
+    fs::write(&file, "[endpoint]\nbulk_tcp = false").unwrap();
+    assert!(!Settings::load(Some(&file)).unwrap().endpoint.bulk_tcp);
 }
 
 #[test]

@@ -84,3 +84,16 @@ mod partition_test_5c5066d;
 #[rustfmt::skip]
 #[path = "../../fixtures/examples-5c5066d/release.rs"]
 mod release_5c5066d;
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-3d68cae/authentication.rs"]
+mod authentication_3d68cae;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-3d68cae/disk_state_machine.rs"]
+mod disk_state_machine_3d68cae;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-3d68cae/graceful_service.rs"]
+mod graceful_service_3d68cae;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-3d68cae/job_queue.rs"]
+mod job_queue_3d68cae;
