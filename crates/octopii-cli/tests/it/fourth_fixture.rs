@@ -1,24 +1,17 @@
 //! Tests that the data of commit 5c5066d opens. `crates/octopii/tests/fixtures/data-dir-4/README.md` describes it.
 
-#[path = "../../../octopii/tests/fixtures/data-dir-4/unpack.rs"]
-mod unpack;
-
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::fixture::{LEASE, Node, PATIENCE, assert_same, is_same, objects, unpack};
 use crate::ssh::add_hosts;
-use crate::{Home, Running, failed, free_addresses, succeeded};
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Time after a start for which a node keeps the records of a dead publisher and a dead follower.
-const LEASE: Duration = Duration::from_secs(30);
+use crate::{Home, Running, failed, succeeded};
 
 /// Records each switch in the file `reloads`, beside the directory with the versions.
 const RELOAD: &str = "echo $(cat page) >>../../../../reloads";
@@ -35,30 +28,8 @@ fn version(page: &str) -> u64 {
 
 fn unpacked() -> Home {
     let home = Home::new();
-    unpack::unpack(home.path());
+    unpack("data-dir-4", home.path());
     home
-}
-
-fn objects(output: &Output) -> Vec<Value> {
-    succeeded(output).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
-/// Returns whether an answer equals that of the release. Objects can have further fields, and the store a later revision.
-fn is_same(found: &Value, released: &Value) -> bool {
-    match (found, released) {
-        (Value::Object(fields), Value::Object(released)) => released.iter().all(|(name, released)| {
-            fields.get(name).is_some_and(|field| name == "revision" || is_same(field, released))
-        }),
-        (Value::Array(items), Value::Array(released)) if items.len() == released.len() => {
-            items.iter().zip(released).all(|(item, released)| is_same(item, released))
-        }
-        _ => found == released,
-    }
-}
-
-#[track_caller]
-fn assert_same(found: &Value, released: &Value) {
-    assert!(is_same(found, released), "{found} differs from {released}");
 }
 
 /// Writes the source of a version into the directory `page`, as `create.py` has done.
@@ -89,46 +60,7 @@ fn assert_reused(original: &File, path: &Path) {
     assert_eq!(fs::metadata(path).unwrap().ino(), original.metadata().unwrap().ino());
 }
 
-/// The only member of a cluster. Dropping it kills the process.
-struct Node<'a> {
-    home: &'a Home,
-    addr: String,
-    _process: Running,
-}
-
-impl<'a> Node<'a> {
-    fn open(home: &'a Home) -> Self {
-        // The default would select the recorded port, which another test may use.
-        let node = Self::start(home, "--data-dir data --bind 127.0.0.2:0");
-        node.ask(&format!("cluster move 1 {}", node.addr));
-        node
-    }
-
-    fn start(home: &'a Home, options: &str) -> Self {
-        let mut command = home.command(&["node", "--identity", "node1.pem"]);
-        let mut process = Running::spawn(command.args(options.split(' ')));
-        let addr = process.line()["addr"].as_str().unwrap().to_owned();
-        let node = Self { home, addr, _process: process };
-        // The read waits until the node has applied its log.
-        node.ask("kv get app/early/small");
-        node
-    }
-
-    fn command(&self, identity: &str, line: &str) -> Command {
-        let mut command = self.home.command(&[]);
-        command.args(line.split(' '));
-        command.args(["--node", &self.addr, "--identity", identity, "--timeout", "60s"]);
-        command
-    }
-
-    fn ask_all(&self, line: &str) -> Vec<Value> {
-        objects(&self.command("operator.pem", line).arg("--json").output().unwrap())
-    }
-
-    fn ask(&self, line: &str) -> Value {
-        self.ask_all(line).remove(0)
-    }
-
+impl Node<'_> {
     fn run_limited(&self, line: &str) -> Output {
         self.command("limited.pem", line).output().unwrap()
     }
@@ -274,7 +206,7 @@ fn directory_of_send_release_continues() {
     let home = Home::new();
     add_hosts(&home, &["web"]);
     let host = home.path().join("hosts/web");
-    unpack::unpack(&host);
+    unpack("data-dir-4", &host);
     let current = host.join("sent/current");
     let tool = File::open(current.join("tool")).unwrap();
 
@@ -306,10 +238,7 @@ fn directory_of_send_release_continues() {
 fn backup_restores_the_early_part_with_its_releases() {
     let home = unpacked();
     let early = &expected()["early"];
-    succeeded(&home.run(&["cluster", "restore", "store.backup", "--data-dir", "restored"]));
-    fs::rename(home.path().join("releases.backup"), home.path().join("restored/releases")).unwrap();
-    let addr = free_addresses(1)[0];
-    let node = Node::start(&home, &format!("--data-dir restored --bind {addr} --member 1={addr}"));
+    let node = Node::restore(&home);
     assert_same(&node.ask_all("kv list").into(), &early["keys"]);
     node.check_metadata("early");
 

@@ -15,6 +15,8 @@ mod compressing;
 mod delete;
 mod demo;
 mod excluding;
+mod fifth_fixture;
+mod fixture;
 mod fourth_fixture;
 mod gateway;
 mod help;
