@@ -100,7 +100,7 @@ impl Context {
         let mut config = temporary_config(dir.path(), bind, own);
         config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
-        Ok(OctopiiNode::builder(config).settings(self.settings.clone()).temporary_data_dir())
+        Ok(OctopiiNode::builder(config).settings(self.settings.clone()).temporary_data_dir().defer_sweeps())
     }
 
     pub(crate) async fn start(&mut self, builder: NodeBuilder) -> Result<OctopiiNode, Failure> {
@@ -156,6 +156,16 @@ pub(crate) fn temporary_config(dir: &Path, bind: SocketAddr, own: Identity) -> C
         Config { bind, identity: IdentitySource::Identity(own), consensus: false, ..Config::new(dir) };
     config.transfer = transfer_options();
     config
+}
+
+/// Removes abandoned partial files, if the node has received at least `expected` transfers and no other has failed. After a
+/// failure or an early stop, the next run may still need a partial file that this one has not reached.
+pub(crate) async fn sweep_after_success(node: &OctopiiNode, expected: u64) {
+    let service = node.transfer_service();
+    let stats = service.stats();
+    if stats.received.completed >= expected && stats.received.failed == 0 && stats.running.is_empty() {
+        service.sweep().await;
+    }
 }
 
 pub(crate) fn releases(client: &Client) -> Releases {

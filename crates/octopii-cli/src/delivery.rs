@@ -122,13 +122,17 @@ impl Delivery {
         bars: &TransferBars,
         transfer: Pin<&mut dyn Future<Output = T>>,
     ) -> Result<T, Failure> {
-        let outcome = self.stop.guard(advice, transfer).await;
+        let outcome = self.stop.guard_transfer(&self.node, advice, transfer).await;
         bars.clear();
-        if outcome.is_err() {
-            // Dropping the transfer first would cancel it, and the receiver would remove its partial file.
-            self.node.shutdown().await;
-        }
         outcome
+    }
+
+    /// Waits for a watch, for which a signal is the regular end.
+    pub(crate) async fn watch(
+        &mut self,
+        watching: Pin<&mut dyn Future<Output = Result<(), Failure>>>,
+    ) -> Result<(), Failure> {
+        self.stop.guard_transfer(&self.node, "", watching).await.unwrap_or(Ok(()))
     }
 
     /// Ends the logins, and returns the result of the command.

@@ -29,7 +29,7 @@ use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::CommandLine;
 use crate::output::log::ADVICE;
-use crate::ssh::{HostPath, Hosts, Launch, Task};
+use crate::ssh::{HostPath, Hosts, Launch, SILENCE, Task};
 use crate::ticket::Meeting;
 
 const LISTENS_ON_TCP: &str =
@@ -102,6 +102,8 @@ fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&
         job: Vec::new(),
         launch: Launch::Script,
         time_limit: None,
+        silence: SILENCE,
+        items: 1,
         program,
         may_upload,
         transport,

@@ -22,6 +22,6 @@ mod throttle;
 pub(crate) use self::address::HostPath;
 pub(crate) use self::bootstrap::{LOGIN_HOME, Launch};
 pub(crate) use self::login::Hosts;
-pub(crate) use self::message::Task;
+pub(crate) use self::message::{SILENCE, Task};
 pub(crate) use self::node::private_dir;
 pub(crate) use self::session::{Session, start_alone};

@@ -160,6 +160,7 @@ impl Meeting {
             }
         };
         let pairing = pairing.await.map_err(failure)?;
+        pairing.node().transfer_service().defer_sweeps();
         cx.nodes.push(pairing.node().clone());
         if self.ticket.is_some() {
             return Ok(pairing);

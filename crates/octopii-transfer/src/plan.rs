@@ -60,12 +60,13 @@ macro_rules! options {
             pub(crate) on_corrected: Option<OnPath>,
             pub(crate) on_current: Option<OnPath>,
             pub(crate) on_mixed: Option<OnMixed>,
+            pub(crate) file_retries: Option<u32>,
         }
 
         impl TransferPlan {
             /// Returns the defaults for sending to a peer.
             pub fn push() -> Self {
-                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None }
+                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None, file_retries: None }
             }
 
             $(
@@ -234,6 +235,13 @@ impl TransferPlan {
     #[doc(hidden)]
     pub fn on_mixed(&mut self, callback: Arc<dyn Fn() + Send + Sync>) -> &mut Self {
         self.on_mixed = Some(callback);
+        self
+    }
+
+    /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt of the directory.
+    #[doc(hidden)]
+    pub fn set_file_retries(&mut self, retries: u32) -> &mut Self {
+        self.file_retries = Some(retries);
         self
     }
 

@@ -100,6 +100,7 @@ impl Transfer {
             options,
             tracker: Default::default(),
             silent_relays: Default::default(),
+            abort: Default::default(),
             search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),
         });
         if let Some(dir) = shared.options.state_dir.clone() {
@@ -131,7 +132,7 @@ impl Transfer {
         let receiver = Arc::clone(&self.service.receiver);
         let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
         receiver.install(purpose, Arc::clone(&policy), None);
-        let sweep = move || policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir));
+        let sweep = move || policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir, &[]));
         self.sweep_in_background(Box::new(sweep));
     }
 
@@ -296,14 +297,44 @@ impl Transfer {
         let trees = Arc::clone(&self.service.trees);
         let policy: Arc<dyn TreePolicy> = Arc::new(policy);
         trees.install(purpose, Arc::clone(&policy));
-        let sweep =
-            move || policy.directories().iter().for_each(|dir| trees.receiver.sweeper.sweep_trees(dir));
+        let sweep = move || {
+            for dir in policy.directories() {
+                trees.receiver.sweeper.search(Box::new(move |sweeper| sweeper.sweep_trees(&dir)));
+            }
+        };
         self.sweep_in_background(Box::new(sweep));
     }
 
     fn sweep_in_background(&self, sweep: Box<dyn FnOnce() + Send>) {
         let executor = self.executor().clone();
         self.executor().spawn(async move { executor.blocking(sweep).await });
+    }
+
+    /// Keeps all partial files until [`sweep`](Self::sweep) is called, the disk is full, or their time to live has passed once
+    /// more. Call it before installing a policy.
+    #[doc(hidden)]
+    pub fn defer_sweeps(&self) {
+        self.service.receiver.sweeper.defer();
+    }
+
+    /// Removes the abandoned partial files that exceed the limits of the options.
+    #[doc(hidden)]
+    pub async fn sweep(&self) {
+        let sweeper = Arc::clone(&self.service.receiver.sweeper);
+        self.executor().blocking(move || sweeper.sweep_scheduled(&[])).await;
+    }
+
+    /// Accepts no more offers, and lets no incoming transfer remove, replace or publish a further file. Partial files stay.
+    #[doc(hidden)]
+    pub fn abort(&self) {
+        self.service.shared.abort.set();
+        stop_accepting(&self.service.phase);
+    }
+
+    /// Returns whether [`abort`](Self::abort) was called.
+    #[doc(hidden)]
+    pub fn is_aborted(&self) -> bool {
+        self.service.shared.abort.is_set()
     }
 
     /// Queries the status of a transfer from this node to the node at `addr`.
@@ -324,13 +355,7 @@ impl Transfer {
     pub async fn drain(&self, limit: Duration) {
         let phases = self.service.phase.clone();
         let draining = async move {
-            phases.send_if_modified(|phase| {
-                let serving = *phase == ServicePhase::Serving;
-                if serving {
-                    *phase = ServicePhase::Draining;
-                }
-                serving
-            });
+            stop_accepting(&phases);
             let mut phase = phases.subscribe();
             // After the limit, the remaining transfers fail when the service ends.
             let _ = timeout(limit, phase.wait_for(|phase| *phase == ServicePhase::Ended)).await;
@@ -362,6 +387,16 @@ impl Transfer {
     pub fn is_closed(&self) -> bool {
         self.service.accepting.is_finished()
     }
+}
+
+fn stop_accepting(phases: &watch::Sender<ServicePhase>) {
+    phases.send_if_modified(|phase| {
+        let serving = *phase == ServicePhase::Serving;
+        if serving {
+            *phase = ServicePhase::Draining;
+        }
+        serving
+    });
 }
 
 /// Serves each incoming stream in its own task. Dropping the future ends these tasks.

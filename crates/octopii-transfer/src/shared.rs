@@ -6,6 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
@@ -62,6 +63,8 @@ pub struct TransferOptions {
     /// the directory. Without those, it is in `.octopii-trees` beside the directory.
     pub state_dir: Option<PathBuf>,
     /// Time for which partial files are kept for resuming. Default: 24 h.
+    ///
+    /// This limit and the next two never apply to a file while a transfer asks to continue it.
     pub partial_file_ttl: Duration,
     /// Maximum number of partial files in one directory. Default: 16.
     pub max_partial_files: usize,
@@ -102,6 +105,21 @@ pub(crate) struct Shared {
     pub(crate) silent_relays: Mutex<BTreeMap<SocketAddr, Instant>>,
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
+    pub(crate) abort: AbortFlag,
+}
+
+/// Set when the user has stopped the work. From then on, no file is removed or gets its final name.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AbortFlag(Arc<AtomicBool>);
+
+impl AbortFlag {
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 impl fmt::Debug for Shared {

@@ -157,6 +157,10 @@ impl Tracker {
         Tracked { state: Arc::clone(&self.0), number }
     }
 
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.0.lock().running.values().any(|entry| entry.transfer.is_incoming)
+    }
+
     pub(crate) fn stats(&self, now: Instant) -> TransferStats {
         let state = self.0.lock();
         let running = state.running.values().filter(|entry| entry.parent.is_none()).map(

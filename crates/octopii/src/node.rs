@@ -193,6 +193,20 @@ impl OctopiiNode {
         self.parts.endpoint.force_bulk_from(offset);
     }
 
+    /// Returns the service for transfers.
+    #[doc(hidden)]
+    pub fn transfer_service(&self) -> &octopii_transfer::Transfer {
+        &self.parts.transfer
+    }
+
+    /// Stops all transfers now, before a [`shutdown`](Self::shutdown) that would let them finish. Neither this node nor its
+    /// peers begin another removal or replacement. Partial files stay, unlike those of a dropped transfer.
+    #[doc(hidden)]
+    pub fn abort_transfers(&self) {
+        self.parts.transfer.abort();
+        self.connections().iter().for_each(|peer| self.parts.endpoint.disconnect(peer.remote));
+    }
+
     /// Returns statistics of every open connection.
     pub fn connections(&self) -> Vec<PeerStats> {
         self.parts.endpoint.connections()

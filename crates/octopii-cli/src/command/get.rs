@@ -18,7 +18,7 @@ use tokio::io::stdout;
 use tokio::time::timeout;
 
 use self::wildcards::{Match, last_name};
-use crate::context::Context;
+use crate::context::{Context, sweep_after_success};
 use crate::delivery::{Delivery, check_entries, printer};
 use crate::exit::{Failure, Kind};
 use crate::files::{check_creatable, create_dir_durable};
@@ -46,6 +46,9 @@ pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), 
         let outcome = match plan.route.open(cx, std::mem::replace(&mut next, Stop::listen()?)).await {
             Ok(mut delivery) => {
                 let outcome = sources.fetch_shared(&mut delivery).await;
+                if outcome.is_ok() && sources.todo.is_empty() && sources.failed.is_empty() {
+                    sweep_after_success(&delivery.node, 1).await;
+                }
                 delivery.finish(outcome).await
             }
             Err(failure) => sources.todo.pop_front().map_or(Ok(()), |_| Err(failure)),
@@ -263,12 +266,12 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     };
     if plan.is_watch {
         let fetch = node.fetch(address, path, destination).plan(options);
-        return delivery.stop.end(pin!(watch(output, &label, fetch, &warn_if_numbered))).await;
+        return delivery.watch(pin!(watch(output, &label, fetch, &warn_if_numbered))).await;
     }
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
         false if dry_run || !plan.options.resume() => "stopped before the end",
-        false => "stopped; the received part stays for a day, so repeat the command to continue",
+        false => "stopped; the partial file stays, so repeat the command to continue",
     };
     let peers = delivery.resolve(advice).await?;
     let fetch = match (*digest, &peers.found[..], peers.missing.last()) {
@@ -318,7 +321,7 @@ async fn wait_for(
     let mut fetching = fetch.on_progress(bars.callback()).into_future();
     match delivery.wait(advice, bars, fetching.as_mut()).await {
         Ok(outcome) => Ok(outcome),
-        // The shutdown lets a fetch end that is almost complete. Only further ones are then stopped.
+        // The fetch can have ended just before the signal. Only further ones are then stopped.
         Err(stopped) => {
             delivery.stop = Stop(Box::pin(async {}));
             timeout(LAST_RESULT, fetching).await.ok().filter(Result::is_ok).ok_or(stopped)

@@ -20,7 +20,7 @@ use self::arrival::Arrival;
 use self::progress::{ReceiveBars, Watched};
 use self::stdout::Stdout;
 use crate::args::Recv;
-use crate::context::{Context, Refuse};
+use crate::context::{Context, Refuse, sweep_after_success};
 use crate::exit::{Failure, Kind, forbid};
 use crate::files::create_dir_durable;
 use crate::identity::check_bind;
@@ -69,6 +69,11 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
         outcome = inbox.print_arrivals(cx, &mut arrivals) => outcome,
         outcome = receive_all(pairing.as_ref(), serves_many, serves_nodes) => outcome,
     };
+    if outcome.is_ok() {
+        for node in &cx.nodes {
+            sweep_after_success(node, 1).await;
+        }
+    }
     cx.close().await;
     // Report files that were acknowledged during the shutdown.
     while let Ok(arrival) = arrivals.try_recv() {
@@ -184,7 +189,7 @@ impl Inbox {
     fn stopped(&self, cx: &Context, holds_ticket: bool) -> Result<(), Failure> {
         let count = self.bars.count();
         if count > 0 && self.stdout.is_none() {
-            let advice = "Their parts stay for a day: start this command again to continue";
+            let advice = "Their partial files stay: start this command again to continue";
             cx.output.line(format_args!("unfinished transfers: {count}. {advice}"));
         }
         if holds_ticket {

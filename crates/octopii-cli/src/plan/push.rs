@@ -137,7 +137,11 @@ impl Plan<Push> {
             let agrees = args.name.is_none()
                 || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
             let file = (is_alone && !has_directory && agrees).then_some(name);
-            Route::Hosts(Hosts { file, ..over_ssh(hosts, task, &flags.ssh, Some(&flags)) })
+            Route::Hosts(Hosts {
+                file,
+                items: items.len() as u64,
+                ..over_ssh(hosts, task, &flags.ssh, Some(&flags))
+            })
         };
         check_transport(&route, &flags.ssh)?;
         let plan = Self::new(Push { items, is_to_all: args.to_all, release }, route, options, &flags);

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::pin::Pin;
 
 use futures_util::future::{BoxFuture, Either, select};
+use octopii::OctopiiNode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -69,6 +70,23 @@ impl Stop {
             Either::Left(_) => Err(Failure::new(Kind::Stopped, message)),
             Either::Right((outcome, _)) => Ok(outcome),
         }
+    }
+
+    /// Like [`guard`](Self::guard), for transfers of `node`. The request stops them at once, and shuts the node down.
+    ///
+    /// `transfer` is only borrowed: dropping it first would cancel it, and the receiver would remove its partial file.
+    pub(crate) async fn guard_transfer<T>(
+        &mut self,
+        node: &OctopiiNode,
+        message: &str,
+        transfer: Pin<&mut dyn Future<Output = T>>,
+    ) -> Result<T, Failure> {
+        let outcome = self.guard(message, transfer).await;
+        if outcome.is_err() {
+            node.abort_transfers();
+            node.shutdown().await;
+        }
+        outcome
     }
 
     /// Waits for `work` of a command for which the request is the regular end.

@@ -230,7 +230,7 @@ impl Destination {
 
     /// Ends an attempt. The next one reports what this one has not completed.
     pub(super) fn end(&self, is_complete: bool) {
-        if let Err(e) = self.keep.lock().finish(false) {
+        if let Err(e) = self.keep.lock().finish(&|| true) {
             (self.report)(Change::Warning(format!("a hidden file of --delay-updates stays: {e}")));
         }
         let state = &mut *self.state.lock();
@@ -260,6 +260,10 @@ impl SharedRoot for Destination {
 
     fn key(&self) -> u32 {
         Digest::of(self.scope.first_name().as_bytes()).0.first_chunk().map_or(0, |it| u32::from_le_bytes(*it))
+    }
+
+    fn requests_files(&self) -> bool {
+        self.state.lock().pass == Pass::Copy
     }
 
     fn open(&self, base: DirHandle, dir: &Path) -> io::Result<DirHandle> {
@@ -325,11 +329,11 @@ impl Rules for Destination {
             && (path == "" || !self.keep.lock().is_backup(path) && is_sent())
     }
 
-    fn finish(&self) -> io::Result<()> {
+    fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         if self.rules.options.delete_after {
             self.scope.forget_rules();
         }
-        self.keep.lock().finish(true)
+        self.keep.lock().finish(is_stopped)
     }
 
     fn settle(&self, entry: u64, has_failed: bool) {

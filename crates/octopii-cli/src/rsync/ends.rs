@@ -35,7 +35,10 @@ const ONE_FILE: &str = "file";
 const ONE_DIRECTORY: &str = "directory";
 
 /// Time without an answer of the receiver after which a run without `--timeout` fails. It can wait for a pager.
-const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
+pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
+
+/// Maximum number of consecutive attempts to continue after an interruption.
+pub(super) const RETRIES: u32 = 5;
 
 /// Time between two reports of the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
@@ -142,6 +145,8 @@ impl TreePolicy for Receiver {
         terms.root = RootKind::Shared(Arc::clone(self.chosen()) as _);
         terms.rules = RuleSet::Custom(Arc::clone(self.chosen()) as _);
         terms.reports_dry_run = true;
+        // The connection has the limit for an outage, and the sender that of `--timeout`.
+        terms.idle_timeout = Some(LONGEST_WAIT);
         terms.local_source = self.local_source.get().cloned();
         terms
     }
@@ -189,6 +194,8 @@ impl Sender {
             return 0;
         };
         let Some((source, plan)) = opened else { return 0 };
+        let service = node.transfer_service().clone();
+        let is_stopped = move || service.is_aborted();
         let options = &sender.options;
         // A destination that can be a file has no entries yet, but an older snapshot has.
         let has_names =
@@ -231,7 +238,8 @@ impl Sender {
             // On one disk, the moved sources make room for the others.
             while outcome.is_ok() && lacks_space(&outcome) && source.may_move_in_rounds() {
                 let moved = Arc::clone(&source);
-                if !executor.blocking(move || moved.remove_stored()).await {
+                let is_stopped = is_stopped.clone();
+                if !executor.blocking(move || moved.remove_stored(&is_stopped)).await {
                     break;
                 }
                 sent_before += sent_bytes(&outcome);
@@ -248,15 +256,25 @@ impl Sender {
             outcome
         };
         let outcome = Box::pin(sending).await;
-        executor.blocking(move || sent_before + sender.conclude(&source, outcome, removals.as_deref())).await
+        if is_stopped() {
+            return 0;
+        }
+        let concluding = move || sender.conclude(&source, outcome, removals.as_deref(), &is_stopped);
+        sent_before + executor.blocking(concluding).await
     }
 
     /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent. Blocks.
-    fn conclude(&self, source: &Source, outcome: Outcome, removals: Option<&TreeReport>) -> u64 {
+    fn conclude(
+        &self,
+        source: &Source,
+        outcome: Outcome,
+        removals: Option<&TreeReport>,
+        is_stopped: &dyn Fn() -> bool,
+    ) -> u64 {
         match &outcome {
             Ok(Some(report)) => {
                 self.report_failures(report, removals);
-                source.remove_stored();
+                source.remove_stored(is_stopped);
             }
             Ok(None) => {}
             Err(error) => {
@@ -306,7 +324,9 @@ impl Sender {
             .set_compress((options.compress && self.local.is_none()).then_some(TransferPlan::COMPRESS_AUTO))
             .set_rate_limit(NonZeroU64::new(options.bwlimit))
             .set_idle_timeout(options.time_limit().unwrap_or(LONGEST_WAIT))
-            .set_retries(self.retries);
+            .set_retries(self.retries)
+            // In an outage, the receiver releases the partial file after 30 s, so that another run could continue it.
+            .set_file_retries(RETRIES);
         // An empty list still creates a destination that ends with a slash. A mistyped source, or a pull, does not.
         let creates_directory = self.file_name.is_none() && !options.is_remote && !source.has_errors();
         (!source.is_empty() || creates_directory).then_some((source, plan))
@@ -429,7 +449,8 @@ mod tests {
         let receiver = Receiver::new(&options, &[path("site/")], path("out").as_ref(), &events).unwrap();
         runtime.block_on(Box::pin(async {
             let mut cx = Context::new(runtime.clone(), Output::new(false));
-            let (node, own) = crate::ssh::start_alone(&mut cx, &|it| Ok(receiver.install(it))).await.unwrap();
+            let (node, own) =
+                crate::ssh::start_alone(&mut cx, LONGEST_WAIT, &|it| Ok(receiver.install(it))).await.unwrap();
             for (source, file_name) in [("link", receiver.file_name.clone()), ("site/", None)] {
                 let (options, events, sources) =
                     (Arc::clone(&options), Arc::clone(&events), vec![path(source)]);

@@ -84,9 +84,9 @@ impl Keep {
         self.backups.as_ref().is_some_and(|backups| backups.is_backup(path))
     }
 
-    /// Gives the versions that wait their names, or removes them unless the transfer `is_complete`.
-    pub(super) fn finish(&self, is_complete: bool) -> io::Result<()> {
-        self.delayed.as_ref().map_or(Ok(()), |delayed| delayed.finish(is_complete))
+    /// Gives the versions that wait their names, or removes them once the transfer `is_stopped`.
+    pub(super) fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
+        self.delayed.as_ref().map_or(Ok(()), |delayed| delayed.finish(is_stopped))
     }
 }
 

@@ -4,18 +4,19 @@
 //! memory, or is cloned (`octopii-transfer/src/directory/receiver/clones.rs`).
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use octopii::Code;
 use octopii::rpc::{Bincode, Codec};
-use octopii::{Code, OctopiiNode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::change::Change;
 use super::destination;
-use super::ends::{Event, Events, Receiver, Sender};
+use super::ends::{Event, Events, LONGEST_WAIT, RETRIES, Receiver, Sender};
 use super::error::{Error, ExitCode};
 use super::host::{Answer, END, EVENTS, Job, WAIT};
 use super::options::Options;
@@ -27,13 +28,21 @@ use crate::exit::{Failure, Kind};
 use crate::process::signals::Stop;
 use crate::ssh::{self, Hosts, Session, Task};
 
-/// Maximum number of consecutive attempts to continue after a lost connection.
-const RETRIES: u32 = 5;
+/// Length of an outage that a run without `--timeout` survives, if it cannot log in again. TCP gives up at about this time.
+const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
+
+/// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a timeout.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+
+/// A longer `--timeout` waits no longer, because the settings of a node end at a year.
+const MAX_TIMEOUT: Duration = Duration::from_secs(364 * 24 * 3600);
+
+const STOPPED: &str = "stopped; repeat the command to continue";
 
 /// Number of answers of the host after which earlier losses no longer count.
 const STABLE_CALLS: u64 = 120;
 
-/// Time limit for a call without `--timeout`, and the pause after one that has failed.
+/// Shortest time limit for a call without `--timeout`, and the pause after one that has failed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -64,8 +73,8 @@ pub(super) async fn run(
     let local = receiver.as_ref().filter(|_| host.is_none()).map(|it| Arc::clone(&it.local_source));
     let sender = Sender { options: own, sources, file_name, events: Arc::clone(&events), local, retries };
     let Some(host) = host else {
-        let (node, own) = ssh::start_alone(cx, &permit).await.map_err(refusal)?;
-        let sent = until_stopped(&mut stop, &node, async { Ok(sender.run(&node, own).await) }).await;
+        let (node, own) = ssh::start_alone(cx, LONGEST_WAIT, &permit).await.map_err(refusal)?;
+        let sent = stop.guard_transfer(&node, STOPPED, pin!(sender.run(&node, own))).await;
         return sent.map(|sent| events(Event::End(sent))).map_err(refusal);
     };
     // `--list-only` and the checks of the options depend on the number of paths.
@@ -85,12 +94,20 @@ pub(super) async fn run(
         program: paths::login_program(&options),
         may_upload: true,
         time_limit: options.time_limit(),
+        silence: silence(&options, is_pull),
+        items: 1,
         transport: transport()?,
         data_port: data_port()?,
         retries,
     };
     let session = Session::open(cx, &hosts, &mut stop, &permit).await.map_err(refusal)?;
-    let host = Host { session: &session, addr: session.addr(), retries, limit: options.time_limit() };
+    let host = Host {
+        session: &session,
+        addr: session.addr(),
+        retries,
+        limit: options.time_limit(),
+        silence: hosts.silence,
+    };
     let outcome = match serde_json::from_str::<Answer>(&session.shared()[0]) {
         Err(e) => Err(Failure::failed(format!("the answer of the host is unknown: {e}"))),
         Ok(Err(Error { code, message: why })) => {
@@ -99,7 +116,8 @@ pub(super) async fn run(
         }
         Ok(Ok(file_name)) => {
             let sender = (!is_pull).then_some(Sender { file_name, ..sender });
-            until_stopped(&mut stop, session.node(), host.run(sender, receiver.as_ref(), &events)).await
+            let mut running = Box::pin(host.run(sender, receiver.as_ref(), &events));
+            stop.guard_transfer(session.node(), STOPPED, running.as_mut()).await.flatten()
         }
     };
     session.finish(outcome).await.map_err(refusal)
@@ -129,18 +147,14 @@ fn may_continue(options: &Options, is_pull: bool) -> bool {
     !(forgets_sources || forgets_removals || options.backup || options.timeout > 0)
 }
 
-/// Waits for `work`. After Ctrl-C, the node stops first: a dropped transfer would lose its partial files.
-async fn until_stopped<T>(
-    stop: &mut Stop,
-    node: &OctopiiNode,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let mut work = Box::pin(work);
-    let outcome = stop.guard("stopped; repeat the command to continue", work.as_mut()).await;
-    if outcome.is_err() {
-        node.shutdown().await;
+/// Returns the time without data after which both sides give their connection up.
+fn silence(options: &Options, is_pull: bool) -> Duration {
+    match options.time_limit() {
+        Some(limit) => limit.min(MAX_TIMEOUT) + TIMEOUT_MARGIN,
+        // Another login also finds a host that has restarted, or follows a laptop into another network.
+        None if may_continue(options, is_pull) => ssh::SILENCE,
+        None => LONGEST_OUTAGE,
     }
-    outcome.flatten()
 }
 
 /// Returns rsync's exit code for a failure of the connection.
@@ -163,6 +177,7 @@ struct Host<'a> {
     addr: SocketAddr,
     retries: u32,
     limit: Option<Duration>,
+    silence: Duration,
 }
 
 impl Host<'_> {
@@ -178,7 +193,13 @@ impl Host<'_> {
             let sent = sender.run(self.session.node(), self.addr).await;
             self.call::<_, ()>(END, &(), &mut 0).await.map(|()| Some(sent))
         };
-        let (pushed, pulled) = tokio::try_join!(pushing, self.listen(receiver, events))?;
+        let mut pushing = pin!(pushing);
+        let ended = tokio::try_join!(&mut pushing, self.listen(receiver, events));
+        if ended.is_err() {
+            // Dropping the transfer first would cancel it, and the receiver would remove its partial file.
+            self.session.node().abort_transfers();
+        }
+        let (pushed, pulled) = ended?;
         events(Event::End(pushed.unwrap_or(pulled)));
         Ok(())
     }
@@ -239,7 +260,7 @@ impl Host<'_> {
         failures: &mut u32,
     ) -> Result<Resp, Failure> {
         let peer = self.session.node().peer(self.addr);
-        let limit = self.limit.map_or(CALL_TIMEOUT, |it| it + WAIT);
+        let limit = self.limit.map_or(CALL_TIMEOUT.max(self.silence + TIMEOUT_MARGIN), |it| it + WAIT);
         loop {
             let status = match peer.call(method, request, limit).await {
                 Ok(answer) => return Ok(answer),

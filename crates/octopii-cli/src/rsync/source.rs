@@ -90,8 +90,8 @@ impl Source {
 
     /// Removes the sources that have a copy. Call it only when all copies have their final names, and no further
     /// attempt with `--delete` follows, which would remove the copies too. Returns whether it has removed any.
-    pub(super) fn remove_stored(&self) -> bool {
-        self.removal.run(&|why| self.tree.errors.once(why))
+    pub(super) fn remove_stored(&self, is_stopped: &dyn Fn() -> bool) -> bool {
+        self.removal.run(&|why| self.tree.errors.once(why), is_stopped)
     }
 
     /// Returns whether a further round can follow [`remove_stored`](Self::remove_stored).

@@ -24,7 +24,7 @@ use super::address::HostPath;
 use super::channel::{pad, queue, unexpected};
 use super::login::{Login, Logins};
 use super::message::{Message, Pong, Request, Started};
-use super::node::{self, SILENCE};
+use super::node;
 use super::throttle::{Sending, Throttle};
 use crate::args::Transport;
 use crate::exit::Failure;
@@ -43,8 +43,8 @@ const LOST_CHECKS: u32 = 6;
 /// Interval of the checks of both paths.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time without data after which the ssh connection is lost. The remote side has ended by then.
-const LOST: Duration = SILENCE.saturating_add(Duration::from_secs(5));
+/// Time that the command waits longer than the remote side, so that it has ended before another login.
+const LOST_DELAY: Duration = Duration::from_secs(5);
 
 /// First and longest pause before another login. The pause doubles until a login lasts for the longest one.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
@@ -159,7 +159,7 @@ impl Host {
             self.warn_of_other_port(started.addr.port());
         }
         let (pongs, latest) = watch::channel(Pong::default());
-        let moving = channel.carry(pipe, LOST, |message| match message {
+        let moving = channel.carry(pipe, self.request.silence() + LOST_DELAY, |message| match message {
             Message::Pong(pong) => {
                 pongs.send_replace(pong);
                 Ok(())
@@ -226,7 +226,7 @@ impl Host {
             }
             let is_lost = tokio::select! {
                 biased;
-                Ok(_) = node.rpc().call_raw(addr, ECHO, Bytes::new(), SILENCE) => false,
+                Ok(_) = node.rpc().call_raw(addr, ECHO, Bytes::new(), self.request.silence()) => false,
                 lost = pings.until_udp_is_lost() => lost.map(|()| true)?,
             };
             if is_lost {
@@ -301,7 +301,7 @@ impl Host {
     /// large datagrams.
     async fn enter_tunnel(&self, addr: SocketAddr, pipe: &Arc<Pipe>, news: &str) -> io::Result<()> {
         self.common.tunnels.open(addr, Arc::<Pipe>::clone(pipe));
-        node::connect(&self.common.node, addr).await?;
+        node::connect(&self.common.node, addr, self.request.silence()).await?;
         self.report("ssh", format_args!("{news}"));
         Ok(())
     }

@@ -59,6 +59,10 @@ pub(crate) struct Hosts {
     pub(crate) may_upload: bool,
     /// Longest silence of a host during its login, if the user has set one.
     pub(crate) time_limit: Option<Duration>,
+    /// Time without data after which a host is lost.
+    pub(crate) silence: Duration,
+    /// Number of files and directories to send. A host that has got them all removes abandoned partial files.
+    pub(crate) items: u64,
     pub(crate) transport: Transport,
     /// Port on which each host should listen, or 0 for a free one.
     pub(crate) data_port: u16,

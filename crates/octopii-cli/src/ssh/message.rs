@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use octopii::NodeId;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,9 @@ pub(super) const PROTOCOL: u32 = 1;
 
 /// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
 pub(super) const RSYNC_PROTOCOL: u32 = 2;
+
+/// Default time without data after which the remote side ends. The command sends a ping every second.
+pub(crate) const SILENCE: Duration = Duration::from_secs(30);
 
 /// Begins the lines that the host prints before the first frame.
 pub(super) const MARKER: &str = "octopii-ssh";
@@ -53,9 +57,20 @@ pub(super) struct Request {
     /// Whether the remote side takes part in bulk connections. Version 0.1.2 ignores it.
     #[serde(default)]
     pub(super) bulk: bool,
+    /// Seconds without data after which the remote side ends. Version 0.1.3 ignores it, and waits for 30 s.
+    pub(super) silence: Option<u32>,
+    /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
+    #[serde(default)]
+    pub(super) items: u64,
     /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has frames of its own.
     #[serde(skip)]
     pub(super) job: Vec<u8>,
+}
+
+impl Request {
+    pub(super) fn silence(&self) -> Duration {
+        self.silence.map_or(SILENCE, |seconds| Duration::from_secs(seconds.into()))
+    }
 }
 
 /// Permission of a command on a host.

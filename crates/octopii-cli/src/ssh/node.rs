@@ -13,14 +13,12 @@ use octopii::transfer::INBOX;
 use octopii::{NodeBuilder, OctopiiNode, Settings};
 use tempfile::TempDir;
 
+use super::message::SILENCE;
 use crate::context::{Context, Refuse, no_temporary_directory, temporary_config};
 use crate::exit::Failure;
 
 /// Reason for the refusal of everything but the task.
 pub(super) const NOT_REQUESTED: &str = "the command has not asked for this transfer";
-
-/// Time without data after which the remote side ends. The command sends a ping every second.
-pub(super) const SILENCE: Duration = Duration::from_secs(30);
 
 /// Time limit for a host to reach another one. Firewalls between hosts are common, and the command can supply both.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -28,20 +26,30 @@ const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Gives a node its task.
 pub(crate) type Permit<'a> = &'a dyn Fn(NodeBuilder) -> Result<NodeBuilder, Failure>;
 
-/// Starts a node that refuses all files, unless `permit` gives it a task. Only a node that `listens` accepts
-/// connections.
+/// How a node reaches the other side.
+#[derive(Clone, Copy)]
+pub(super) struct Network<'a> {
+    pub(super) bind: SocketAddr,
+    /// Whether the node accepts connections.
+    pub(super) listens: bool,
+    pub(super) tunnels: &'a Tunnels,
+    pub(super) is_tcp: bool,
+    /// Time without data after which a connection is lost.
+    pub(super) silence: Duration,
+}
+
+/// Starts a node that refuses all files, unless `permit` gives it a task.
 pub(super) async fn start(
     cx: &mut Context,
     identity: Identity,
-    bind: SocketAddr,
-    listens: bool,
-    tunnels: &Tunnels,
-    is_tcp: bool,
+    network: Network<'_>,
     permit: Permit<'_>,
 ) -> Result<OctopiiNode, Failure> {
+    let Network { bind, listens, tunnels, is_tcp, silence } = network;
     let dir = private_dir().map_err(no_temporary_directory)?;
     let mut config = temporary_config(dir.path(), bind, identity);
-    let defaults = Limits { handshake_timeout: SILENCE, stream_header_timeout: SILENCE, ..Limits::default() };
+    config.transfer.offer_timeout = silence;
+    let defaults = Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
     config.limits = if listens { defaults } else { Limits { handshakes: 0, ..defaults } };
     // Without a state directory, the data directory holds the state of transfers. Otherwise, it can go now, and a
     // killed process leaves nothing behind.
@@ -51,17 +59,17 @@ pub(super) async fn start(
     settings.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
     settings.endpoint.tcp = is_tcp && listens;
     // A connection must survive until it has moved from UDP into the tunnel.
-    settings.endpoint.idle_timeout = Some(SILENCE);
+    settings.endpoint.idle_timeout = Some(silence);
     settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
-    let builder = OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone());
+    let builder = OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone()).defer_sweeps();
     let builder = builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
     let node = cx.start(permit(builder)?).await?;
     cx.dirs.extend(needs_dir.then_some(dir));
     Ok(node)
 }
 
-/// Opens a new connection through a tunnel.
-pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr) -> io::Result<()> {
+/// Opens a new connection through a tunnel, within `limit`.
+pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr, limit: Duration) -> io::Result<()> {
     let connecting = async {
         loop {
             match node.peer(addr).reconnect().await {
@@ -71,7 +79,7 @@ pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr) -> io::Result<
             }
         }
     };
-    tokio::time::timeout(SILENCE, connecting).await?
+    tokio::time::timeout(limit, connecting).await?
 }
 
 /// Creates a temporary directory for this user alone, in the first place that has room for a few small files.

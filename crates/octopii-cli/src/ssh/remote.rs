@@ -28,11 +28,11 @@ use tokio::time::Instant;
 use super::address::names_file;
 use super::bootstrap::open_own_binary;
 use super::channel::{Channel, enlarge, pad, queue, unexpected};
-use super::message::{MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, Started, Task};
-use super::node::{self, NOT_REQUESTED, SILENCE};
+use super::message::{MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, SILENCE, Started, Task};
+use super::node::{self, NOT_REQUESTED, Network};
 use super::throttle::Sending;
 use crate::args::Remote;
-use crate::context::Context;
+use crate::context::{Context, sweep_after_success};
 use crate::exit::Failure;
 use crate::files::{WILDCARDS, check_creatable, create_dir_durable, measure};
 use crate::output::advice;
@@ -74,6 +74,9 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
     let pipe = Arc::new(Pipe::default());
     let tunnels = Tunnels::default();
     let command = request.client;
+    let silence = request.silence();
+    // An older command does not say how much it sends.
+    let items = request.items.max(1);
     let (node, started) = match start(cx, request, &tunnels, serve).await {
         Ok(started) => started,
         Err(failure) => {
@@ -97,15 +100,17 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
             Message::Pad(len) => pad(&pipe, len),
             _ => Err(unexpected()),
         };
-        channel.carry(&pipe, SILENCE, answer).await
+        channel.carry(&pipe, silence, answer).await
     });
     let ended = tokio::select! {
         // The command of a release outlives its sender. It has a time limit.
         ended = serving.then(|ended| direct::finish_switch(&node).map(|()| ended)) => ended.unwrap_or(Ok(())),
         () = stop.0 => Ok(()),
     };
-    // Otherwise, the shutdown would wait for transfers that cannot end. Their partial files stay.
-    node.connections().iter().for_each(|connection| node.peer(connection.remote).disconnect());
+    node.abort_transfers();
+    if ended.is_ok() {
+        sweep_after_success(&node, items).await;
+    }
     ended.map_err(Failure::failed)
 }
 
@@ -139,7 +144,8 @@ async fn start(
     tunnels: &Tunnels,
     serve: Serve,
 ) -> Result<(OctopiiNode, Started), Failure> {
-    let Request { identity, client, port, path: typed, task, file, more, tcp, bulk, job } = request;
+    let silence = request.silence();
+    let Request { identity, client, port, path: typed, task, file, more, tcp, bulk, job, .. } = request;
     let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let (shares, mut shared) = match task {
@@ -195,11 +201,12 @@ async fn start(
             builder.share_path(if archive { share.archive() } else { share })
         })),
     };
-    let mut node = node::start(cx, identity.clone(), bind, true, tunnels, tcp, &permit).await;
+    let network = Network { bind, listens: true, tunnels, is_tcp: tcp, silence };
+    let mut node = node::start(cx, identity.clone(), network, &permit).await;
     if node.is_err() && bind.port() != 0 {
         // A simultaneous command can have taken the port since the check, or another program has it for TCP.
         let free = SocketAddr::new(bind.ip(), 0);
-        node = node::start(cx, identity, free, true, tunnels, tcp, &permit).await;
+        node = node::start(cx, identity, Network { bind: free, ..network }, &permit).await;
     }
     let node = node?;
     if bulk {
@@ -451,6 +458,8 @@ mod tests {
             let request = Request {
                 tcp: false,
                 bulk: false,
+                silence: None,
+                items: 1,
                 identity,
                 client: CLIENT,
                 port: 0,
@@ -469,9 +478,14 @@ mod tests {
         async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
             let (identity, bind) =
                 (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
-            node::start(&mut self.context(), identity, bind, false, &Tunnels::default(), false, &Ok)
-                .await
-                .unwrap()
+            let network = Network {
+                bind,
+                listens: false,
+                tunnels: &Tunnels::default(),
+                is_tcp: false,
+                silence: SILENCE,
+            };
+            node::start(&mut self.context(), identity, network, &Ok).await.unwrap()
         }
 
         /// Sends a file and a directory, and checks that both fail with these words.

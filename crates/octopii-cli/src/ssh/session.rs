@@ -6,6 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::internal::pipe::Pipe;
@@ -21,7 +22,7 @@ use super::address::HostPath;
 use super::host::{Common, Host, Reached, State};
 use super::login::{Hosts, Logins};
 use super::message::Request;
-use super::node::{self, Permit};
+use super::node::{self, Network, Permit};
 use crate::args::Transport;
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
@@ -45,7 +46,7 @@ impl Session {
         stop: &mut Stop,
         permit: Permit<'_>,
     ) -> Result<Self, Failure> {
-        let &Hosts { ref paths, task, retries, .. } = hosts;
+        let &Hosts { ref paths, task, retries, silence, items, .. } = hosts;
         let output = cx.output;
         // ssh has verified the host and carries the keys, so a wrong clock on either side need not stop the command.
         let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
@@ -55,7 +56,8 @@ impl Session {
         let tcp = hosts.transport == Transport::Tcp;
         // A host name selects both address families.
         let bind = client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
-        let node = node::start(cx, issue(client)?, bind, false, &tunnels, tcp, permit).await?;
+        let network = Network { bind, listens: false, tunnels: &tunnels, is_tcp: tcp, silence };
+        let node = node::start(cx, issue(client)?, network, permit).await?;
         let bulk = hosts.transport == Transport::Auto;
         if bulk {
             node.set_bulk_route(BulkRoute::Listen);
@@ -84,8 +86,10 @@ impl Session {
             // Only one remote side on a host can have the port, and a tunnel needs none.
             let is_first = paths[..index].iter().all(|other| other.host != target.host);
             let port = if is_first && hosts.transport != Transport::Ssh { hosts.data_port } else { 0 };
+            let silence = Some(silence.as_secs().try_into().unwrap_or(u32::MAX));
+            let job = hosts.job.clone();
             let request =
-                Request { identity, client, port, path, task, file, more, tcp, bulk, job: hosts.job.clone() };
+                Request { identity, client, port, path, task, file, more, tcp, bulk, silence, items, job };
             let common = Arc::clone(&session.common);
             let state = watch::Sender::default();
             states.push((target.clone(), state.subscribe()));
@@ -188,8 +192,11 @@ impl Session {
 }
 
 /// Starts a node for both ends of a local copy. Returns it with the address under which it reaches itself, in memory.
+///
+/// The copy survives a suspension of the process for `silence`.
 pub(crate) async fn start_alone(
     cx: &mut Context,
+    silence: Duration,
     permit: Permit<'_>,
 ) -> Result<(OctopiiNode, SocketAddr), Failure> {
     let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
@@ -199,9 +206,10 @@ pub(crate) async fn start_alone(
     tunnels.open(own, Arc::new(Pipe::looped()));
     // A pipe without a connection replaces UDP, so the copy also works where sockets are forbidden.
     let permit = |builder: NodeBuilder| permit(builder.socket(Arc::new(Pipe::default()), [0; 32]));
-    let node = node::start(cx, identity, bind, true, &tunnels, false, &permit).await?;
+    let network = Network { bind, listens: true, tunnels: &tunnels, is_tcp: false, silence };
+    let node = node::start(cx, identity, network, &permit).await?;
     node.set_bulk_route(BulkRoute::Memory(MemoryLink::default()));
-    node::connect(&node, own).await.map_err(Failure::failed)?;
+    node::connect(&node, own, silence).await.map_err(Failure::failed)?;
     Ok((node, own))
 }
 

@@ -4,7 +4,9 @@ mod as_typed;
 mod backups;
 mod data_port;
 mod overlap;
+mod resuming;
 mod rsync;
+mod stopping;
 mod telling;
 
 use std::ffi::OsStr;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::TransferError;
+use crate::shared::AbortFlag;
 
 /// Time limit for a side that is alive but does not work, in idle timeouts.
 const PATIENCE: u32 = 10;
@@ -28,6 +29,7 @@ pub(crate) struct TransferActivity {
     own: AtomicU64,
     /// Whether the result of this side's work is no longer needed.
     ended: AtomicBool,
+    abort: AbortFlag,
 }
 
 /// Stops the work of a [`TransferActivity`] when it is dropped.
@@ -35,6 +37,16 @@ pub(crate) struct TransferActivity {
 pub(crate) struct EndOnDrop(Arc<TransferActivity>);
 
 impl TransferActivity {
+    /// Creates an activity that also ends when `abort` is set.
+    pub(crate) fn until(abort: AbortFlag) -> Self {
+        Self { abort, ..Self::default() }
+    }
+
+    /// Returns whether the transfer has failed or was stopped. Work on blocking threads must then change nothing more.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed) || self.abort.is_set()
+    }
+
     /// Records that the other side sent or received something, and that the transfer made progress.
     pub(crate) fn advance(&self) {
         self.alive(true);
@@ -65,7 +77,7 @@ impl TransferActivity {
         self.own.fetch_add(1, Ordering::Relaxed);
         self.moved.tick();
         self.advanced.tick();
-        !self.ended.load(Ordering::Relaxed)
+        !self.has_ended()
     }
 
     /// Counts this side as working until the returned guards are dropped. Only for work that has a time limit

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
 use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
+use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::relay::store::RelayOffer;
@@ -69,7 +70,7 @@ pub(crate) enum Content {
 }
 
 /// Decides about an offer and opens its destination. On a full disk, a file of a directory waits until the files
-/// beside it have replaced their older versions.
+/// beside it have replaced their older versions. Abandoned partial files are swept before a file is refused.
 pub(crate) async fn accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
@@ -98,18 +99,38 @@ pub(crate) async fn accept(
     }
     let may_free_space = || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
     let mut attempts = 0;
+    let mut has_swept = false;
     loop {
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
         match try_accept(shared, body, Arc::clone(&offer), &mut could_free_space).await {
             Err(refusal)
                 if refusal.code == FailureCode::StorageFull && (could_free_space || may_free_space()) => {}
+            Err(refusal) if refusal.code == FailureCode::StorageFull && !has_swept => {
+                has_swept = true;
+                sweep_for_space(shared, &offer, body).await;
+                continue;
+            }
             decided => return decided,
         }
         // Without its slot, so that two files that do not fit never wait for each other.
         attempts += 1;
         sleep(SPACE_BACKOFF.jittered(attempts)).await;
     }
+}
+
+/// Does the sweeps that are still to come. The partial files that this transfer can continue stay.
+async fn sweep_for_space(shared: &Arc<ReceiverState>, offer: &Arc<Offer>, body: &OfferBody) {
+    let service = Arc::clone(shared);
+    let offer = Arc::clone(offer);
+    let mut spared = Vec::from_iter(body.resume.map(PartialName::of_key));
+    let sweeping = move || {
+        if let Some(parents) = service.parents(&offer) {
+            spared.extend(parents.schedule_sweep(&offer, &service.sweeper));
+        }
+        service.sweeper.sweep_scheduled(&spared);
+    };
+    shared.executor.blocking(sweeping).await;
 }
 
 /// Sets `could_free_space` if another running file has a claim to the disk space.
@@ -185,7 +206,13 @@ async fn prepare(
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
         if let Some(parents) = shared.parents(offer) {
-            Arc::make_mut(&mut resources).layout = parents.layout(offer, name);
+            let resources = Arc::make_mut(&mut resources);
+            resources.layout = parents.layout(offer, name);
+            if let Some(JournalHeader { key, .. }) = about {
+                let offer = Arc::clone(offer);
+                resources.partial_name =
+                    shared.executor.blocking(move || parents.begin_partial(&offer, key)).await;
+            }
         }
         let name = decode_name(name);
         let vfs = &shared.resources.vfs;
@@ -255,6 +282,7 @@ async fn ask_policy(
     let offer = Arc::clone(offer);
     let attributes = body.extension.and_then(|it| it.attributes);
     let inode = body.inode.clone();
+    let offered_partial = body.resume.map(PartialName::of_key);
     let deciding = move || {
         policy.compare(&offer, &|path| {
             let rules = ArchiveRules::new(policy.is_privileged(&offer), 0o777, Arc::default());
@@ -267,8 +295,11 @@ async fn ask_policy(
                 && vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
         });
         let decided = policy.accept(&offer)?;
-        if let Destination::File { dir, .. } = &decided {
-            service.sweeper.sweep_once(dir);
+        // A directory cleans up after itself, when it knows which files it has continued.
+        if let Destination::File { dir, .. } = &decided
+            && service.parents(&offer).is_none()
+        {
+            service.sweeper.sweep_once(dir, offered_partial.as_slice());
         }
         Ok((decided, policy.is_privileged(&offer)))
     };

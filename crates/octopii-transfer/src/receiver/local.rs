@@ -105,7 +105,7 @@ fn open(
         match &destination {
             Destination::File { dir, name, existing } => {
                 check_destination_name(name)?;
-                shared.sweeper.sweep_once(dir);
+                shared.sweeper.sweep_once(dir, &[]);
                 let path = dir.join(decode_name(name));
                 // Only the content can tell a repetition from a conflict. The rename checks the name again.
                 let may_be_same = shared.vfs.metadata(&path).is_ok_and(|found| {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::protocol::ResumeKey;
+use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::resume_claims::ResumeClaims;
 use crate::receiver::partial::sweep::Sweeper;
 use crate::receiver::relay::store::RelayStore;
@@ -57,6 +59,12 @@ pub(crate) trait Parents: Send + Sync {
     /// Returns the layout of the file that the policy has given this hidden name.
     fn layout(&self, offer: &Offer, name: &str) -> Layout;
 
+    /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there. Blocks.
+    fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName>;
+
+    /// Lets the next sweep find the partial files beside the chunk. Returns those that its transfer can still continue. Blocks.
+    fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName>;
+
     /// Returns whether other files of the same transfer take disk space that can become free soon.
     fn may_free_space(&self, offer: &Offer) -> bool;
 }
@@ -102,6 +110,8 @@ impl ReceiverState {
                 promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
                 layout: Layout::OfSource,
+                partial_name: None,
+                abort: service.abort.clone(),
             },
             registry,
             claims: Arc::default(),

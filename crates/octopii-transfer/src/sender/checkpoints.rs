@@ -29,10 +29,7 @@ const ENTRY: usize = HashState::LEN + CHECKSUM;
 
 const SUFFIX: &str = ".sending";
 
-/// Checkpoints of a source that was not sent for this long are removed.
-const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// Maximum number of checkpoint files.
+/// Maximum number of checkpoint files. Their age does not count, because a receiver continues a partial file of any age.
 const MAX_FILES: usize = 1024;
 
 /// Resume secret and hash states of one version of a source.
@@ -165,8 +162,7 @@ fn derive_key(parts: &[&[u8]]) -> ResumeKey {
     ResumeKey(key)
 }
 
-/// Removes files that are older than [`KEPT`], and the oldest files beyond [`MAX_FILES`]. Returns the number
-/// of removed files. Blocks the thread.
+/// Removes the oldest files beyond [`MAX_FILES`]. Returns the number of removed files. Blocks the thread.
 pub(crate) fn tidy(vfs: &dyn Vfs, dir: &Path, now: SystemTime) -> io::Result<usize> {
     let entries = match vfs.read_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -183,11 +179,9 @@ pub(crate) fn tidy(vfs: &dyn Vfs, dir: &Path, now: SystemTime) -> io::Result<usi
     }
     files.sort();
     let mut removed = 0;
-    for (at, (age, path)) in files.into_iter().enumerate() {
-        if age > KEPT || at >= MAX_FILES {
-            vfs.remove_file(&path)?;
-            removed += 1;
-        }
+    for (_, path) in files.into_iter().skip(MAX_FILES) {
+        vfs.remove_file(&path)?;
+        removed += 1;
     }
     Ok(removed)
 }
@@ -299,11 +293,15 @@ mod tests {
     }
 
     #[test]
-    fn old_checkpoints_are_removed() {
+    fn only_the_number_of_checkpoints_is_limited() {
         let dir = tempfile::tempdir().unwrap();
+        let next_year = SystemTime::now() + Duration::from_secs(365 * 24 * 3600);
         of(dir.path(), &version(5));
-        assert_eq!(tidy(&RealVfs, dir.path(), SystemTime::now()).unwrap(), 0);
-        assert_eq!(tidy(&RealVfs, dir.path(), SystemTime::now() + KEPT + KEPT).unwrap(), 1);
+        assert_eq!(tidy(&RealVfs, dir.path(), next_year).unwrap(), 0);
+        for n in 0..MAX_FILES {
+            RealVfs.open(&dir.path().join(format!("{n}{SUFFIX}")), OpenMode::CreateNew).unwrap();
+        }
+        assert_eq!(tidy(&RealVfs, dir.path(), next_year).unwrap(), 1);
         assert_eq!(tidy(&RealVfs, &dir.path().join("missing"), SystemTime::now()).unwrap(), 0);
     }
 }

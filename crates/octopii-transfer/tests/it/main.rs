@@ -34,5 +34,6 @@ mod search_memory;
 mod shared;
 mod sources;
 mod status;
+mod stopped;
 mod tree;
 mod turns;

@@ -96,6 +96,14 @@ impl NodeBuilder {
         self
     }
 
+    /// Keeps all partial files until the command asks for a sweep, for a node that ends with its command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn defer_sweeps(mut self) -> Self {
+        self.policies.insert(0, Box::new(Transfer::defer_sweeps));
+        self
+    }
+
     /// Sets the RPC handlers. Method names that begin with `octopii.` are reserved.
     ///
     /// A built-in method replaces your handler of the same name, and the node warns about it at its start.

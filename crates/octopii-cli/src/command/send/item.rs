@@ -58,7 +58,7 @@ pub(super) async fn send(
             "stopped; the peers keep the received files, so send the directory again to continue"
         }
         ItemKind::File if options.resume() => {
-            "stopped; the peers keep the received part for a day, so send the file again to continue"
+            "stopped; the peers keep the partial file, so send the file again to continue"
         }
         _ => STOPPED,
     };

@@ -38,13 +38,11 @@ pub(super) async fn send(
     };
     loop {
         let sending = pin!(pairing.send(&plan.content.items, &send));
-        let results = match stop.guard("stopped before the other machine had everything", sending).await {
+        let advice = "stopped before the other machine had everything";
+        let results = match stop.guard_transfer(pairing.node(), advice, sending).await {
             Ok(results) => results.map_err(ticket::failure)?,
-            Err(stopped) => {
-                // Dropping the future first would cancel the transfer, and the receiver would remove its partial file.
-                pairing.node().shutdown().await;
-                return if serves_many { Ok(()) } else { Err(stopped) };
-            }
+            Err(_) if serves_many => return Ok(()),
+            Err(stopped) => return Err(stopped),
         };
         let results: Vec<_> =
             results.into_iter().map(|result| result.unwrap_or_else(|failed| failed)).collect();

@@ -23,7 +23,8 @@ pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<
     }
     let transfer = delivery.node.transfer_to_all(&dir.path, addresses).plan(options);
     let watch = transfer.watch().map_err(Failure::failed)?;
-    delivery.stop.end(pin!(print_events(output, dir, &delivery.peers, watch))).await
+    let peers = delivery.peers.clone();
+    delivery.watch(pin!(print_events(output, dir, &peers, watch))).await
 }
 
 async fn print_events(

@@ -56,8 +56,8 @@ impl Delayed {
         }
     }
 
-    /// Renames or removes each waiting version. Returns the first error. Durable when this returns.
-    pub(super) fn finish(&self, is_complete: bool) -> io::Result<()> {
+    /// Renames each waiting version, or removes it once the transfer `is_stopped`. Returns the first error. Durable when this returns.
+    pub(super) fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         let Some(mut list) = self.list.lock().take() else { return Ok(()) };
         let syncs_each = !self.dir.is_file_system_sync_reliable();
         let mut outcome = Ok(());
@@ -71,11 +71,10 @@ impl Delayed {
                     self.dir.set_attributes(parent, before.mode | 0o300, None)?;
                 }
                 let at = self.hidden(&path);
-                let done = match is_complete {
-                    true => {
-                        self.dir.rename(&at, &path, true).inspect_err(|_| drop(self.dir.remove_file(&at)))
-                    }
-                    false => self.dir.remove_file(&at),
+                let done = if is_stopped() {
+                    self.dir.remove_file(&at)
+                } else {
+                    self.dir.rename(&at, &path, true).inspect_err(|_| drop(self.dir.remove_file(&at)))
                 };
                 match self.dir.set_attributes(parent, before.mode, Some(before.modified)) {
                     // The directory of another user, which the receiver has not changed either.

@@ -69,10 +69,11 @@ impl Removal {
         self.times.lock().get(&dir.id).copied()
     }
 
-    /// Removes the acknowledged sources, and reports those that stay. Returns whether it has removed any.
-    pub(super) fn run(&self, report: &dyn Fn(String)) -> bool {
+    /// Removes the acknowledged sources until `is_stopped`, and reports those that stay. Returns whether it has removed any.
+    pub(super) fn run(&self, report: &dyn Fn(String), is_stopped: &dyn Fn() -> bool) -> bool {
         let Some(records) = self.acknowledged.lock().take() else { return false };
-        let removed = records.and_then(|records| self.remove_all(BufReader::new(records), report));
+        let removed =
+            records.and_then(|records| self.remove_all(BufReader::new(records), report, is_stopped));
         removed.unwrap_or_else(|e| {
             report(format!(
                 "the sources stay, because their list in the temporary directory has failed: {e}"
@@ -85,10 +86,11 @@ impl Removal {
         &self,
         mut records: BufReader<SpooledTempFile>,
         report: &dyn Fn(String),
+        is_stopped: &dyn Fn() -> bool,
     ) -> io::Result<bool> {
         records.rewind()?;
         let mut has_removed = false;
-        while !records.fill_buf()?.is_empty() {
+        while !is_stopped() && !records.fill_buf()?.is_empty() {
             let mut listed = [[0; 8]; 2];
             let mut path = Vec::new();
             records.read_exact(listed.as_flattened_mut())?;

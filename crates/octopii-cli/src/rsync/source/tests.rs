@@ -219,7 +219,7 @@ fn delayed_copy_of_an_earlier_attempt_does_not_count() {
     source.status("f".as_ref()).unwrap();
     source.stored("f".as_ref());
     source.status("".as_ref()).unwrap();
-    source.remove_stored();
+    source.remove_stored(&|| false);
     assert!(home.path("s/f").exists());
 }
 
@@ -280,7 +280,7 @@ fn only_acknowledged_and_unchanged_sources_are_removed() {
             fs::File::open(&name).unwrap().set_modified(before.modified().unwrap()).unwrap();
         }
     }
-    source.remove_stored();
+    source.remove_stored(&|| false);
     assert_eq!(home.errors(), 3);
     assert_eq!(home.list("-r @s/"), "disguised failed grown replaced");
 }

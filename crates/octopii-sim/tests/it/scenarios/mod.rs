@@ -17,6 +17,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "chaos" => chaos::run(seed),
         "cluster" => cluster::run(seed),
         "detours" => transfers::run_with_detours(seed),
+        "signals" => transfers::run_with_signal(seed),
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
         "releases" => releases::run(seed),

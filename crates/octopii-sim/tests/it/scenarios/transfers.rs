@@ -28,7 +28,7 @@ use self::disk::{Disk, FileSystem, Observer};
 use self::network::Network;
 use self::properties::{
     Verdict, equal_files_are_shared, is_equal, live_files_arrive, name_is_whole, nothing_is_lost,
-    snapshot_is_intact,
+    signal_stops_the_work, snapshot_is_intact,
 };
 use self::receiver::{COPY, SNAPSHOT, WatchedCopy};
 use self::source::{LiveSource, SOURCE};
@@ -37,16 +37,21 @@ use crate::replay;
 use crate::simulator::{Rng, Scenario, Trace};
 
 pub(super) fn run(seed: u64) -> Trace {
-    run_case(seed, None)
+    run_case(seed, None, None)
+}
+
+pub(super) fn run_with_signal(seed: u64) -> Trace {
+    let after = Rng::labelled(seed, "signal").below(50);
+    run_case(seed, None, Some(Fault::Signal(after)))
 }
 
 pub(super) fn run_with_detours(seed: u64) -> Trace {
-    run_case(seed, Some(Detours::new(seed)))
+    run_case(seed, Some(Detours::new(seed)), None)
 }
 
-fn run_case(seed: u64, detours: Option<Detours>) -> Trace {
+fn run_case(seed: u64, detours: Option<Detours>, fault: Option<Fault>) -> Trace {
     Scenario::run(seed, crate::simulator::Options::default(), move |scenario| {
-        let machines = Machines { detours, ..Machines::new(scenario) };
+        let machines = Machines { detours, ..Machines::new(scenario, fault) };
         if let Err(violation) = machines.check() {
             panic!("{violation}\n{:#?}\n{:?}", machines.case, machines.detours);
         }
@@ -93,8 +98,10 @@ struct Outcome {
 }
 
 impl Machines {
-    fn new(scenario: &Scenario) -> Self {
-        let (case, trace) = (Arc::new(Case::new(scenario.rng("case"))), scenario.trace().clone());
+    fn new(scenario: &Scenario, fault: Option<Fault>) -> Self {
+        let mut case = Case::new(scenario.rng("case"));
+        case.faults.extend(fault);
+        let (case, trace) = (Arc::new(case), scenario.trace().clone());
         let mut rng = scenario.rng("disks");
         let [source_disk, disk] = [(SOURCE, &case.source), (COPY, &case.older)].map(|(root, tree)| {
             let disk = Disk::new(rng.next(), rng.one_in(2));
@@ -114,6 +121,9 @@ impl Machines {
             rng: Mutex::new(rng),
             power_lasts: Mutex::new(None),
             error_after: Mutex::new(None),
+            signal_after: Mutex::new(None),
+            node: Mutex::new(None),
+            at_signal: Mutex::new(None),
             failed_at: Mutex::new(None),
             has_lost_power: Notify::new(),
             verdict: Mutex::new(Ok(())),
@@ -242,9 +252,11 @@ impl Machines {
                 Fault::FullDisk(free) => sim.set_capacity(sim.used() + free),
                 Fault::IoError(after) => *self.copy.error_after.lock() = Some(after),
                 Fault::PowerCut(after) => *self.copy.power_lasts.lock() = Some(after),
+                Fault::Signal(after) => *self.copy.signal_after.lock() = Some(after),
                 _ => {}
             }
         }
+        *self.copy.node.lock() = Some(nodes[1].clone());
         self.source.history.lock().is_disturbed = true;
         let outcome = tokio::select! {
             biased;
@@ -254,6 +266,12 @@ impl Machines {
         self.source.history.lock().is_disturbed = false;
         let has_power = power.is_on();
         (*self.copy.power_lasts.lock(), *self.copy.error_after.lock()) = (None, None);
+        (*self.copy.signal_after.lock(), *self.copy.node.lock()) = (None, None);
+        let at_signal = self.copy.at_signal.lock().take();
+        if has_power && let Some(at_signal) = at_signal {
+            nodes[1].shutdown().await;
+            signal_stops_the_work(&at_signal, &self.copy.disk.direct().tree(COPY.as_ref()))?;
+        }
         if has_power && self.copy.rng.lock().one_in(2) {
             // What the receiver has acknowledged must be durable.
             self.copy.cut_power();
@@ -333,10 +351,15 @@ fn random_transfers_lose_nothing_when_bulk_connections_break() {
 }
 
 #[test]
+fn random_transfers_lose_nothing_and_stop_at_a_signal() {
+    replay::soak("signals", 100, &[]);
+}
+
+#[test]
 fn random_transfers_do_switch_and_break() {
     let has_a_break = |seed| {
         let detours = Detours::new(seed);
-        run_case(seed, Some(detours.clone()));
+        run_case(seed, Some(detours.clone()), None);
         detours.link.breaks() > 0
     };
     assert_eq!((0..12).filter(|seed| has_a_break(*seed)).take(3).count(), 3);

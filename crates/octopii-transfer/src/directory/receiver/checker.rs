@@ -94,7 +94,7 @@ impl Checker {
             terms: grant.terms,
             archive,
             protected: Exclude::default(),
-            pulse: Arc::default(),
+            pulse: Arc::new(TransferActivity::until(service.abort.clone())),
         })
     }
 

@@ -285,18 +285,14 @@ impl ReceiverDisk {
     }
 
     /// Fails if a removal exceeds the limit of the sender or the terms of the policy. Changes nothing.
-    pub(super) fn limit(
-        &self,
-        removal: Removal,
-        advance: &dyn Fn() -> bool,
-    ) -> Result<Removal, TransferError> {
+    pub(super) fn limit(&self, removal: Removal) -> Result<Removal, TransferError> {
         let terms = self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
         // The only entry is the end of the root.
         if terms.refuses_empty_source
             && self.checker.manifest.is_complete()
             && self.checker.manifest.count() == 1
         {
-            return removal.limited(0, 0, advance).map_err(|error| match error {
+            return removal.limited(0, 0).map_err(|error| match error {
                 TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
                     let message =
                         "nothing was removed, because the source is empty: check it, or add `--force`";
@@ -308,7 +304,7 @@ impl ReceiverDisk {
         let removed = self.ledger.tally.removed;
         let max_delete = self.checker.open.max_delete;
         match max_delete.into_iter().chain(terms.max_delete.map(|more| more.saturating_add(removed))).min() {
-            Some(most) => removal.limited(most, removed, advance),
+            Some(most) => removal.limited(most, removed),
             None => Ok(removal),
         }
     }
@@ -316,7 +312,7 @@ impl ReceiverDisk {
     /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether all entries have
     /// an outcome.
     pub(super) fn abandon(&mut self, is_settled: bool) {
-        self.staged.drain(..).for_each(|file| commit::discard(&self.root.base, &file.at));
+        self.staged.drain(..).for_each(|file| file.give_up(&self.root.base));
         if let Err(e) = self.root.abandon(is_settled) {
             tracing::warn!(dir = %self.root.base_path.display(), "cannot clean up: {e}");
         }
@@ -328,7 +324,7 @@ impl ReceiverDisk {
         removal: &mut Removal,
         most: usize,
     ) -> Result<Vec<(PathBuf, EntryOutcome)>, TransferError> {
-        let outcomes = removal.step(most);
+        let outcomes = removal.step(most)?;
         self.root.check_predictable()?;
         Ok(self.settle_removed(outcomes))
     }

@@ -15,6 +15,9 @@ use super::place::staging::{Staging, packs_name};
 use super::policy::{TreeOffer, TreePolicy};
 use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta};
+use crate::protocol::ResumeKey;
+use crate::receiver::partial::name::PartialName;
+use crate::receiver::partial::sweep::Sweeper;
 use crate::receiver::state::Parents;
 use crate::receiver::write::layout::Layout;
 use crate::{
@@ -163,6 +166,16 @@ impl Sessions {
         let session = self.0.lock().get(&(offer.peer.node_id, id)).cloned()?;
         Some((session, entry))
     }
+
+    /// Returns the session and the requested file, if the offer is for a large file.
+    fn find_large(&self, offer: &Offer) -> Option<(Arc<Session>, RequestedFile)> {
+        if offer.purpose == PACKS {
+            return None;
+        }
+        let (session, entry) = self.find(offer)?;
+        let wanted = session.awaited.get(entry)?;
+        Some((session, wanted))
+    }
 }
 
 impl Parents for Sessions {
@@ -187,6 +200,17 @@ impl Parents for Sessions {
     fn layout(&self, offer: &Offer, name: &str) -> Layout {
         let wanted = self.find(offer).and_then(|(session, entry)| session.awaited.get(entry));
         wanted.filter(|wanted| wanted.hidden_name() == name).map(|wanted| wanted.layout).unwrap_or_default()
+    }
+
+    fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName> {
+        let (session, wanted) = self.find_large(offer)?;
+        Some(session.staging.begin_partial(&wanted, key))
+    }
+
+    fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName> {
+        let Some((session, wanted)) = self.find_large(offer) else { return Vec::new() };
+        session.staging.dirs_beside(&wanted).iter().for_each(|dir| sweeper.schedule(dir));
+        session.awaited.large_paths().iter().map(|path| session.staging.partial_name(path)).collect()
     }
 
     fn may_free_space(&self, offer: &Offer) -> bool {

@@ -71,6 +71,9 @@ pub struct TreeTerms {
     /// Real path of a missing directory that [`TreeDestination::dir`] stands for in a dry run.
     #[doc(hidden)]
     pub stands_for: Option<PathBuf>,
+    /// Replaces [`TransferOptions::idle_timeout`](crate::TransferOptions::idle_timeout) for the directory, but not for its large files.
+    #[doc(hidden)]
+    pub idle_timeout: Option<std::time::Duration>,
     /// How the receiver opens the directory.
     #[doc(hidden)]
     pub root: RootKind,

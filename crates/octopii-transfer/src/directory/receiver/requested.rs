@@ -111,6 +111,11 @@ impl RequestedFiles {
         self.files.lock().get(&entry).cloned()
     }
 
+    /// Returns the paths of the large files that have not arrived.
+    pub(crate) fn large_paths(&self) -> Vec<PathBuf> {
+        self.files.lock().values().filter(|file| !is_small(file.size)).map(|file| file.path.clone()).collect()
+    }
+
     pub(crate) fn set_basis(&self, entry: u64, basis: Option<Basis>) {
         self.files.lock().entry(entry).and_modify(|file| file.basis = basis);
     }

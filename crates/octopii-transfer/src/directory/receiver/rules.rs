@@ -54,8 +54,9 @@ pub trait Rules: Send + Sync + fmt::Debug {
     /// Called when an entry is durable, is left out, or has failed. A directory only needs to be open.
     fn settle(&self, _entry: u64, _has_failed: bool) {}
 
-    /// Called when all entries are settled, before the removal of those that the source lacks.
-    fn finish(&self) -> io::Result<()> {
+    /// Called when all entries are settled, before the removal of those that the source lacks. Once `is_stopped` returns true,
+    /// no further entry may change.
+    fn finish(&self, _is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         Ok(())
     }
 

@@ -71,7 +71,7 @@ pub(super) async fn receive(
     let Accepted { work, arrivals, session, slot } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
-    let idle = shared.options.idle_timeout;
+    let idle = work.checker.terms.idle_timeout.unwrap_or(shared.options.idle_timeout);
     let writing =
         AbortOnDropHandle::new(shared.executor.spawn(write_messages(send, queued, Arc::clone(&pulse))));
     let (messages, incoming) = mpsc::channel(QUEUE);
@@ -185,7 +185,8 @@ impl TreeReceiver<'_> {
         enqueue(self.out, ready).await?;
         loop {
             if let Some(manifest) = self.settled() {
-                let finish = |work: &mut ReceiverDisk| work.checker.rules.finish();
+                let pulse = Arc::clone(&self.pulse);
+                let finish = move |work: &mut ReceiverDisk| work.checker.rules.finish(&|| pulse.has_ended());
                 self.with_disk(finish)
                     .await
                     .map_err(|e| TransferError::store("renaming a file in", ".", e))?;
@@ -368,7 +369,7 @@ impl TreeReceiver<'_> {
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let commit = Commit::new(&work.root);
+        let commit = Commit::new(&work.root, Arc::clone(&self.pulse));
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();

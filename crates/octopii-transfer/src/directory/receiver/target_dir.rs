@@ -334,7 +334,7 @@ impl Opening<'_> {
         owner: Option<Owner>,
         locks: Vec<Box<dyn LockGuard>>,
     ) -> Root {
-        let Self { base, claim, .. } = self;
+        let Self { shared, base, claim, .. } = self;
         let has_partial_files = |dir: &PathBuf| {
             base.list(dir).is_ok_and(|mut names| names.any(|name| is_own_name(name.as_bytes())))
         };
@@ -342,7 +342,8 @@ impl Opening<'_> {
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
         let kind = self.kind.clone();
-        let staging = Arc::new(Staging::new(base, &self.real_path, path, is_incomplete, earlier, kind));
+        let staging =
+            Arc::new(Staging::new(shared, base, &self.real_path, path, is_incomplete, earlier, kind));
         Root {
             base: Arc::clone(base),
             base_path: self.to.dir.clone(),

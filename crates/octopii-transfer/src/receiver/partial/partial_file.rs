@@ -13,20 +13,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use data_encoding::HEXLOWER;
 use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
 
-use crate::protocol::name::{TEMPORARY_PREFIX, check_file_name};
+use crate::protocol::name::check_file_name;
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
+use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::shared_syncs::SyncGroup;
 use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
+use crate::shared::AbortFlag;
 use crate::{Existing, FailureCode, TransferError};
 
 /// Maximum number of numbered names that other transfers can take first.
 const NAME_ATTEMPTS: u32 = 1000;
-
-pub(super) const TEMPORARY_SUFFIX: &str = ".part";
-pub(super) const JOURNAL_SUFFIX: &str = ".journal";
 
 /// A partial file in its destination directory. Dropping it removes the file, unless it is kept for resuming.
 /// All functions block the thread.
@@ -45,6 +43,10 @@ pub(crate) struct PartialFile {
     lock: Arc<dyn LockGuard>,
     /// The files with which it can share its syncs.
     pub(crate) group: Option<Arc<SyncGroup>>,
+    /// Once this is set, the file no longer gets its final name.
+    pub(crate) abort: AbortFlag,
+    /// Whether the journal stays after the rename. A directory removes it when the file is at its destination.
+    leaves_journal: bool,
 }
 
 /// Whether a partial file is kept when no transfer uses it. The decision to remove it is final.
@@ -74,11 +76,10 @@ impl Retention {
 impl PartialFile {
     /// Creates a partial file, and its directory if that is missing.
     pub(crate) fn create(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, TransferError> {
-        create_missing_dir(&**vfs, dir)?;
         let mut attempts = 0;
         loop {
-            let path =
-                dir.join(format!("{TEMPORARY_PREFIX}{:032x}{TEMPORARY_SUFFIX}", rand::random::<u128>()));
+            create_missing_dir(&**vfs, dir)?;
+            let path = PartialName::random().file_in(dir);
             match Self::open(vfs, dir, &path, None) {
                 Ok(created) => return Ok(created),
                 // A sweep was faster than the lock. Try another name.
@@ -104,19 +105,20 @@ impl PartialFile {
 
     /// Opens the partial file of resumable content with its journal, or creates both.
     ///
-    /// Also returns the content that an earlier transfer has left. Returns `None` if the file is in use.
+    /// A directory gives its files a name. Also returns the content that an earlier transfer has left. Returns `None` if the
+    /// caller must try again, for example because the file is in use.
     pub(crate) fn open_resumable(
         vfs: &Arc<dyn Vfs>,
         dir: &Path,
         about: JournalHeader,
+        name_in_directory: Option<&PartialName>,
     ) -> Result<Option<(Self, Journal, ResumedContent)>, TransferError> {
         create_missing_dir(&**vfs, dir)?;
-        let name = crate::Digest::of(&[&b"octopii partial"[..], &about.key.0].concat());
-        let stem = format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&name.0[..16]));
-        let path = dir.join(format!("{stem}{TEMPORARY_SUFFIX}"));
-        let journal = dir.join(format!("{stem}{JOURNAL_SUFFIX}"));
+        let name = name_in_directory.cloned().unwrap_or_else(|| PartialName::of_key(about.key));
+        let path = name.file_in(dir);
+        let journal = name.journal_in(dir);
         let failed = |e| TransferError::store("creating a file in", dir, e);
-        let temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
+        let mut temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
             // Another transfer has the lock, or has just removed the file.
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
                 return Ok(None);
@@ -127,6 +129,7 @@ impl PartialFile {
             }
             other => other.map_err(failed)?,
         };
+        temporary.leaves_journal = name_in_directory.is_some();
         let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => vfs.open(&journal, OpenMode::CreateNew),
             other => other,
@@ -139,8 +142,10 @@ impl PartialFile {
             temporary.fate.keep();
             return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
         }
-        // There is no valid content. Start from the beginning.
-        temporary.file.set_len(0).map_err(failed)?;
+        if stored > 0 {
+            // The content is useless, and the file can have the metadata of another version. The drop removes it.
+            return Ok(None);
+        }
         let journal = Journal::begin(about, journal).map_err(failed)?;
         Ok(Some((temporary, journal.in_dir(vfs, dir), ResumedContent::default())))
     }
@@ -160,6 +165,8 @@ impl PartialFile {
             fate: Retention::default(),
             lock: lock.into(),
             group: None,
+            abort: AbortFlag::default(),
+            leaves_journal: false,
         })
     }
 
@@ -224,6 +231,11 @@ impl PartialFile {
         if durable {
             self.sync(|| self.file.sync_all()).map_err(|e| TransferError::store("syncing", &self.path, e))?;
         }
+        if self.abort.is_set() {
+            self.fate = Retention::default();
+            self.set_keep(self.is_resumable());
+            return Err(TransferError::ShuttingDown);
+        }
         let path = match existing {
             Existing::Replace => self.replace(name)?,
             Existing::KeepBoth => self.rename_to_free_name(name, NAME_ATTEMPTS, latest)?,
@@ -233,7 +245,9 @@ impl PartialFile {
             }
         };
         self.named = false;
-        self.remove_journal();
+        if !self.leaves_journal {
+            self.remove_journal();
+        }
         if durable && let Err(e) = self.sync(|| sync_dir_and_name(&*self.vfs, &self.dir)) {
             // The sender gets an error, so the file must not stay. A file that has replaced another one
             // stays: otherwise, neither would be left. An error of the removal does not change the result.

@@ -1,18 +1,22 @@
 //! Removal of the files that interrupted transfers have left. `directory/receiver/place/leftovers.rs` adds the search
 //! for them in received directories.
+//!
+//! A node sweeps at its start, after an interruption, and regularly. A command *defers* its sweeps until its work is done or
+//! the disk is full, because it has often been started to continue those very files.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use octopii_vfs::{FileKind, OpenMode, Vfs};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::partial_file::{JOURNAL_SUFFIX, TEMPORARY_SUFFIX, release_reserved_space};
-use crate::protocol::name::TEMPORARY_PREFIX;
+use super::name::PartialName;
+use super::partial_file::release_reserved_space;
 use crate::shared::Shared;
 
 /// Limits for the interval between sweeps, which is an eighth of
@@ -22,6 +26,9 @@ const LONGEST_SWEEP: Duration = Duration::from_secs(3600);
 
 /// Maximum number of directories that are recorded as swept.
 const MAX_SWEPT: usize = 1024;
+
+/// Finds directories with partial files, and passes them to [`Sweeper::sweep`].
+type Search = Box<dyn FnOnce(&Sweeper) + Send>;
 
 /// Decides when a service sweeps which directory. Sweeps block the thread.
 pub(crate) struct Sweeper {
@@ -33,6 +40,9 @@ pub(crate) struct Sweeper {
     swept: Mutex<BTreeSet<PathBuf>>,
     /// Directories that can contain partial files. They are swept regularly.
     scheduled: Mutex<BTreeSet<PathBuf>>,
+    is_deferring: AtomicBool,
+    /// Searches for partial files that wait for the next sweep.
+    deferred: Mutex<Vec<Search>>,
 }
 
 impl Sweeper {
@@ -42,17 +52,56 @@ impl Sweeper {
             opening: Mutex::default(),
             swept: Mutex::default(),
             scheduled: Mutex::default(),
+            is_deferring: AtomicBool::default(),
+            deferred: Mutex::default(),
         })
+    }
+
+    /// Makes all later sweeps wait for [`sweep_scheduled`](Self::sweep_scheduled).
+    pub(crate) fn defer(&self) {
+        self.is_deferring.store(true, Ordering::Relaxed);
+    }
+
+    fn is_deferring(&self) -> bool {
+        self.is_deferring.load(Ordering::Relaxed)
     }
 
     /// Sweeps the scheduled directories regularly. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
-        let period = (self.service.options.partial_file_ttl / 8).clamp(SHORTEST_SWEEP, LONGEST_SWEEP);
         loop {
-            sleep(period).await;
+            self.until_due().await;
             let sweeper = Arc::clone(&self);
-            let dirs = std::mem::take(&mut *self.scheduled.lock());
-            self.service.executor.blocking(move || dirs.iter().for_each(|dir| sweeper.sweep(dir))).await;
+            self.service.executor.blocking(move || sweeper.sweep_scheduled(&[])).await;
+        }
+    }
+
+    async fn until_due(&self) {
+        let ttl = self.service.options.partial_file_ttl;
+        sleep((ttl / 8).clamp(SHORTEST_SWEEP, LONGEST_SWEEP)).await;
+        // A command that serves for days must not collect partial files for ever.
+        if self.is_deferring() {
+            sleep(ttl).await;
+            while self.service.tracker.is_receiving() {
+                sleep(LONGEST_SWEEP).await;
+            }
+        }
+    }
+
+    /// Sweeps all directories that can contain partial files, also if sweeps are deferred. The `spared` files stay.
+    pub(crate) fn sweep_scheduled(&self, spared: &[PartialName]) {
+        let searches = std::mem::take(&mut *self.deferred.lock());
+        searches.into_iter().for_each(|search| search(self));
+
+        let dirs = std::mem::take(&mut *self.scheduled.lock());
+        dirs.iter().for_each(|dir| self.sweep_now(dir, spared));
+    }
+
+    /// Runs a search now, or before the next sweep if sweeps are deferred.
+    pub(crate) fn search(&self, search: Search) {
+        if self.is_deferring() {
+            self.deferred.lock().push(search);
+        } else {
+            search(self);
         }
     }
 
@@ -61,8 +110,8 @@ impl Sweeper {
         self.scheduled.lock().insert(dir.to_owned());
     }
 
-    /// Sweeps `dir`, unless it was swept before.
-    pub(crate) fn sweep_once(&self, dir: &Path) {
+    /// Sweeps `dir`, unless it was swept before. The `spared` files stay.
+    pub(crate) fn sweep_once(&self, dir: &Path, spared: &[PartialName]) {
         let mut swept = self.swept.lock();
         // Policies can use a directory per chunk, so the size of the set is limited. A second sweep of the
         // same directory does no harm.
@@ -71,19 +120,27 @@ impl Sweeper {
         }
         if swept.insert(dir.to_owned()) {
             drop(swept);
-            self.sweep(dir);
+            self.sweep(dir, spared);
         }
     }
 
-    /// Removes the abandoned partial files in `dir`, except those that are kept for resuming.
-    pub(crate) fn sweep(&self, dir: &Path) {
+    /// Removes the abandoned partial files in `dir`, except the `spared` ones and those that are kept for resuming. If sweeps
+    /// are deferred, only schedules the directory.
+    pub(crate) fn sweep(&self, dir: &Path, spared: &[PartialName]) {
+        if self.is_deferring() {
+            self.schedule(dir);
+        } else {
+            self.sweep_now(dir, spared);
+        }
+    }
+
+    fn sweep_now(&self, dir: &Path, spared: &[PartialName]) {
         let Shared { vfs, options, .. } = &*self.service;
         let count = options.max_partial_files;
         let bytes = options.max_partial_bytes;
         let keeping = RetentionLimits { time: options.partial_file_ttl, count, bytes };
-        let swept = sweep(&**vfs, dir, keeping, SystemTime::now());
-        // Only `run` removes directories from the schedule, and it does so before the sweep. New partial files are
-        // therefore not missed.
+        let swept = sweep(&**vfs, dir, keeping, SystemTime::now(), spared);
+        // Directories leave the schedule only before their sweep. New partial files are therefore not missed.
         if swept.as_ref().map_or(true, |swept| swept.left > 0) {
             self.schedule(dir);
         }
@@ -124,33 +181,31 @@ pub(crate) struct SweepResult {
 /// Removes abandoned partial files from `dir`.
 ///
 /// Keeps the latest files that can be resumed, within the limits of `keeping`. Does not remove files of
-/// running transfers, even in other processes, or files that do not belong to Octopii.
+/// running transfers, even in other processes, the `spared` files, or files that do not belong to Octopii.
 pub(crate) fn sweep(
     vfs: &dyn Vfs,
     dir: &Path,
     keeping: RetentionLimits,
     now: SystemTime,
+    spared: &[PartialName],
 ) -> io::Result<SweepResult> {
     let entries = if_present(vfs.read_dir(dir))?;
     let mut swept = SweepResult::default();
+    let files = entries.iter().filter(|entry| entry.metadata.kind == FileKind::File);
+    let names: BTreeSet<_> = files.filter_map(|entry| PartialName::parse(&entry.name)).collect();
     let mut abandoned = Vec::new();
-    for entry in &entries {
-        let Some(name) = entry.name.to_str().filter(|_| entry.metadata.kind == FileKind::File) else {
+    for name in names {
+        if spared.contains(&name) {
+            swept.left += 1;
             continue;
-        };
-        if let Some(stem) = stem(name, TEMPORARY_SUFFIX) {
-            let journal = dir.join(format!("{stem}{JOURNAL_SUFFIX}"));
-            // If the file system has no times of modification, no file is kept.
-            let modified = if_present(vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified()))?;
-            let age = modified.map(|at| now.duration_since(at).unwrap_or_default());
-            abandoned.push((age.unwrap_or(Duration::MAX), dir.join(name), journal, true));
-        } else if let Some(stem) = stem(name, JOURNAL_SUFFIX)
-            && !entries.iter().any(|e| e.name.to_str() == Some(&format!("{stem}{TEMPORARY_SUFFIX}")))
-        {
-            // The partial file can have appeared after the listing.
-            let path = dir.join(format!("{stem}{TEMPORARY_SUFFIX}"));
-            abandoned.push((Duration::MAX, path, dir.join(name), false));
         }
+        let path = name.file_in(dir);
+        let journal = name.journal_in(dir);
+        // If the file system has no times of modification, no file is kept.
+        let modified = if_present(vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified()))?;
+        let age = modified.map_or(Duration::MAX, |at| now.duration_since(at).unwrap_or_default());
+        let was_there = vfs.metadata(&path).is_ok();
+        abandoned.push((age, path, journal, was_there));
     }
     abandoned.sort();
     let mut count = 0;
@@ -189,11 +244,4 @@ pub(crate) fn sweep(
 /// Treats a missing file as removed, and a missing directory as empty.
 pub(crate) fn if_present<T: Default>(result: io::Result<T>) -> io::Result<T> {
     result.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(T::default()) } else { Err(e) })
-}
-
-/// Returns the part that the names of a partial file and of its journal have in common.
-fn stem<'a>(name: &'a str, suffix: &str) -> Option<&'a str> {
-    let stem = name.strip_suffix(suffix)?;
-    let id = stem.strip_prefix(TEMPORARY_PREFIX)?;
-    (id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))).then_some(stem)
 }

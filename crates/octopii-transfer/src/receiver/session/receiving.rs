@@ -189,7 +189,7 @@ impl Receiving<'_> {
             if sink.keep(stored)
                 && let Some(dir) = dir
             {
-                service.sweeper.sweep(&dir);
+                service.sweeper.sweep(&dir, &[]);
             }
         });
         letting_go.await;

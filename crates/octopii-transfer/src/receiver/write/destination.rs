@@ -54,7 +54,7 @@ pub(crate) struct Finished {
 /// Result of opening a destination.
 pub(crate) enum Opened {
     Sink(Box<OpenDestination>),
-    /// Another transfer uses the partial file.
+    /// Another transfer uses the partial file, or a useless one has just been removed.
     InUse,
 }
 
@@ -81,7 +81,7 @@ impl OpenDestination {
                     (_, None) => PartialFile::create(&with.vfs, dir)?,
                     (_, Some(about)) => {
                         let Some((temporary, its_journal, content)) =
-                            PartialFile::open_resumable(&with.vfs, dir, about)?
+                            PartialFile::open_resumable(&with.vfs, dir, about, with.partial_name.as_ref())?
                         else {
                             return Ok(Opened::InUse);
                         };
@@ -95,6 +95,10 @@ impl OpenDestination {
                         temporary
                     }
                 };
+                // At the level `received`, the sender has its acknowledgement before the file has its name.
+                if level != AckLevel::Received {
+                    temporary.abort = with.abort.clone();
+                }
                 let is_small = size.is_some_and(|size| size <= shared_syncs::MAX_SIZE);
                 let sender = with
                     .sender

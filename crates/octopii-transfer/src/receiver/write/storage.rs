@@ -15,12 +15,14 @@ use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
 use crate::protocol::relay::Encodings;
+use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::partial::shared_syncs::SyncGroups;
 use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
 use crate::receiver::write::layout::Layout;
 use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
+use crate::shared::AbortFlag;
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
 /// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a large
@@ -96,6 +98,9 @@ pub(crate) struct Resources {
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
     pub(crate) max_sparse_size: u64,
     pub(crate) layout: Layout,
+    /// Name of the partial file, if the chunk is a file of a directory.
+    pub(crate) partial_name: Option<PartialName>,
+    pub(crate) abort: AbortFlag,
 }
 
 /// Storage of one chunk.

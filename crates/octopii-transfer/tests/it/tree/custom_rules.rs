@@ -38,6 +38,10 @@ impl SharedRoot for Lenient {
         false
     }
 
+    fn requests_files(&self) -> bool {
+        true
+    }
+
     fn key(&self) -> u32 {
         0
     }

@@ -68,6 +68,8 @@ pub(super) enum Fault {
     IoError(u64),
     /// The receiver loses power after this many changes and syncs.
     PowerCut(u64),
+    /// The user stops the receiving command after this many changes and syncs.
+    Signal(u64),
     /// After this many datagrams, the network loses all for some time.
     Outage(u64, Duration),
     /// The sender may not open or list this entry.

@@ -184,3 +184,17 @@ fn is_untouched(versions: &[Tree], path: &Path) -> bool {
 fn keeps_time(case: &Case, entry: &Entry) -> bool {
     entry.kind != EntryKind::Link || case.options.archive
 }
+
+/// After a signal, only the call that has begun may still remove or replace an entry.
+pub(super) fn signal_stops_the_work(at_signal: &Tree, copy: &Tree) -> Verdict {
+    let mut lost = Vec::new();
+    for (path, before) in at_signal.iter().filter(|(path, _)| !is_hidden(path)) {
+        if copy.get(path).is_none_or(|now| now.inode != before.inode) {
+            lost.push(path);
+        }
+    }
+    if lost.len() > 1 {
+        return Err(format!("removed or replaced after the signal: {lost:?}"));
+    }
+    Ok(())
+}

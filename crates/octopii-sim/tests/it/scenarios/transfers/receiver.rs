@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii::OctopiiNode;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -11,7 +12,7 @@ use super::case::Case;
 use super::disk::{Call, Disk, Observer};
 use super::properties::{Verdict, name_is_whole};
 use super::source::LiveSource;
-use super::tree::is_hidden;
+use super::tree::{Tree, is_hidden};
 use crate::simulator::{Rng, Trace};
 
 pub(super) const COPY: &str = "/copy/tree";
@@ -28,6 +29,11 @@ pub(super) struct WatchedCopy {
     pub(super) power_lasts: Mutex<Option<u64>>,
     /// Number of writes and syncs until the I/O error.
     pub(super) error_after: Mutex<Option<u64>>,
+    /// Number of changes and syncs until the signal, and the node that it stops.
+    pub(super) signal_after: Mutex<Option<u64>>,
+    pub(super) node: Mutex<Option<OctopiiNode>>,
+    /// The copy at the time of the signal.
+    pub(super) at_signal: Mutex<Option<Tree>>,
     /// Path of the call that has got the error.
     pub(super) failed_at: Mutex<Option<PathBuf>>,
     pub(super) has_lost_power: Notify,
@@ -53,6 +59,11 @@ impl Observer for WatchedCopy {
         if matches!(call, Call::Write | Call::SetMetadata) && is_due(&self.power_lasts) {
             self.cut_power();
             self.has_lost_power.notify_one();
+        }
+        if matches!(call, Call::Write | Call::SetMetadata) && is_due(&self.signal_after) {
+            self.trace.record("receiver", format_args!("signal before a change of {path:?}"), &[]);
+            *self.at_signal.lock() = Some(self.disk.direct().tree(COPY.as_ref()));
+            self.node.lock().iter().for_each(OctopiiNode::abort_transfers);
         }
         // Metadata that cannot be set is only a warning, so such calls do not fail.
         if call == Call::Write && is_due(&self.error_after) {

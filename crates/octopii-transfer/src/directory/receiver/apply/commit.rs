@@ -34,6 +34,7 @@ use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::rules::Node;
 use crate::directory::receiver::target_dir::Root;
 use crate::protocol::framing::Malformed;
+use crate::protocol::transfer_activity::TransferActivity;
 use crate::warnings::Warnings;
 use crate::{Digest, EntryOutcome, FailureReason, TransferError};
 
@@ -56,6 +57,14 @@ impl Staged {
     /// Returns a regular file that has all its metadata.
     pub(crate) fn new(entry: u64, at: PathBuf, path: PathBuf, bytes: u64) -> Self {
         Self { entry, at, path, bytes, metadata: None, is_link: false }
+    }
+
+    /// Gives up the entry of a transfer that has ended. A file in a staging directory stays for [`Staging::abandon`], which
+    /// can keep it for resuming.
+    pub(crate) fn give_up(self, base: &DirHandle) {
+        if self.at.parent() == self.path.parent() {
+            discard(base, &self.at);
+        }
     }
 }
 
@@ -153,17 +162,19 @@ pub(crate) struct Commit {
     syncs_each: bool,
     staging: Arc<Staging>,
     warnings: Arc<Warnings>,
+    pulse: Arc<TransferActivity>,
     settled: Vec<Settled>,
 }
 
 impl Commit {
-    pub(crate) fn new(root: &Root) -> Self {
+    pub(crate) fn new(root: &Root, pulse: Arc<TransferActivity>) -> Self {
         Self {
             base: Arc::clone(&root.base),
             base_path: root.base_path.clone(),
             syncs_each: root.syncs_each(),
             staging: Arc::clone(&root.staging),
             warnings: Arc::clone(&root.warnings),
+            pulse,
             settled: Vec::new(),
         }
     }
@@ -171,12 +182,16 @@ impl Commit {
     /// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns. Blocks.
     ///
     /// After an error, the state of all these entries is unknown, and the caller must not write to the directory again.
+    /// If the transfer ends meanwhile, no further entry is replaced.
     pub(crate) fn run(
         mut self,
         staged: Vec<Staged>,
         deferred: Vec<Deferred>,
     ) -> Result<Vec<Settled>, TransferError> {
         self.steps(staged, deferred).map_err(|e| TransferError::store("syncing", &self.base_path, e))?;
+        if self.pulse.has_ended() {
+            return Err(TransferError::Cancelled);
+        }
         Ok(self.settled)
     }
 
@@ -185,9 +200,13 @@ impl Commit {
         let ready: Vec<_> = staged.into_iter().filter_map(|file| self.set_metadata(file)).collect();
         self.sync_content(&ready)?;
         for file in ready {
-            self.rename(file);
+            if self.pulse.has_ended() {
+                file.give_up(&self.base);
+            } else {
+                self.rename(file);
+            }
         }
-        let closing = create_hard_links(&self.base, deferred, &mut self.settled);
+        let closing = create_hard_links(&self.base, deferred, &mut self.settled, &self.pulse);
         let synced = self.close_directories(closing)?;
         self.sync_names(&synced)
     }
@@ -221,6 +240,7 @@ impl Commit {
         if let Err(e) = self.base.rename(&file.at, &file.path, true) {
             return self.fail(file, failed("renaming")(e));
         }
+        self.staging.finish_file(&file.at);
         let outcome = Ok(EntryOutcome::Stored { bytes: file.bytes });
         self.settled.push(Settled { entry: file.entry, path: file.path, outcome });
     }
@@ -270,11 +290,20 @@ impl Commit {
     }
 }
 
-/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the directories.
-fn create_hard_links(base: &DirHandle, deferred: Vec<Deferred>, settled: &mut Vec<Settled>) -> Vec<Closing> {
+/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the directories, or none if the
+/// transfer has ended.
+fn create_hard_links(
+    base: &DirHandle,
+    deferred: Vec<Deferred>,
+    settled: &mut Vec<Settled>,
+    pulse: &TransferActivity,
+) -> Vec<Closing> {
     let mut closing = Vec::new();
     let mut recorded = 0;
     for work in deferred {
+        if pulse.has_ended() {
+            return Vec::new();
+        }
         let (link, at) = match work {
             Deferred::Close(dir) => {
                 closing.push(dir);

@@ -13,10 +13,12 @@ use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, Status};
 use crate::directory::overlap::Overlap;
 use crate::directory::receiver::failure::{EntryFailure, Outcome, failed};
 use crate::directory::receiver::manifest::Order;
+use crate::directory::receiver::place::staging::Staging;
 use crate::directory::receiver::read_only_dir::ReadOnlyDir;
 use crate::directory::receiver::rules::{RestoredTimes, Rules};
 use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::plan::exclude::Exclude;
+use crate::protocol::transfer_activity::TransferActivity;
 use crate::warnings::Warnings;
 use crate::{EntryOutcome, FailureCode, FailureReason, TransferError};
 
@@ -26,8 +28,9 @@ use crate::{EntryOutcome, FailureCode, FailureReason, TransferError};
 #[derive(Debug)]
 pub(crate) struct Removal {
     base: DirHandle,
-    /// Path of the received directory, below the base.
-    root: PathBuf,
+    /// Has the path of the received directory, and knows the partial files of running transfers.
+    staging: Arc<Staging>,
+    pulse: Arc<TransferActivity>,
     exclude: Exclude,
     overlap: Arc<Overlap>,
     todo: UnlistedPaths,
@@ -58,10 +61,11 @@ struct EmptiedDir {
 }
 
 impl Removal {
-    /// Removes `todo`, except excluded entries and the source itself.
+    /// Removes `todo`, except excluded entries, the source itself, and partial files that other transfers are writing.
     pub(crate) fn new(
         base: DirHandle,
-        root: PathBuf,
+        staging: Arc<Staging>,
+        pulse: Arc<TransferActivity>,
         todo: UnlistedPaths,
         exclude: Exclude,
         overlap: Arc<Overlap>,
@@ -70,7 +74,8 @@ impl Removal {
         Self {
             syncs_each: !base.is_file_system_sync_reliable(),
             base,
-            root,
+            staging,
+            pulse,
             exclude,
             overlap,
             todo,
@@ -84,17 +89,13 @@ impl Removal {
     }
 
     /// Counts the entries to remove, and fails if there are more than `most` with those that the transfer has
-    /// `removed` before. Changes nothing. Calls `advance` for each entry, and fails if it returns false.
-    pub(crate) fn limited(
-        self,
-        most: u64,
-        removed: u64,
-        advance: &dyn Fn() -> bool,
-    ) -> Result<Self, TransferError> {
+    /// `removed` before. Changes nothing.
+    pub(crate) fn limited(self, most: u64, removed: u64) -> Result<Self, TransferError> {
         let view = Arc::new(ReadOnlyDir::new(Arc::clone(&self.base)));
         let mut counting = Self::new(
             Arc::clone(&view) as DirHandle,
-            self.root.clone(),
+            Arc::clone(&self.staging),
+            Arc::clone(&self.pulse),
             self.todo.clone(),
             self.exclude.clone(),
             Arc::clone(&self.overlap),
@@ -112,21 +113,32 @@ impl Removal {
                 );
                 return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
             }
-            if !advance() {
-                return Err(TransferError::Cancelled);
-            }
         }
+        self.check_running()?;
         view.check()?;
         Ok(Self { allowed: most.saturating_sub(removed), ..self })
     }
 
-    /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end.
-    pub(crate) fn step(&mut self, most: usize) -> Vec<(PathBuf, Outcome)> {
-        std::iter::from_fn(|| self.next()).take(most).collect()
+    /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end, and fails if the transfer has ended
+    /// before that.
+    pub(crate) fn step(&mut self, most: usize) -> Result<Vec<(PathBuf, Outcome)>, TransferError> {
+        let outcomes: Vec<_> = std::iter::from_fn(|| self.next()).take(most).collect();
+        if outcomes.is_empty() {
+            self.check_running()?;
+        }
+        Ok(outcomes)
     }
 
+    fn check_running(&self) -> Result<(), TransferError> {
+        if self.pulse.has_ended() { Err(TransferError::Cancelled) } else { Ok(()) }
+    }
+
+    /// Returns `None` at the end, and as soon as the transfer has ended.
     fn next(&mut self) -> Option<(PathBuf, Outcome)> {
         loop {
+            if !self.pulse.work() {
+                return None;
+            }
             let (path, removed) = match self.emptying.last_mut() {
                 Some(dir) => match dir.names.next() {
                     Some(name) => {
@@ -171,7 +183,7 @@ impl Removal {
         let status = self.base.status(path)?;
         let found = status.attributes;
         let is_directory = found.kind == EntryKind::Directory;
-        let below = path.strip_prefix(&self.root).unwrap_or(path);
+        let below = path.strip_prefix(&self.staging.root).unwrap_or(path);
         // A link can lead to the directory that the sender excludes.
         let can_be_directory = is_directory || found.kind == EntryKind::Link;
         let is_excluded =
@@ -180,6 +192,10 @@ impl Removal {
         let is_protected = || !self.is_counting && self.rules.protects(&self.base, path, &status, is_inner);
         if is_excluded || is_protected() || is_directory && self.overlap.is_source(&*self.base, path, &found)
         {
+            self.keep_parent();
+            return Ok(false);
+        }
+        if self.staging.is_in_use(path) {
             self.keep_parent();
             return Ok(false);
         }

@@ -25,8 +25,11 @@ pub trait SharedRoot: Send + Sync + fmt::Debug {
     /// Returns whether the directory is new. In a dry run, it is then missing, and another one stands for it.
     fn is_new(&self) -> bool;
 
-    /// Returns a number that a later transfer of the same source has too. That transfer resumes the partial files.
+    /// Returns a number that a later transfer of the same source has too. That transfer removes the hidden files at once.
     fn key(&self) -> u32;
+
+    /// Returns whether the transfer requests files. If it only prepares another transfer, all partial files stay.
+    fn requests_files(&self) -> bool;
 
     /// Returns the view through which an attempt reaches `base`, which has the real path `dir`.
     fn open(&self, base: DirHandle, dir: &Path) -> io::Result<DirHandle>;

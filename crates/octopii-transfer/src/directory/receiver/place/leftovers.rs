@@ -34,8 +34,9 @@ impl Sweeper {
         let own = staging_name();
         let dir = vfs.canonicalize(dir)?;
         let base = &*vfs.open_dir(&dir)?;
-        let sweep_staging =
-            |staging: &PathBuf| remove_complete_files(base, staging).map(|()| self.sweep(&dir.join(staging)));
+        let sweep_staging = |staging: &PathBuf| {
+            remove_complete_files(base, staging).map(|()| self.sweep(&dir.join(staging), &[]))
+        };
         // An error in one directory must not affect the others.
         let report = |path: &Path, swept: io::Result<()>| match swept {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => {
@@ -52,7 +53,7 @@ impl Sweeper {
                 let _held = self.opening.lock();
                 let _lock = base.lock_dir(&root)?;
                 if !found.files.is_empty() {
-                    remove_hidden(base, parent, &found.files, &[])?;
+                    with_write_access(base, parent, || remove_files(base, &found.files))?;
                 }
                 found.dirs.iter().filter(|staging| staging.ends_with(&own)).try_for_each(sweep_staging)
             });
@@ -140,17 +141,8 @@ pub(crate) fn with_write_access(
     changed.and_then(|()| base.sync_dir(dir))
 }
 
-/// Removes hidden files and staging directories from `dir`. Its mode and time stay.
-pub(crate) fn remove_hidden(
-    base: &dyn VfsDir,
-    dir: &Path,
-    files: &[PathBuf],
-    dirs: &[PathBuf],
-) -> io::Result<()> {
-    with_write_access(base, dir, || {
-        files.iter().try_for_each(|file| if_present(base.remove_file(file)))?;
-        dirs.iter().try_for_each(|dir| remove_hidden_dir(base, dir))
-    })
+pub(crate) fn remove_files(base: &dyn VfsDir, files: &[PathBuf]) -> io::Result<()> {
+    files.iter().try_for_each(|file| if_present(base.remove_file(file)))
 }
 
 /// Removes a directory that contains only files.

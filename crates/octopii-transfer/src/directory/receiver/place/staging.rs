@@ -2,33 +2,37 @@
 //!
 //! A file is written in its own directory. It thus is on the right file system, and inherits group and default
 //! ACL as any new file does. A small file has a hidden name. A large one is in a hidden *staging directory*,
-//! with the journal that lets it resume.
+//! with the journal that lets it resume (see [`super::partials`]).
 //!
 //! The staging directory of the root exists from the first write until the transfer is complete. It also shows
 //! a later transfer that hidden files can be left.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
+use std::time::Duration;
 
-use octopii_vfs::{DirHandle, LockGuard, staging_name};
+use octopii_vfs::{DirHandle, EntryKind, LockGuard, STAGING_PREFIX, staging_name};
 use parking_lot::Mutex;
 
 use super::kind::RootKind;
-use super::leftovers::{
-    TEMPORARY_SUFFIX, remove_complete_files, remove_hidden, remove_hidden_dir, search, with_write_access,
-};
+use super::leftovers::{TEMPORARY_SUFFIX, remove_complete_files, remove_files, search, with_write_access};
+use super::partials::{Partials, StagingDir};
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::receiver::requested::RequestedFile;
+use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
+use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::sweep::if_present;
+use crate::shared::Shared;
 
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
 
-/// Number of transfers of one source into a shared root that can run at once and later resume.
+/// Number of transfers of one source into a shared root that can run at once and later clean up after each other.
 const SHARED_NAMES: usize = 64;
 
 /// The hidden files of one transfer. Paths are below the base. All methods block.
@@ -54,6 +58,7 @@ pub(crate) struct Staging {
     /// Directory of version 0.1.0 with partial files. The large files continue there.
     earlier: Option<PathBuf>,
     begun: Once,
+    partials: Partials,
     state: Mutex<State>,
 }
 
@@ -71,6 +76,7 @@ struct State {
 impl Staging {
     /// `is_incomplete` is whether the record shows an interrupted transfer, and `None` without a record.
     pub(crate) fn new(
+        service: &Shared,
         base: &DirHandle,
         base_path: &Path,
         root: &Path,
@@ -85,7 +91,14 @@ impl Staging {
             shared_names.extend((0..SHARED_NAMES).map(|number| format!("{start}{number}")));
         }
         shared_names.sort_by_cached_key(|name| !exists(name));
+        let retention = match &kind {
+            // Other jobs write to a shared root too, and can still continue their files.
+            RootKind::Shared(shared) if shared.requests_files() => service.options.partial_file_ttl,
+            RootKind::Shared(_) => Duration::MAX,
+            RootKind::Recorded | RootKind::Unrecorded => Duration::ZERO,
+        };
         Self {
+            partials: Partials::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
             was_interrupted: is_incomplete == Some(true)
                 || exists(shared_names.first().unwrap_or(&staging_name())),
             has_record: is_incomplete.is_some(),
@@ -173,8 +186,46 @@ impl Staging {
 
     /// Returns the path of a large file that has arrived.
     pub(crate) fn large(&self, file: &RequestedFile) -> PathBuf {
-        let dir = self.dir_for(&file.path).map(|dir| dir.join(self.name()));
-        dir.or_else(|| self.earlier.clone()).unwrap_or_default().join(file.hidden_name())
+        self.staging_dir_of(&file.path).path.join(file.hidden_name())
+    }
+
+    fn staging_dir_of(&self, file: &Path) -> StagingDir {
+        let dir = self.dir_for(file).map(|dir| dir.join(self.name()));
+        self.locate(dir.or_else(|| self.earlier.clone()).unwrap_or_default())
+    }
+
+    fn locate(&self, path: PathBuf) -> StagingDir {
+        StagingDir { absolute: self.absolute(&path), path }
+    }
+
+    /// Returns the name of the partial file for the large file at `path`. It does not depend on the root of the transfer.
+    pub(crate) fn partial_name(&self, path: &Path) -> PartialName {
+        let dir = self.dir_for(path).unwrap_or(&self.root);
+        PartialName::of_destination(path.strip_prefix(dir).unwrap_or(path))
+    }
+
+    /// Returns the name of the partial file for a large file, and moves one of an earlier transfer there.
+    pub(crate) fn begin_partial(&self, file: &RequestedFile, key: ResumeKey) -> PartialName {
+        let name = self.partial_name(&file.path);
+        let own = self.staging_dir_of(&file.path);
+        self.partials.begin(&own, &name, &PartialName::of_key(key), self.large(file));
+        name
+    }
+
+    /// Notes that the file at the hidden path `at` is at its destination, or has been discarded.
+    pub(crate) fn finish_file(&self, at: &Path) {
+        self.partials.finish(at);
+    }
+
+    /// Returns the absolute paths of this user's staging directories beside a large file.
+    pub(crate) fn dirs_beside(&self, file: &RequestedFile) -> Vec<PathBuf> {
+        self.partials.dirs_beside(&self.staging_dir_of(&file.path))
+    }
+
+    /// Returns whether `path` is a partial file or a journal that a running transfer has locked.
+    pub(crate) fn is_in_use(&self, path: &Path) -> bool {
+        let Some(name) = path.file_name().and_then(PartialName::parse) else { return false };
+        self.partials.is_in_use(&self.absolute(path.parent().unwrap_or(path)), &name)
     }
 
     /// Creates the staging directory for a large file. Returns its absolute path.
@@ -183,9 +234,7 @@ impl Staging {
         if let Some(dir) = self.dir_for(&file.path) {
             self.create(dir)?;
         }
-        let mut at = self.absolute(&self.large(file));
-        at.pop();
-        Ok(at)
+        Ok(self.staging_dir_of(&file.path).absolute)
     }
 
     /// Returns the directory that gets the staging directory for a large file. `None` for that of version 0.1.0.
@@ -223,11 +272,12 @@ impl Staging {
         if state.has_ended {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        if !state.dirs.contains(dir) {
-            match self.base.create_dir(&dir.join(self.name())) {
-                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-                _ => state.dirs.insert(dir.to_owned()),
-            };
+        // Each time, because another transfer removes the directory if it finds it empty.
+        match self.base.create_dir(&dir.join(self.name())) {
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
+            _ => {}
+        }
+        if state.dirs.insert(dir.to_owned()) {
             // A power cut could otherwise keep hidden files and lose the only sign that they exist.
             if dir == self.root && !self.has_record {
                 match self.base.sync_dir(dir) {
@@ -240,30 +290,47 @@ impl Staging {
         Ok(())
     }
 
-    /// Removes the staging directory in `dir`, after all its entries have an outcome.
+    /// Cleans up `dir`, after all its entries have an outcome. The own staging directory of the root stays.
     pub(crate) fn release(&self, dir: &Path) {
-        let mut state = self.state.lock();
         // A shared root can be `/`, so nothing searches it. Leftovers go from the directories of the manifest.
-        if self.was_interrupted && self.kind.is_shared() {
+        if self.kind.is_shared() {
             for name in self.base.list(dir).unwrap_or_default() {
-                match name.as_bytes().strip_prefix(self.name().as_bytes()) {
-                    Some([]) => drop(state.dirs.insert(dir.to_owned())),
-                    Some([b'.', ..]) => {
-                        if let Err(e) = self.base.remove_file(&dir.join(&name)) {
-                            tracing::debug!(dir = %dir.display(), "cannot remove a hidden file: {e}");
-                        }
-                    }
-                    _ => {}
+                if name.as_bytes().starts_with(STAGING_PREFIX.as_bytes())
+                    && let Err(e) = self.clear_leftover(dir, &name)
+                {
+                    tracing::debug!(dir = %dir.display(), "cannot remove a hidden file: {e}");
                 }
             }
         }
+
+        let is_staged = dir != self.root && self.state.lock().dirs.contains(dir);
         // After an error, `finish` tries again and reports it.
-        if dir != self.root
-            && state.dirs.contains(dir)
-            && remove_hidden_dir(&*self.base, &dir.join(self.name())).is_ok()
-        {
-            state.dirs.remove(dir);
+        if is_staged && self.clear(&dir.join(self.name())).is_ok_and(|is_gone| is_gone) {
+            self.state.lock().dirs.remove(dir);
         }
+    }
+
+    /// Removes a hidden entry of a shared root, if it belongs to an earlier run of this transfer or has expired.
+    fn clear_leftover(&self, dir: &Path, name: &OsStr) -> io::Result<()> {
+        let path = dir.join(name);
+        let mut own_suffix = None;
+        if self.was_interrupted || self.name.get().is_some() {
+            own_suffix = name.as_bytes().strip_prefix(self.name().as_bytes());
+        }
+        match own_suffix {
+            Some([]) => drop(self.state.lock().dirs.insert(dir.to_owned())),
+            Some([b'.', ..]) if self.was_interrupted => self.base.remove_file(&path)?,
+            _ if self.base.attributes(&path)?.kind == EntryKind::Directory => drop(self.clear(&path)?),
+            _ if self.partials.is_expired_small_file(&path) => self.base.remove_file(&path)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Removes a staging directory, except for the partial files that must stay. Returns whether it is gone.
+    fn clear(&self, staging: &Path) -> io::Result<bool> {
+        let is_own = self.name.get().is_some_and(|own| staging.ends_with(own));
+        self.partials.clear(&self.locate(staging.to_owned()), is_own)
     }
 
     /// Ends a failed transfer. Keeps only the partial files. With them, and with `keeps_root`, the staging
@@ -271,6 +338,7 @@ impl Staging {
     pub(crate) fn abandon(&self, keeps_root: bool) -> io::Result<()> {
         let base = &*self.base;
         let dirs = self.end();
+        self.partials.keep_unfinished();
         self.earlier.iter().try_for_each(|dir| remove_complete_files(base, dir))?;
         // Without a record, the staging directory of the root must outlast the removed files on the disk.
         let is_synced = || base.is_file_system_sync_reliable() && base.sync_file_system().is_ok();
@@ -293,35 +361,53 @@ impl Staging {
         self.earlier.is_some()
     }
 
-    /// Removes all hidden files, also those of earlier transfers. Calls `record` before the staging directory of
-    /// the root goes. Returns only the error of `record`, because the files of the transfer are durable.
+    /// Removes all hidden files, also those of earlier transfers, except partial files that a later transfer should
+    /// continue. Calls `record` before the staging directory of the root goes. Returns only the error of `record`,
+    /// because the files of the transfer are durable.
     pub(crate) fn finish(&self, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut dirs = self.end();
         if dirs.is_empty() && !self.was_interrupted {
             return record();
         }
-        let base = &*self.base;
         let own = self.root.join(self.name());
-        let remove = |dir: &Path, files: &[PathBuf], dirs: &[PathBuf]| {
-            if let Err(e) = if_present(remove_hidden(base, dir, files, dirs)) {
-                tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
-            }
-        };
         let has_own = dirs.remove(&self.root) || self.was_interrupted;
-        dirs.iter().for_each(|dir| remove(dir, &[], &[dir.join(self.name())]));
+
+        let mut is_clean = true;
+        for dir in &dirs {
+            is_clean &= self.remove_hidden(dir, &[], &[dir.join(self.name())]);
+        }
         if self.was_interrupted && !self.kind.is_shared() {
-            let searched = search(base, &self.root, |dir, mut found| {
+            let searched = search(&*self.base, &self.root, |dir, mut found| {
                 found.dirs.retain(|dir| *dir != own);
-                remove(dir, &found.files, &found.dirs);
+                is_clean &= self.remove_hidden(dir, &found.files, &found.dirs);
                 Ok(())
             });
             searched.unwrap_or_else(|e| tracing::warn!("cannot search for hidden files: {e}"));
         }
+
         record()?;
-        if has_own {
-            remove(&self.root, &[], std::slice::from_ref(&own));
+        // While hidden files remain, this directory makes the next transfer search for them.
+        if has_own && (is_clean || self.kind.is_shared()) {
+            self.remove_hidden(&self.root, &[], std::slice::from_ref(&own));
         }
         Ok(())
+    }
+
+    /// Removes hidden `files` and staging directories from `dir`. Its mode and time stay. Returns false if partial
+    /// files remain.
+    fn remove_hidden(&self, dir: &Path, files: &[PathBuf], staging_dirs: &[PathBuf]) -> bool {
+        let mut is_clean = true;
+        let removed = with_write_access(&*self.base, dir, || {
+            remove_files(&*self.base, files)?;
+            for staging in staging_dirs {
+                is_clean &= self.clear(staging)?;
+            }
+            Ok(())
+        });
+        if let Err(e) = if_present(removed) {
+            tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
+        }
+        is_clean
     }
 
     /// Refuses further staging directories, and returns the directories that have one.

@@ -81,7 +81,7 @@ impl Rules for Mirror {
         }
     }
 
-    fn finish(&self) -> io::Result<()> {
+    fn finish(&self, _is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         self.snapshots.advise_if_useless();
         Ok(())
     }

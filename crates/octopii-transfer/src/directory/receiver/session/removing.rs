@@ -131,7 +131,8 @@ impl TreeReceiver<'_> {
         let overlap = Arc::clone(&work.checker.applier.overlap);
         Ok(Removal::new(
             Arc::clone(&work.root.base),
-            work.root.path.clone(),
+            Arc::clone(&work.root.staging),
+            Arc::clone(&self.pulse),
             paths,
             own.unwrap_or_else(|| self.exclude.clone()),
             overlap,
@@ -145,8 +146,7 @@ impl TreeReceiver<'_> {
             return Ok(None);
         }
         let removal = self.removal(paths)?;
-        let pulse = Arc::clone(&self.pulse);
-        match self.with_disk(move |work| work.limit(removal, &|| pulse.work())).await {
+        match self.with_disk(move |work| work.limit(removal)).await {
             Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
                 self.over_limit = Some(TransferError::Unacceptable(refusal));
                 Ok(None)

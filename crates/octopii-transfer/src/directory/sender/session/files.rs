@@ -322,7 +322,8 @@ impl<'a> FileSender<'a> {
     /// Starts to send a large file to this peer only.
     fn send_large(&mut self, file: FileRequest) {
         let sending = self.sending;
-        let TransferPlan { node_id, compress, resume, retries, .. } = *sending.plan;
+        let TransferPlan { node_id, compress, resume, .. } = *sending.plan;
+        let retries = sending.plan.file_retries.unwrap_or(sending.plan.retries);
         let plan = chunk_plan(LARGE, chunk_meta(sending.id, file.entry), &[&sending.plan]);
         let mut plan = TransferPlan { node_id, compress, resume, retries, ..plan };
         let large = Arc::clone(&sending.large);

@@ -6,7 +6,11 @@ use octopii_vfs::RealVfs;
 
 use super::*;
 use crate::protocol::ResumeKey;
+use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::receiver::partial::sweep::{RetentionLimits, sweep};
+
+const TEMPORARY_SUFFIX: &str = ".part";
+const JOURNAL_SUFFIX: &str = ".journal";
 
 const KEEPING: RetentionLimits =
     RetentionLimits { time: Duration::from_secs(3600), count: 9, bytes: 1 << 20 };
@@ -54,20 +58,20 @@ fn a_sweep_takes_what_the_dead_left_and_nothing_else() {
     for name in others.iter().copied().chain([dead.as_str()]) {
         vfs.open(&dir.path().join(name), OpenMode::CreateNew).unwrap();
     }
-    assert_eq!(sweep(&*vfs, dir.path(), KEEPING, SystemTime::now()).unwrap().removed, 1);
+    assert_eq!(sweep(&*vfs, dir.path(), KEEPING, SystemTime::now(), &[]).unwrap().removed, 1);
     let left = names(dir.path());
     assert!(!left.contains(&dead));
     assert_eq!(left.len(), others.len() + 1);
     drop(live);
     assert_eq!(names(dir.path()).len(), others.len());
     let missing = dir.path().join("missing");
-    assert_eq!(sweep(&*vfs, &missing, KEEPING, SystemTime::now()).unwrap().removed, 0);
+    assert_eq!(sweep(&*vfs, &missing, KEEPING, SystemTime::now(), &[]).unwrap().removed, 0);
 }
 
 fn abandon(vfs: &Arc<dyn Vfs>, dir: &Path, n: u8) {
     let about = JournalHeader { key: ResumeKey([n; 16]), size: None, block_size: 4096 };
-    let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, about).unwrap().unwrap();
-    assert!(PartialFile::open_resumable(vfs, dir, about).unwrap().is_none(), "it is in use");
+    let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, about, None).unwrap().unwrap();
+    assert!(PartialFile::open_resumable(vfs, dir, about, None).unwrap().is_none(), "it is in use");
     file.file().write_all_at(&[n; 1000], 0).unwrap();
     file.set_keep(true);
 }
@@ -80,7 +84,7 @@ fn what_can_be_resumed_is_kept_within_bounds() {
     let orphan = dir.join(format!("{TEMPORARY_PREFIX}{:032x}{JOURNAL_SUFFIX}", 7));
     vfs.open(&orphan, OpenMode::CreateNew).unwrap();
     let now = SystemTime::now();
-    let swept = |keeping, now| sweep(&*vfs, dir, keeping, now).unwrap().removed;
+    let swept = |keeping, now| sweep(&*vfs, dir, keeping, now, &[]).unwrap().removed;
     assert_eq!((swept(KEEPING, now), names(dir).len()), (0, 8), "but the journal of nothing");
     assert_eq!(swept(RetentionLimits { count: 3, ..KEEPING }, now), 1);
     assert_eq!(swept(RetentionLimits { bytes: 2999, ..KEEPING }, now), 1);
@@ -105,7 +109,7 @@ fn what_does_not_fit_takes_nobody_elses_place() {
     });
     vfs.open(&dir.join(latest.unwrap()), OpenMode::ReadWrite).unwrap().set_len(5000).unwrap();
     let keeping = RetentionLimits { bytes: 4000, ..KEEPING };
-    assert_eq!(sweep(&*vfs, dir, keeping, SystemTime::now()).unwrap().removed, 1);
+    assert_eq!(sweep(&*vfs, dir, keeping, SystemTime::now(), &[]).unwrap().removed, 1);
     assert_eq!(names(dir).len(), 2, "the older one fits");
 }
 
@@ -120,8 +124,8 @@ fn holes_of_what_is_kept_do_not_count() {
         vfs.open(&dir.join(name), OpenMode::ReadWrite).unwrap().set_len(1 << 30).unwrap();
     }
     let keeping = |bytes| RetentionLimits { bytes, ..KEEPING };
-    assert_eq!(sweep(&*vfs, dir, keeping(64 << 10), SystemTime::now()).unwrap().removed, 0);
-    assert_eq!(sweep(&*vfs, dir, keeping(1 << 10), SystemTime::now()).unwrap().removed, 2);
+    assert_eq!(sweep(&*vfs, dir, keeping(64 << 10), SystemTime::now(), &[]).unwrap().removed, 0);
+    assert_eq!(sweep(&*vfs, dir, keeping(1 << 10), SystemTime::now(), &[]).unwrap().removed, 2);
 }
 
 /// Otherwise, the space behind the end of the file could fill the disk without being counted.
@@ -132,7 +136,7 @@ fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let (dir, vfs) = (dir.path(), RealVfs::shared());
     let about = JournalHeader { key: ResumeKey([1; 16]), size: None, block_size: 4096 };
-    let open = || PartialFile::open_resumable(&vfs, dir, about).unwrap().unwrap().0;
+    let open = || PartialFile::open_resumable(&vfs, dir, about, None).unwrap().unwrap().0;
     let mut file = open();
     file.file().allocate(64 << 20).unwrap();
     file.file().write_all_at(&[1; 1000], 0).unwrap();
@@ -144,6 +148,6 @@ fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     assert!(taken() < 1 << 20, "{}", taken());
     // The same applies to a file of a killed process.
     vfs.open(&path, OpenMode::ReadWrite).unwrap().allocate(64 << 20).unwrap();
-    assert_eq!(sweep(&*vfs, dir, KEEPING, SystemTime::now()).unwrap().removed, 0);
+    assert_eq!(sweep(&*vfs, dir, KEEPING, SystemTime::now(), &[]).unwrap().removed, 0);
     assert!(taken() < 1 << 20, "{}", taken());
 }

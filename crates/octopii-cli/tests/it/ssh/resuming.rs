@@ -1,0 +1,194 @@
+//! An interrupted copy continues, and what no run continues is removed in the end.
+
+use std::os::unix::fs::MetadataExt;
+use std::process::Child;
+use std::time::SystemTime;
+
+use super::rsync::{WAYS, rsync};
+use super::*;
+
+const SIZE: usize = 9 << 20;
+
+/// A little more than the first 4 MiB, which a transfer needs to resume.
+const RESUMABLE: u64 = 6 << 20;
+
+pub(super) fn signal(name: &str, process: impl ToString) {
+    assert!(Command::new("kill").args([name, &process.to_string()]).status().unwrap().success());
+}
+
+/// Returns all entries below `dir`.
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| [entries(&path), vec![path]].concat()).collect()
+}
+
+pub(super) fn hidden(dir: &Path) -> Vec<PathBuf> {
+    let mut found = entries(dir);
+    found.retain(|path| path.file_name().unwrap().as_bytes().starts_with(b".octopii-"));
+    found
+}
+
+/// Starts a slow command, and returns it with its partial file in `dst` as soon as that can resume.
+pub(super) fn start(scene: &Scene, line: &str) -> (Child, fs::File) {
+    let mut command = scene.command(&line.split(' ').collect::<Vec<_>>());
+    let limit = if line.starts_with("rsync") { "--bwlimit=2m" } else { "--limit-rate=2M" };
+    let running = command.arg(limit).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let partial = || {
+        let is_long = |path: &PathBuf| path.metadata().is_ok_and(|found| found.len() >= RESUMABLE);
+        hidden(&scene.path("dst")).into_iter().find(is_long)
+    };
+    until(line, || partial().is_some());
+    (running, fs::File::open(partial().unwrap()).unwrap())
+}
+
+pub(super) fn stop(scene: &Scene, mut running: Child) {
+    signal("-TERM", running.id());
+    running.wait().unwrap();
+    until("the host ends", || !scene.logins("web1").iter().any(|login| is_running(login)));
+}
+
+fn interrupt(scene: &Scene, line: &str) -> fs::File {
+    let (running, partial) = start(scene, line);
+    stop(scene, running);
+    partial
+}
+
+/// Makes the hidden files and the state of the senders a month old.
+fn let_a_month_pass(scene: &Scene) {
+    let then = SystemTime::now() - Duration::from_secs(30 * 24 * 3600);
+    let mut paths = entries(scene.0.path());
+    paths.retain(|path| path.extension().is_some_and(|end| end == "sending"));
+    for path in [paths, hidden(&scene.path("dst"))].concat() {
+        fs::File::open(path).unwrap().set_modified(then).unwrap();
+    }
+}
+
+/// A transfer that starts again writes a new file, so the inode shows that it has continued.
+fn assert_continued(scene: &Scene, partial: &fs::File, copy: &str, line: &str) {
+    assert!(fs::read(scene.path(copy)).unwrap() == noise(SIZE), "{line}");
+    assert_eq!(scene.path(copy).metadata().unwrap().ino(), partial.metadata().unwrap().ino(), "{line}");
+    assert_eq!(hidden(&scene.path("dst")), [] as [PathBuf; 0], "{line}");
+}
+
+fn scene() -> Scene {
+    let scene = Scene::new(&["web1"]);
+    scene.put("dumps/a", "first");
+    scene.put("dumps/b", noise(SIZE));
+    fs::create_dir(scene.path("dst")).unwrap();
+    scene
+}
+
+fn run(scene: &Scene, line: &str) {
+    succeeded(&scene.run(&line.split(' ').collect::<Vec<_>>()));
+}
+
+fn continues_after_a_month(line: &str, copy: &str) {
+    let scene = scene();
+    let partial = interrupt(&scene, line);
+    let_a_month_pass(&scene);
+    run(&scene, line);
+    assert_continued(&scene, &partial, copy, line);
+}
+
+#[test]
+fn send_continues_a_partial_file_of_any_age() {
+    // The first file must not make the host sweep the partial file of the second.
+    continues_after_a_month("send dumps/a dumps/b web1:../../dst/", "dst/b");
+    continues_after_a_month("send dumps web1:../../dst/", "dst/dumps/b");
+}
+
+#[test]
+fn get_continues_a_partial_file_of_any_age() {
+    continues_after_a_month("get web1:../../dumps/a web1:../../dumps/b dst/", "dst/b");
+    continues_after_a_month("get web1:../../dumps dst/", "dst/dumps/b");
+}
+
+#[test]
+fn rsync_continues_a_partial_file_of_any_age() {
+    for (from, to) in WAYS {
+        // The first pass of `--delete-before` completes without asking for any file.
+        continues_after_a_month(&format!("rsync -a --delete-before {from}dumps {to}dst/"), "dst/dumps/b");
+    }
+}
+
+#[test]
+fn partial_file_belongs_to_its_destination_and_not_to_the_arguments() {
+    for (first, second, copy) in [
+        ("dumps/a dumps/b dst/", "dumps/b dst/", "dst/b"),
+        ("dumps dst/", "dumps/b dst/dumps/", "dst/dumps/b"),
+    ] {
+        let scene = scene();
+        let partial = interrupt(&scene, &format!("rsync -a {first}"));
+        // A run that does not ask for the file leaves it.
+        succeeded(&rsync(&scene, &format!("-a --exclude=b {first}")));
+        succeeded(&rsync(&scene, &format!("-a {second}")));
+        assert_continued(&scene, &partial, copy, second);
+    }
+}
+
+#[test]
+fn new_version_replaces_the_partial_file_of_the_old_one() {
+    let scene = scene();
+    interrupt(&scene, "rsync -a dumps/a dumps/b dst/");
+    scene.put("dumps/b", noise(SIZE - 1));
+    succeeded(&rsync(&scene, "-a dumps/b dst/"));
+    assert!(fs::read(scene.path("dst/b")).unwrap() == noise(SIZE - 1));
+    assert_eq!(hidden(&scene.path("dst")), [] as [PathBuf; 0]);
+}
+
+#[test]
+fn abandoned_partial_file_is_removed_after_its_time_to_live() {
+    for (interrupted, other) in [
+        ("rsync -a dumps/b dst/", "rsync -a dumps/a dst/"),
+        ("send dumps/b web1:../../dst/", "send dumps/a web1:../../dst/"),
+        ("get web1:../../dumps/b dst/", "get web1:../../dumps/a dst/"),
+    ] {
+        let scene = scene();
+        let partial = interrupt(&scene, interrupted);
+        run(&scene, other);
+        assert_eq!(partial.metadata().unwrap().nlink(), 1, "{other}");
+        let_a_month_pass(&scene);
+        run(&scene, other);
+        assert_eq!(hidden(&scene.path("dst")), [] as [PathBuf; 0], "{other}");
+    }
+}
+
+#[test]
+fn partial_file_of_a_running_copy_is_neither_taken_nor_removed() {
+    let scene = scene();
+    let (mut running, partial) = start(&scene, "rsync -a dumps dst/");
+    signal("-STOP", running.id());
+    let_a_month_pass(&scene);
+
+    succeeded(&rsync(&scene, "-a dumps/b dst/dumps/"));
+    assert_ne!(scene.path("dst/dumps/b").metadata().unwrap().ino(), partial.metadata().unwrap().ino());
+    succeeded(&rsync(&scene, "-a --delete site/ dst/"));
+    assert_eq!(partial.metadata().unwrap().nlink(), 1);
+
+    signal("-CONT", running.id());
+    assert!(running.wait().unwrap().success());
+    assert_continued(&scene, &partial, "dst/dumps/b", "the first run");
+}
+
+/// Suspends one side for longer than the default limit of 30 s.
+fn survives_a_suspension(line: &str, suspends_host: bool) {
+    let scene = scene();
+    let (mut running, partial) = start(&scene, line);
+    let process = if suspends_host { scene.logins("web1").remove(0) } else { running.id().to_string() };
+    signal("-STOP", &process);
+    std::thread::sleep(Duration::from_secs(42));
+    signal("-CONT", &process);
+    assert_eq!(running.wait().unwrap().code(), Some(0), "{line}");
+    assert!(scene.logins("web1").len() <= 1, "{line}");
+    assert_continued(&scene, &partial, "dst/b", line);
+}
+
+#[test]
+fn run_that_cannot_log_in_again_waits_for_a_silent_side() {
+    std::thread::scope(|scope| {
+        scope.spawn(|| survives_a_suspension("rsync -a --timeout=600 dumps/ web1:../../dst/", false));
+        scope.spawn(|| survives_a_suspension("rsync -ab dumps/ web1:../../dst/", true));
+        scope.spawn(|| survives_a_suspension("rsync -ab web1:../../dumps/ dst/", true));
+        scope.spawn(|| survives_a_suspension("rsync -ab dumps/ dst/", false));
+    });
+}

@@ -1,0 +1,56 @@
+//! After a signal, a command removes and replaces nothing more.
+
+use super::resuming::{hidden, signal, stop};
+use super::rsync::WAYS;
+use super::*;
+
+/// Sends the signal while the last part of a file is arriving. A command that lets its node drain would finish.
+fn changes_nothing_after_a_signal(line: &str, copy: &str) {
+    const SIZE: usize = 12 << 20;
+    let scene = Scene::new(&["web1"]);
+    scene.put("src/video", noise(SIZE));
+    scene.put(format!("{copy}/video"), "old");
+    scene.put(format!("{copy}/thesis"), "precious");
+    let mut command = scene.command(&line.split(' ').collect::<Vec<_>>());
+    let running = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let has_most = |path: &PathBuf| path.metadata().is_ok_and(|found| found.len() >= 8 << 20);
+    until(line, || hidden(&scene.path(copy)).iter().any(has_most));
+
+    stop(&scene, running);
+    assert_eq!(scene.text(format!("{copy}/thesis")), "precious", "{line}");
+    assert_eq!(scene.text(format!("{copy}/video")), "old", "{line}");
+    assert!(hidden(&scene.path(copy)).iter().any(has_most), "{line}: the partial file stays");
+}
+
+#[test]
+fn rsync_changes_nothing_after_a_signal() {
+    for (from, to) in WAYS {
+        changes_nothing_after_a_signal(&format!("rsync -a --delete --bwlimit=3m {from}src/ {to}dst"), "dst");
+    }
+}
+
+#[test]
+fn get_changes_nothing_after_a_signal() {
+    let get = "get --existing=replace --limit-rate=3M";
+    changes_nothing_after_a_signal(&format!("{get} --delete web1:../../src/ dst"), "dst");
+    changes_nothing_after_a_signal(&format!("{get} web1:../../src/video dst/"), "dst");
+}
+
+#[test]
+fn send_and_its_watch_change_nothing_after_a_signal() {
+    changes_nothing_after_a_signal("send --limit-rate=3M --delete src web1:", "hosts/web1/src");
+    changes_nothing_after_a_signal("send --limit-rate=3M --delete --watch src web1:", "hosts/web1/src");
+}
+
+#[test]
+fn sources_stay_after_a_signal() {
+    let scene = Scene::new(&[]);
+    scene.put("site/z", noise(3 << 20));
+    let mut command =
+        scene.command(&["rsync", "-a", "--remove-source-files", "--bwlimit=1m", "site/", "dst"]);
+    let mut running = command.stderr(Stdio::null()).spawn().unwrap();
+    until("the first file arrives", || scene.path("dst/index.html").exists());
+    signal("-INT", running.id());
+    assert_eq!(running.wait().unwrap().code(), Some(20));
+    assert!(scene.path("site/index.html").exists() && scene.path("site/z").exists());
+}

@@ -1,0 +1,220 @@
+//! The partial files in staging directories. All methods block.
+//!
+//! A partial file belongs to its destination path. Any later transfer of this user to that path continues it, whichever
+//! staging directory it is in. A lock shows that a running transfer has it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs, staging_name};
+use parking_lot::Mutex;
+
+use crate::receiver::partial::name::PartialName;
+use crate::receiver::partial::sweep::if_present;
+
+/// A staging directory.
+#[derive(Debug, Clone)]
+pub(super) struct StagingDir {
+    /// Path below the base.
+    pub(super) path: PathBuf,
+    pub(super) absolute: PathBuf,
+}
+
+/// Continues, keeps and removes partial files for one transfer.
+#[derive(Debug)]
+pub(super) struct Partials {
+    vfs: Arc<dyn Vfs>,
+    base: DirHandle,
+    /// Time for which the leftovers of other transfers stay.
+    retention: Duration,
+    /// The large files that were offered and are not at their destination yet, by their hidden path when complete.
+    unfinished: Mutex<BTreeMap<PathBuf, Unfinished>>,
+    /// For each own staging directory, the names of the others beside it that this user owns.
+    neighbours: Mutex<BTreeMap<PathBuf, Vec<OsString>>>,
+}
+
+#[derive(Debug)]
+struct Unfinished {
+    dir: StagingDir,
+    name: PartialName,
+}
+
+impl Partials {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: Duration) -> Self {
+        Self { vfs, base, retention, unfinished: Mutex::default(), neighbours: Mutex::default() }
+    }
+
+    /// Prepares the partial file `name` in `own`, which is renamed to `complete` when all content has arrived.
+    ///
+    /// If an earlier transfer has left the file in another staging directory, or under the name `by_key` as version 0.1.3
+    /// does, moves it here.
+    pub(super) fn begin(
+        &self,
+        own: &StagingDir,
+        name: &PartialName,
+        by_key: &PartialName,
+        complete: PathBuf,
+    ) {
+        self.unfinished.lock().insert(complete, Unfinished { dir: own.clone(), name: name.clone() });
+        if self.vfs.metadata(&name.file_in(&own.absolute)).is_ok() {
+            return;
+        }
+
+        for dir in &self.dirs_beside(own) {
+            for earlier in [name, by_key] {
+                let moved = earlier.lock_in(&*self.vfs, dir).and_then(|_lock| {
+                    self.vfs.rename(&earlier.journal_in(dir), &name.journal_in(&own.absolute))?;
+                    self.vfs.rename(&earlier.file_in(dir), &name.file_in(&own.absolute))
+                });
+                match moved {
+                    Ok(()) => return,
+                    Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                    Err(e) => tracing::debug!(dir = %dir.display(), "cannot continue a partial file: {e}"),
+                }
+            }
+        }
+    }
+
+    /// Returns the absolute paths of `own`, and of the other staging directories of this user beside it.
+    pub(super) fn dirs_beside(&self, own: &StagingDir) -> Vec<PathBuf> {
+        let mut known = self.neighbours.lock();
+        let others = known.entry(own.path.clone()).or_insert_with(|| self.list_neighbours(&own.path));
+        let mut dirs = vec![own.absolute.clone()];
+        dirs.extend(others.iter().map(|name| own.absolute.with_file_name(name)));
+        dirs
+    }
+
+    fn list_neighbours(&self, own: &Path) -> Vec<OsString> {
+        let user = staging_name();
+        // Any user can choose the name. The owner is compared with a directory, because network file systems map users.
+        let owner_of = |path: &Path| match self.base.status(path) {
+            Ok(found) if found.attributes.kind == EntryKind::Directory => {
+                Some(found.owner.map(|(uid, _)| uid))
+            }
+            _ => None,
+        };
+        let Some(owner) = owner_of(own) else { return Vec::new() };
+
+        let mut found = Vec::new();
+        for name in self.base.list(own.parent().unwrap_or(own)).unwrap_or_default() {
+            let is_of_user = matches!(name.as_bytes().strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
+            let path = own.with_file_name(&name);
+            if is_of_user && path != own && owner_of(&path) == Some(owner) {
+                found.push(name);
+            }
+        }
+        found
+    }
+
+    /// Removes the journal of a large file that has left its hidden path `complete`. Does nothing for another path.
+    pub(super) fn finish(&self, complete: &Path) {
+        let Some(Unfinished { dir, name }) = self.unfinished.lock().remove(complete) else { return };
+        if let Err(e) = if_present(self.base.remove_file(&name.journal_in(&dir.path))) {
+            tracing::debug!(dir = %dir.absolute.display(), "cannot remove a journal: {e}");
+        }
+    }
+
+    /// Turns the complete files that have not reached their destination into partial files again, so that the next transfer
+    /// sends only what their journals lack.
+    pub(super) fn keep_unfinished(&self) {
+        for (complete, Unfinished { dir, name }) in std::mem::take(&mut *self.unfinished.lock()) {
+            let file = name.file_in(&dir.absolute);
+            let journal = name.journal_in(&dir.absolute);
+            if self.vfs.metadata(&journal).is_err() || self.vfs.metadata(&file).is_ok() {
+                continue;
+            }
+            let complete = dir.absolute.join(complete.file_name().unwrap_or_default());
+            let kept = self.vfs.rename(&complete, &file);
+            if let Err(e) = kept.or_else(|_| if_present(self.vfs.remove_file(&journal))) {
+                tracing::debug!(dir = %dir.absolute.display(), "cannot remove a journal: {e}");
+            }
+        }
+    }
+
+    /// Returns whether a running transfer has the partial file `name` in the absolute `dir`.
+    pub(super) fn is_in_use(&self, dir: &Path, name: &PartialName) -> bool {
+        name.lock_in(&*self.vfs, dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Removes everything from a staging directory that no transfer is using or should continue, and then the directory
+    /// itself. Returns whether it is gone.
+    pub(super) fn clear(&self, dir: &StagingDir, is_own: bool) -> io::Result<bool> {
+        self.neighbours.lock().remove(&dir.path);
+        // Another transfer locks its directory in the root, and has only its files locked below.
+        let lock = if is_own { Ok(None) } else { self.base.lock_dir(&dir.path) };
+        let _lock = match lock {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+            lock => if_present(lock)?,
+        };
+
+        let is_abandoned = is_own || self.has_expired(&dir.path);
+        let mut partials = BTreeSet::new();
+        for name in if_present(self.base.list(&dir.path))? {
+            match PartialName::parse(&name) {
+                Some(partial) => drop(partials.insert(partial)),
+                None if is_abandoned => if_present(self.base.remove_file(&dir.path.join(name)))?,
+                None => {}
+            }
+        }
+        for name in &partials {
+            self.clear_partial(dir, name, is_own, is_abandoned)?;
+        }
+
+        match if_present(self.base.remove_dir(&dir.path)) {
+            Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(false),
+            removed => removed.map(|()| true),
+        }
+    }
+
+    fn clear_partial(
+        &self,
+        dir: &StagingDir,
+        name: &PartialName,
+        is_own: bool,
+        is_abandoned: bool,
+    ) -> io::Result<()> {
+        let journal = name.journal_in(&dir.path);
+        let lock = name.lock_in(&*self.vfs, &dir.absolute);
+        let stays = match &lock {
+            Ok(_) => self.is_unfinished(dir, name) || !self.has_expired(&journal),
+            // The journal of a complete file.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => !is_abandoned,
+            // A lock in an own directory belongs to a file that the sender has given up.
+            Err(_) => !is_own,
+        };
+        if stays {
+            return Ok(());
+        }
+        if_present(self.base.remove_file(&journal))?;
+        if_present(self.base.remove_file(&name.file_in(&dir.path)))
+    }
+
+    /// Returns whether this transfer has tried to continue the file, and has failed, for example on a full disk.
+    fn is_unfinished(&self, dir: &StagingDir, name: &PartialName) -> bool {
+        self.unfinished.lock().values().any(|file| file.dir.path == dir.path && file.name == *name)
+    }
+
+    /// Returns whether an entry is missing, or was not modified within the retention.
+    fn has_expired(&self, path: &Path) -> bool {
+        let Ok(found) = self.base.attributes(path) else { return true };
+        self.is_past_retention(found.modified.seconds.into())
+    }
+
+    /// Returns whether the hidden small file at `path` was written before the retention.
+    pub(super) fn is_expired_small_file(&self, path: &Path) -> bool {
+        // Its time of modification is that of its source.
+        let version = self.base.open(path, OpenMode::Read).and_then(|file| file.version());
+        version.is_ok_and(|version| self.is_past_retention(version.changed_ns / 1_000_000_000))
+    }
+
+    fn is_past_retention(&self, unix_seconds: i128) -> bool {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let age = i128::from(now.as_secs()) - unix_seconds;
+        age.max(0) >= i128::from(self.retention.as_secs())
+    }
+}

@@ -1,0 +1,69 @@
+//! Names of partial files and of their journals.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use octopii_vfs::{LockGuard, Vfs};
+
+use crate::Digest;
+use crate::protocol::ResumeKey;
+use crate::protocol::name::TEMPORARY_PREFIX;
+
+const FILE_SUFFIX: &str = ".part";
+const JOURNAL_SUFFIX: &str = ".journal";
+
+/// The part that the names of a partial file and of its journal have in common.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartialName(String);
+
+impl PartialName {
+    /// Returns a name for content that cannot be resumed.
+    pub(crate) fn random() -> Self {
+        Self(format!("{TEMPORARY_PREFIX}{:032x}", rand::random::<u128>()))
+    }
+
+    /// Returns the name for a single file. Several senders can have partial files for one name in an inbox.
+    pub(crate) fn of_key(key: ResumeKey) -> Self {
+        Self::derive(b"octopii partial", &key.0)
+    }
+
+    /// Returns the name for a file of a directory. A new version of the file thus replaces the partial file of the old one.
+    pub(crate) fn of_destination(path: &Path) -> Self {
+        Self::derive(b"octopii destination", path.as_os_str().as_bytes())
+    }
+
+    fn derive(label: &[u8], identity: &[u8]) -> Self {
+        let digest = Digest::of(&[label, identity].concat());
+        Self(format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&digest.0[..16])))
+    }
+
+    /// Returns `None` unless `name` is that of a partial file or of a journal.
+    pub(crate) fn parse(name: &OsStr) -> Option<Self> {
+        let name = name.to_str()?;
+        let stem = name.strip_suffix(FILE_SUFFIX).or_else(|| name.strip_suffix(JOURNAL_SUFFIX))?;
+        let id = stem.strip_prefix(TEMPORARY_PREFIX)?;
+        let is_valid = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        is_valid.then(|| Self(stem.to_owned()))
+    }
+
+    pub(crate) fn file_in(&self, dir: &Path) -> PathBuf {
+        dir.join(format!("{}{FILE_SUFFIX}", self.0))
+    }
+
+    pub(crate) fn journal_in(&self, dir: &Path) -> PathBuf {
+        dir.join(format!("{}{JOURNAL_SUFFIX}", self.0))
+    }
+
+    /// Locks the partial file in `dir`. Fails with `WouldBlock` if a transfer is using it, and with `NotFound` if it is
+    /// missing. Blocks.
+    pub(crate) fn lock_in(&self, vfs: &dyn Vfs, dir: &Path) -> io::Result<Box<dyn LockGuard>> {
+        let path = self.file_in(dir);
+        // The lock would create a missing file.
+        vfs.metadata(&path)?;
+        let (_, lock) = vfs.open_locked(&path)?;
+        Ok(lock)
+    }
+}
