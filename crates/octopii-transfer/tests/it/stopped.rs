@@ -4,7 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use octopii_transfer::{ChunkSource, Existing, InboxPolicy, SendOptions, TransferOptions, TreeInbox};
+use octopii_transfer::{
+    ChunkSource, Existing, InboxPolicy, SendOptions, TransferOptions, TreeInbox, TreeOptions,
+};
 use octopii_vfs::RealVfs;
 
 use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, send_and_cut};
@@ -122,4 +124,17 @@ async fn complete_file_of_a_directory_replaces_nothing_after_an_abort_and_resume
     assert!(a.send_tree(&restarted).await.unwrap().resumed_bytes >= 4 << 20);
     assert!(read(&b.inbox().join("tree/f")) == content(42 * BLOCK));
     assert_eq!(b.hidden(true), [] as [String; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_ends_with_the_entry_that_it_has_begun() {
+    let disk = RecordingVfs::default();
+    let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
+    b.open_trees(|inbox| inbox.existing(Existing::Replace).delete(true));
+    (0..20).for_each(|n| put(&b.inbox(), &format!("tree/{n}"), b"precious"));
+    let options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
+    abort_during(&disk, Op::TreeRemove, &b, a.transfer.send_tree(b.addr(), a.tree(), options))
+        .await
+        .unwrap_err();
+    assert_eq!(names(&b.inbox().join("tree")).len(), 19);
 }
