@@ -35,7 +35,7 @@ pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
 pub(crate) use self::ssh::{Remote, SshArgs, Transport, data_port};
-pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
+pub(crate) use self::transfer::{Ack, CopyLinkArgs, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
 use crate::context::Context;

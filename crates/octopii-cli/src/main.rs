@@ -12,6 +12,7 @@ mod context;
 mod delivery;
 mod exit;
 mod files;
+mod foreign_links;
 mod identity;
 mod issued;
 mod local_cluster;

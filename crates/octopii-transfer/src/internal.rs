@@ -1,8 +1,10 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
 
 pub use crate::directory::hash::hash_file;
+pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
 pub use crate::directory::sender::view_error::ViewError;
 pub use crate::plan::RELEASE;
+pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
 pub use crate::released_text::MIXED;
 pub use crate::released_text::OWN_COPY;
 pub use crate::sender::session::retry::Retry;

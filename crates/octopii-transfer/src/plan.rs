@@ -4,6 +4,7 @@
 //! the other side acts on also needs a place in a message: `Open` in `directory/protocol.rs`, and the request of a
 //! fetch.
 
+pub(crate) mod copy_links;
 pub(crate) mod exclude;
 pub(crate) mod existing;
 pub(crate) mod progress;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use octopii_transport::NodeId;
 use octopii_vfs::ChangedDirs;
 
+use self::copy_links::CopyLinks;
 use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
 use crate::{
@@ -55,6 +57,7 @@ macro_rules! options {
         #[derive(Clone)]
         pub struct TransferPlan {
             $(pub(crate) $name: $type,)*
+            pub(crate) copy_links: CopyLinks,
             pub(crate) on_progress: Option<ProgressFn>,
             pub(crate) on_entry: Option<OnEntry>,
             pub(crate) on_corrected: Option<OnPath>,
@@ -66,7 +69,12 @@ macro_rules! options {
         impl TransferPlan {
             /// Returns the defaults for sending to a peer.
             pub fn push() -> Self {
-                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None, file_retries: None }
+                Self {
+                    $($name: $default,)*
+                    copy_links: CopyLinks::Off,
+                    file_retries: None,
+                    on_progress: None, on_entry: None, on_corrected: None, on_current: None, on_mixed: None,
+                }
             }
 
             $(
@@ -210,6 +218,20 @@ impl TransferPlan {
         Self { links: true, ..Self::push() }
     }
 
+    /// Returns the symbolic links inside a directory that are sent as their content. Only for a push: in a fetch, the
+    /// sharing node decides.
+    #[doc(hidden)]
+    pub fn copy_links(&self) -> CopyLinks {
+        self.copy_links
+    }
+
+    /// Sets [`copy_links`](Self::copy_links).
+    #[doc(hidden)]
+    pub fn set_copy_links(&mut self, links: CopyLinks) -> &mut Self {
+        self.copy_links = links;
+        self
+    }
+
     /// Sets the callback for the progress of the transfer with each peer. It must return quickly.
     pub fn on_progress(&mut self, callback: ProgressFn) -> &mut Self {
         self.on_progress = Some(callback);
@@ -268,9 +290,14 @@ impl TransferPlan {
         self.on_current.iter().for_each(|callback| callback(peer, path));
     }
 
+    /// Returns whether the transfer answers a fetch.
+    pub(crate) fn is_for_fetch(&self) -> bool {
+        self.purpose == "octopii.fetch"
+    }
+
     /// Logs what a receiver warns of. The user of a fetch is at the receiver, and has seen it there.
     pub(crate) fn report_advice(&self, peer: SocketAddr, text: &str) {
-        if self.purpose != "octopii.fetch" {
+        if !self.is_for_fetch() {
             tracing::warn!(target: "octopii::advice", %peer, "{text}");
         }
     }

@@ -196,7 +196,8 @@ impl Transfer {
         Box::pin(async move {
             let shared = self.shared();
             let invalid = TransferError::InvalidOptions;
-            let error = match (source.open(&shared, plan.only_directory || plan.dry_run).await, &peers[..]) {
+            let opened = source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
+            let error = match (opened, &peers[..]) {
                 (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
                     let sending =
                         async move { Box::pin(sender::send(shared, addr, chunk, plan)).await.result };
@@ -235,7 +236,7 @@ impl Transfer {
         plan: TransferPlan,
     ) -> BoxFuture<'_, Results<bool>> {
         Box::pin(async move {
-            let error = match source.open(&self.shared(), plan.only_directory).await {
+            let error = match source.open(&self.shared(), plan.only_directory, plan.copy_links).await {
                 Ok(Opened::Chunk(chunk)) => {
                     let ask = |addr| self.run(would_send(self.shared(), addr, chunk.clone(), plan.clone()));
                     return join_all(peers.into_iter().map(ask)).await;

@@ -13,6 +13,7 @@ pub(crate) mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
 pub mod fuzzing;
+mod link_targets;
 pub(crate) mod list;
 pub(crate) mod message;
 mod peers;

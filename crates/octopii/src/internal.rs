@@ -3,7 +3,7 @@
 pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
-pub use octopii_transfer::internal::{MIXED, OWN_COPY, ViewError, rules};
+pub use octopii_transfer::internal::{CopyLinks, MIXED, OWN_COPY, ViewError, is_unsafe_link, rules};
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
 pub use octopii_vfs::write_file_durable;
@@ -24,5 +24,4 @@ pub mod direct {
     //! Releases without a cluster, for `octopii send --release`.
 
     pub use crate::release::direct::{History, Sender, WayBack, finish_switch, serve};
-    pub use crate::release::local::source::UnsafeLinks;
 }

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
+use octopii::internal::CopyLinks;
 use octopii::release::Batch;
+use serde::{Deserialize, Serialize};
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
@@ -88,9 +90,6 @@ pub(crate) struct Send {
     /// After a failure, take the switched hosts back
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
-    /// Send the content of links that are absolute or lead out of the source, instead of the links
-    #[arg(long, requires = "release", help_heading = RELEASE)]
-    pub(crate) copy_unsafe_links: bool,
     /// Time limit of --exec-after
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m", help_heading = RELEASE)]
     pub(crate) hook_timeout: Duration,
@@ -144,6 +143,8 @@ pub(crate) struct TransferArgs {
     /// Directories: send symbolic links as links if they stay inside the directory
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) links: bool,
+    #[command(flatten)]
+    pub(crate) copied: CopyLinkArgs,
     /// Fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) strict: bool,
@@ -188,6 +189,27 @@ pub(crate) struct TransferArgs {
     pub(crate) ssh: SshArgs,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
+}
+
+/// Options that replace symbolic links by their content. The host of a `get` receives them in its task.
+#[derive(Debug, Clone, Copy, Default, Args, Serialize, Deserialize)]
+pub(crate) struct CopyLinkArgs {
+    /// Directories: transfer the files and directories that symbolic links lead to, instead of the links. `get` needs ssh for this
+    #[arg(long, short = 'L', overrides_with = "copy_links", help_heading = METADATA)]
+    copy_links: bool,
+    /// The same, only for links that are absolute or lead out of the directory
+    #[arg(long, help_heading = METADATA)]
+    copy_unsafe_links: bool,
+}
+
+impl CopyLinkArgs {
+    pub(crate) fn selected(self) -> CopyLinks {
+        match self {
+            Self { copy_links: true, .. } => CopyLinks::All,
+            Self { copy_unsafe_links: true, .. } => CopyLinks::Unsafe,
+            _ => CopyLinks::Off,
+        }
+    }
 }
 
 /// Options for the ticket that a command prints.

@@ -75,7 +75,7 @@ fn complete(mut error: clap::Error) -> clap::Error {
     let is_typo = error.get(ContextKind::SuggestedArg).is_some();
     if is_copy && error.kind() == ErrorKind::UnknownArgument && !is_typo {
         // clap would advise taking the option for a path.
-        let tip = "`octopii rsync` has the options of rsync, such as -L, -u and --rsync-path='sudo rsync'";
+        let tip = "`octopii rsync` has the options of rsync, such as -u, -b and --rsync-path='sudo rsync'";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error

@@ -9,11 +9,13 @@ use crate::context::{Context, Refuse};
 use crate::exit::Failure;
 use crate::identity::check_bind;
 use crate::output::CommandLine;
+use crate::output::advice::warn_of_foreign_links;
 use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Share) -> Result<(), Failure> {
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
+    warn_of_foreign_links(&args.dirs);
     let stop = Stop::listen()?;
     let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.

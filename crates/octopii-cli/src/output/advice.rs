@@ -1,5 +1,6 @@
 //! Warnings about typed paths. The machine that has the path gives them, which can be an ssh host.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::Path;
 
@@ -7,6 +8,7 @@ use octopii::transfer::display_path;
 
 use super::command_line::quoted;
 use super::log::ADVICE;
+use crate::foreign_links::{self, Obstacle};
 
 /// Warns in one line of the links among the `sources` of a command that keeps links. A slash at the end asks for the target.
 pub(crate) fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Path>>) {
@@ -15,6 +17,23 @@ pub(crate) fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Pa
     let first = display_path(first.as_ref());
     let others = and_more(links.count());
     tracing::warn!(target: ADVICE, "{first}{others}: a link among the arguments is followed; to keep it as a link, copy its directory");
+}
+
+/// Warns root of each link of another user that `octopii rsync` would refuse in the `typed` paths.
+pub(crate) fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<Path>>) {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let mut named = BTreeSet::new();
+    for path in typed {
+        // The command meets any other error again.
+        if let Err(Obstacle::Foreign(link)) = foreign_links::resolve(path.as_ref())
+            && named.insert(link.path.clone())
+        {
+            let path = display_path(path.as_ref());
+            tracing::warn!(target: ADVICE, "{path}: {link}, so that user can lead root anywhere: check the link, and name its target");
+        }
+    }
 }
 
 /// Warns that a single `file` gets a new directory. With scp, that path would be the name of the file.

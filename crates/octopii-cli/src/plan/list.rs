@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use octopii::internal::CopyLinks;
 use octopii::transfer::{Depth, display_path};
 use octopii::vfs::describe_content;
 
@@ -16,14 +17,19 @@ const MAX_LIST: usize = 64 << 20;
 
 /// Reads a list, and checks that `dir` contains all its paths. As in rsync, a listed directory includes its content
 /// only if `is_recursive`, and its direct content if it ends with a slash.
-pub(super) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+pub(super) fn read(
+    list: &Path,
+    dir: &Path,
+    is_recursive: bool,
+    links: CopyLinks,
+) -> Result<Vec<(PathBuf, Depth)>, Failure> {
     let failed = |why| failure(list, why);
     let bytes = read_bounded(list)?;
     let real = dir.canonicalize().map_err(|e| Failure::at(dir, e))?;
     let mut paths = Vec::new();
     for (line, number) in lines(&bytes).zip(1..) {
         let trimmed = line.trim_ascii();
-        let path = match find(line, dir, &real) {
+        let path = match find(line, dir, &real, links) {
             Ok(path) => path,
             Err(_) if matches!(trimmed, [] | [b'#' | b';', ..]) => continue,
             // The message must not quote a key.
@@ -33,7 +39,7 @@ pub(super) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(P
                 return Err(failed(format!("line {number}, {line}: {why}")));
             }
         };
-        let is_directory = std::fs::symlink_metadata(real.join(&path)).is_ok_and(|found| found.is_dir());
+        let is_directory = real.join(&path).is_dir() && !stays_link(&real, &path, links);
         paths.push((path, if is_directory { depth(trimmed, is_recursive) } else { Depth::Entry }));
     }
     Ok(paths)
@@ -90,7 +96,7 @@ fn check_is_text(list: &Path, text: &[u8]) -> Result<(), Failure> {
 
 /// Returns the path below `dir` that a line names. A name can contain spaces and quotes, so the exact line comes
 /// first. `find DIR` prints the directory before each path.
-fn find(line: &[u8], dir: &Path, real: &Path) -> Result<PathBuf, String> {
+fn find(line: &[u8], dir: &Path, real: &Path, links: CopyLinks) -> Result<PathBuf, String> {
     let trimmed = line.trim_ascii();
     let unquoted = trimmed.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(trimmed);
     let spellings = [line, line.strip_suffix(b"\r").unwrap_or(line), trimmed, unquoted];
@@ -100,7 +106,7 @@ fn find(line: &[u8], dir: &Path, real: &Path) -> Result<PathBuf, String> {
         let path = relative(typed);
         let inside = [path.strip_prefix(&dir_below).ok(), typed.strip_prefix(real).ok()];
         for path in [&*path].into_iter().chain(inside.into_iter().flatten()) {
-            match check(real, path) {
+            match check(real, path, links) {
                 Ok(()) => return Ok(path.to_owned()),
                 Err(why) => first_error = first_error.or(Some(why)),
             }
@@ -113,18 +119,25 @@ fn find(line: &[u8], dir: &Path, real: &Path) -> Result<PathBuf, String> {
 }
 
 /// Fails unless a transfer of `dir` reaches `path`.
-fn check(dir: &Path, path: &Path) -> io::Result<()> {
+fn check(dir: &Path, path: &Path, links: CopyLinks) -> io::Result<()> {
     if path.components().any(|part| part == Component::ParentDir) {
         return Err(io::Error::other("it contains `..`: send a directory further up"));
     }
     std::fs::symlink_metadata(dir.join(path))?;
     for above in path.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty()) {
-        if std::fs::symlink_metadata(dir.join(above))?.is_symlink() {
+        if stays_link(dir, above, links) {
             let link = display_path(above);
-            return Err(io::Error::other(format!("{link} is a symbolic link: list its target instead")));
+            return Err(io::Error::other(format!(
+                "{link} is a symbolic link: list its target instead, or add --copy-links"
+            )));
         }
     }
     Ok(())
+}
+
+/// Returns whether `path` is a symbolic link that a transfer of `dir` does not follow.
+fn stays_link(dir: &Path, path: &Path, links: CopyLinks) -> bool {
+    dir.join(path).read_link().is_ok_and(|target| !links.follows(target.as_os_str().as_bytes(), path))
 }
 
 /// Removes `./`, and the first slash as rsync does.

@@ -22,6 +22,7 @@ pub(crate) use self::anchor::{Entries, MAX_READ};
 use crate::args::PatternArg;
 use crate::exit::Failure;
 use crate::files::read_limited;
+use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
@@ -343,6 +344,7 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
 
 /// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
 pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
+    warn_of_foreign_links([path]);
     let mut bytes = read_limited((path != "-").then_some(path), limit).map_err(|e| e.to_string())?;
     // Some programs end lines with a carriage return alone. As one line, the patterns would leave nothing out.
     if !bytes.contains(&b'\n') && !bytes.contains(&0) {

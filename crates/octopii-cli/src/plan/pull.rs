@@ -22,11 +22,14 @@ use crate::exit::{Failure, forbid};
 use crate::files::WILDCARDS;
 use crate::identity::fetcher_id;
 use crate::output::CommandLine;
+use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
 use crate::ssh::{HostPath, Task};
 
 /// Maximum size of the further paths of one login. In JSON, they are four times as large, and must fit into a frame.
 const MAX_MORE: usize = 12_000;
+
+const SHARES_FOLLOW_NO_LINKS: &str = "a share never follows symbolic links: leave out --copy-links and --copy-unsafe-links, or fetch over ssh, as from web1:/srv";
 
 /// The source and the destination of a plan. Its route names the peers that have the source.
 #[derive(Clone)]
@@ -79,6 +82,9 @@ impl Plan<Pull> {
             )));
         }
         check_standard_input(flags, 0)?;
+        if !is_piped {
+            warn_of_foreign_links([&destination]);
+        }
         let patterns = Patterns::read(&flags.patterns.0)?;
         let list =
             flags.files_from.as_ref().map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
@@ -94,6 +100,7 @@ impl Plan<Pull> {
             let mut name = name.clone();
             let (route, path, existing) = match source {
                 Source::Peers(peers, path) => {
+                    forbid(flags.copied.selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
                     let content =
                         args.sha256.map(|digest| digest.to_string()).or(path.clone()).unwrap_or_default();
                     let id = Some(fetcher_id(&peers, &content, &destination));
@@ -111,7 +118,7 @@ impl Plan<Pull> {
                     }
                     patterns.warn_of_whole_path(&host.path, requested.unwrap_or_default().as_ref());
                     let requested = requested.map(encode_name);
-                    let task = Task::Share { archive: flags.archive };
+                    let task = Task::Share { archive: flags.archive, copied: flags.copied };
                     let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
                     (Route::Hosts(hosts), requested, Existing::Replace)
                 }
@@ -194,7 +201,7 @@ pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
     let (route, path) = match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
         Source::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
         Source::Host(host) => {
-            (Route::Hosts(over_ssh(vec![host], Task::Share { archive: false }, &args.ssh, None)), None)
+            (Route::Hosts(over_ssh(vec![host], Task::plain_share(), &args.ssh, None)), None)
         }
     };
     check_transport(&route, &args.ssh).map(|()| (route, path))

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii::Address;
-use octopii::internal::direct::UnsafeLinks;
+use octopii::internal::CopyLinks;
 use octopii::release::Batch;
 use octopii::transfer::{
     AckLevel, Exclude, TicketUse, TransferPlan, check_file_name, decode_name, display_path, encode_name,
@@ -22,7 +22,7 @@ use super::{
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
 use crate::exit::{Failure, forbid};
-use crate::output::advice::warn_of_followed_links;
+use crate::output::advice::{warn_of_followed_links, warn_of_foreign_links};
 use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, WithName};
 use crate::process::hook::Hook;
@@ -43,7 +43,6 @@ pub(crate) struct Push {
 pub(crate) struct ReleaseOptions {
     pub(crate) batch: Option<Batch>,
     pub(crate) undoes_on_failure: bool,
-    pub(crate) links: UnsafeLinks,
 }
 
 /// Something to send.
@@ -86,11 +85,9 @@ impl Plan<Push> {
         forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
         check_standard_input(&args.transfer, usize::from(ticket.is_some()) + usize::from(args.stdin))?;
         let options = send_options(&args);
-        let release = args.release.then_some(ReleaseOptions {
-            batch: args.batch,
-            undoes_on_failure: args.undo_on_failure,
-            links: if args.copy_unsafe_links { UnsafeLinks::Copy } else { UnsafeLinks::Keep },
-        });
+        let release = args
+            .release
+            .then_some(ReleaseOptions { batch: args.batch, undoes_on_failure: args.undo_on_failure });
         let is_alone = paths.len() == 1;
         let items = items(&args, paths, &options, receivers, output)?;
         let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
@@ -157,8 +154,12 @@ impl Plan<Push> {
         let is_stream = matches!(items[0].kind, ItemKind::Stream(_));
         if is_stream {
             warn_of_idle(&["exclude", "include", "exclude-from", "include-from"], "on a stream");
-        } else if self.options.archive() || self.options.links() {
-            warn_of_followed_links(items.iter().map(|item| &item.path));
+        } else {
+            warn_of_foreign_links(items.iter().map(|item| &item.path));
+            let keeps_links = self.options.archive() || self.options.links();
+            if keeps_links && self.options.copy_links() != CopyLinks::All {
+                warn_of_followed_links(items.iter().map(|item| &item.path));
+            }
         }
         let directories = items.iter().filter(|item| item.kind == ItemKind::Directory).count();
         if directories == 0 {
@@ -197,6 +198,7 @@ impl Plan<Push> {
 fn send_options(args: &Send) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
     options.set_name(args.name.clone()).set_force(args.force);
+    options.set_copy_links(args.transfer.copied.selected());
     options.set_quorum(args.quorum.map(usize::from));
     options.set_source_id(args.source_id.clone());
     // Without an identity file, the command has a new node id each time.
@@ -307,7 +309,7 @@ fn items(
             return Err(Failure::usage(message));
         };
         let mut exclude = options.exclude().clone();
-        exclude.select(list::read(list, path, args.transfer.recursive)?);
+        exclude.select(list::read(list, path, args.transfer.recursive, options.copy_links())?);
         if options.delete() {
             exclude.protected().map_err(Failure::failed)?;
         }

@@ -5,6 +5,7 @@ use std::path::Path;
 use octopii::Address;
 use octopii::transfer::{TransferPlan, display_path};
 
+use crate::output::advice::warn_of_foreign_links;
 use crate::output::command_line::was_typed;
 use crate::output::log::ADVICE;
 use crate::ssh::HostPath;
@@ -23,8 +24,9 @@ pub(crate) fn warn_of_single_file(options: &TransferPlan) {
     }
 }
 
-/// Warns if the directory of `recv` seems to be meant as a source.
+/// Warns if the directory of `recv` seems to be meant as a source, or lies behind the link of another user.
 pub(crate) fn warn_of_recv(dir: &Path) {
+    warn_of_foreign_links([dir]);
     if looks_remote(dir) && !dir.exists() {
         let dir = display_path(dir);
         tracing::warn!(target: ADVICE, "{dir} becomes a local directory: `octopii get` fetches from a host, and --bind sets an address");

@@ -1,25 +1,22 @@
 //! The symbolic links in the paths that an operator types. All functions block.
 //!
-//! A user who can write to a directory on the way could lead root anywhere. Root therefore follows the link of another user
-//! only to what that user owns. Each function checks what it has opened, so a link that appears meanwhile does not help.
+//! Root follows no [link of another user](foreign_links) that could lead it anywhere. Each function checks what it has opened,
+//! so a link that appears meanwhile does not help.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-use octopii::transfer::display_path;
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsDir};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::options::Options;
-
-/// Maximum number of symbolic links in one lookup, as in Linux.
-pub(super) const MAX_LINKS: usize = 40;
+use crate::foreign_links::{self, Obstacle, status_without_links};
+pub(super) use crate::foreign_links::{MAX_LINKS, replaced};
 
 #[cfg(target_os = "linux")]
 const LOOKUP: OFlags = OFlags::PATH;
@@ -35,49 +32,12 @@ pub(super) fn resolve(options: &Options, typed: &Path) -> io::Result<Option<Path
     if !is_careful(options) {
         return Ok(None);
     }
-    walk(PathBuf::new(), &std::path::absolute(typed)?, &mut 0)
-}
-
-/// Returns `None` in `/proc`, whose links only the kernel can follow. `/dev/stdout` leads there.
-fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> io::Result<Option<PathBuf>> {
-    for part in rest.components() {
-        match part {
-            Component::ParentDir => drop(real.pop()),
-            Component::CurDir => {}
-            _ => real.push(part),
+    foreign_links::resolve(typed).map_err(|obstacle| match obstacle {
+        Obstacle::Foreign(link) => {
+            io::Error::other(format!("{link}: name the target, or add --insecure-links"))
         }
-        if real == Path::new("/proc") {
-            return Ok(None);
-        }
-        // The caller meets any error again.
-        let Some(link) = real.symlink_metadata().ok().filter(|found| found.is_symlink()) else { continue };
-        *links += 1;
-        if *links > MAX_LINKS {
-            return Err(Errno::LOOP.into());
-        }
-        let target = walk(real.with_file_name(""), &real.read_link()?, links)?;
-        let owner = target.as_ref().and_then(|target| owner_of(target));
-        // In a user namespace, `/dev/stdin` belongs to nobody.
-        let is_of_system = link.uid() == 0 || real.parent() == Some(Path::new("/dev"));
-        if !is_of_system && owner != Some(link.uid()) {
-            return Err(refusal(&real, link.uid()));
-        }
-        let again = real.symlink_metadata()?;
-        if (again.ino(), again.ctime_nsec()) != (link.ino(), link.ctime_nsec()) {
-            return Err(replaced());
-        }
-        let Some(target) = target else { return Ok(None) };
-        real = target;
-    }
-    Ok(Some(real))
-}
-
-fn owner_of(real: &Path) -> Option<u32> {
-    Some(status_without_links(real).ok()?.owner?.0)
-}
-
-fn status_without_links(real: &Path) -> io::Result<octopii_vfs::Status> {
-    RealVfs.open_dir("/".as_ref())?.status(&PathBuf::from_iter(real.components().skip(1)))
+        Obstacle::Io(error) => error,
+    })
 }
 
 /// The latest directories that have passed the check. A long list names each one many times.
@@ -122,15 +82,4 @@ pub(super) fn open_file(options: &Options, typed: &Path, flags: OFlags) -> io::R
         dir = rustix::fs::openat(dir, name, lookup, Mode::empty())?;
     }
     Ok(rustix::fs::openat(dir, real.file_name().ok_or(Errno::ISDIR)?, flags | OFlags::NOFOLLOW, mode)?.into())
-}
-
-fn refusal(link: &Path, user: u32) -> io::Error {
-    let link = display_path(link);
-    io::Error::other(format!(
-        "the link {link} belongs to user {user}, but its target does not: name the target, or add --insecure-links"
-    ))
-}
-
-pub(super) fn replaced() -> io::Error {
-    io::Error::other("its path has changed meanwhile: repeat the command")
 }

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 
 use self::removal::Removal;
 pub(super) use self::removal::is_same_file;
-pub(super) use self::tree::is_unsafe;
 use self::tree::{Found, Tree};
 use super::change::Report;
 use super::error::Error;

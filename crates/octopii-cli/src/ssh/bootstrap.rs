@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
-use super::message::{MARKER, PROTOCOL, RSYNC_PROTOCOL, Task};
+use super::message::{MARKER, Task};
 use crate::args::Transport;
 use crate::files::Measured;
 
@@ -82,7 +82,7 @@ pub(crate) enum Launch {
 
 /// Returns the command for the login shell.
 pub(super) fn command(launch: &Launch, task: Task, transport: Transport) -> String {
-    let protocol = if matches!(task, Task::Rsync | Task::Release) { RSYNC_PROTOCOL } else { PROTOCOL };
+    let protocol = task.protocol();
     match launch {
         Launch::Script => format!("exec {}", script(transport, protocol)),
         Launch::Behind(words) => {
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn every_login_shell_passes_the_script_unchanged() {
-        let command = script(Transport::Ssh, PROTOCOL);
+        let command = script(Transport::Ssh, Task::plain_share().protocol());
         let script = command.strip_prefix("/bin/sh -c '").unwrap().strip_suffix('\'').unwrap();
         assert!(!script.contains(['\'', '!', '\\', '\n']), "{script}");
         // A shell that echoes its command must not seem to be the script.

@@ -142,7 +142,7 @@ impl Logins {
         // Version 0.1.1 would create a directory at the full path of a file. It is first asked to share such a path, which
         // fails if the path is absent.
         if request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name)) {
-            let sharing = Request { task: Task::Share { archive: false }, ..request.clone() };
+            let sharing = Request { task: Task::plain_share(), ..request.clone() };
             let login = self.request(host, sharing).await.map_err(|failure| match failure.to_string() {
                 text if is_missing_path(&text) => Failure::failed(format!("{text}; {NO_FULL_PATH}")),
                 _ => failure,

@@ -8,12 +8,16 @@ use octopii::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::throttle::Sending;
+use crate::args::CopyLinkArgs;
 
 /// Version of everything that both sides must agree on. A host with another one gets an upload.
 pub(super) const PROTOCOL: u32 = 1;
 
 /// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
 pub(super) const RSYNC_PROTOCOL: u32 = 2;
+
+/// The same for a [`Task::Share`] that follows links. An earlier version would ignore that, and omit their content.
+pub(super) const LINKS_PROTOCOL: u32 = 3;
 
 /// Default time without data after which the remote side ends. The command sends a ping every second.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
@@ -79,12 +83,32 @@ impl Request {
 pub(crate) enum Task {
     /// Stores files and directories in the path.
     Receive { delete: bool, force: bool, archive: bool, dry_run: bool },
-    /// Lets the command read the path.
-    Share { archive: bool },
+    /// Lets the command read the path, and what the `copied` links in it lead to.
+    Share {
+        archive: bool,
+        #[serde(default)]
+        copied: CopyLinkArgs,
+    },
     /// Is one end of `octopii rsync`.
     Rsync,
     /// Stores versions in the path, and switches between them. The job is the command after a switch.
     Release,
+}
+
+impl Task {
+    /// Lets the command read the path without owners, and follows no links in it.
+    pub(crate) fn plain_share() -> Self {
+        Self::Share { archive: false, copied: CopyLinkArgs::default() }
+    }
+
+    /// Returns the protocol that a host needs for this task.
+    pub(super) fn protocol(self) -> u32 {
+        match self {
+            Self::Share { copied, .. } if copied.selected().is_on() => LINKS_PROTOCOL,
+            Self::Share { .. } | Self::Receive { .. } => PROTOCOL,
+            Self::Rsync | Self::Release => RSYNC_PROTOCOL,
+        }
+    }
 }
 
 /// Answer to a [`Request`].

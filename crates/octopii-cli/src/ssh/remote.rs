@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii::identity::Identity;
-use octopii::internal::BulkRoute;
 use octopii::internal::direct;
 use octopii::internal::pipe::Pipe;
+use octopii::internal::{BulkRoute, CopyLinks};
 use octopii::network::Tunnels;
 use octopii::transfer::{
     Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
@@ -28,7 +28,9 @@ use tokio::time::Instant;
 use super::address::names_file;
 use super::bootstrap::open_own_binary;
 use super::channel::{Channel, enlarge, pad, queue, unexpected};
-use super::message::{MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, SILENCE, Started, Task};
+use super::message::{
+    LINKS_PROTOCOL, MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, SILENCE, Started, Task,
+};
 use super::node::{self, NOT_REQUESTED, Network};
 use super::throttle::Sending;
 use crate::args::Remote;
@@ -58,9 +60,9 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
             std::fs::remove_file(&file).and_then(|()| file.parent().map_or(Ok(()), std::fs::remove_dir));
         removed.unwrap_or_else(|e| tracing::warn!("cannot remove {}: {e}", display_path(&file)));
     }
-    if protocol != PROTOCOL && protocol != RSYNC_PROTOCOL {
+    if ![PROTOCOL, RSYNC_PROTOCOL, LINKS_PROTOCOL].contains(&protocol) {
         return Err(Failure::failed(format!(
-            "this Octopii has only protocol {PROTOCOL} and {RSYNC_PROTOCOL} for ssh"
+            "this Octopii has only protocol {PROTOCOL}, {RSYNC_PROTOCOL} and {LINKS_PROTOCOL} for ssh"
         )));
     }
     if is_probe {
@@ -152,10 +154,7 @@ async fn start(
         Task::Receive { .. } | Task::Rsync | Task::Release => Default::default(),
         Task::Share { .. } => shares([&typed].into_iter().chain(&more))?,
     };
-    if matches!(task, Task::Share { archive: true }) {
-        let sources = [&typed].into_iter().chain(&more).take(shared.len());
-        advice::warn_of_followed_links(sources.filter_map(|typed| expand(typed).ok()));
-    }
+    warn_of_links(task, [&typed].into_iter().chain(&more).take(shared.len().max(1)));
     let real: Arc<[_]> =
         shares.values().filter_map(|path| Some((path.canonicalize().ok()?, false))).collect();
     // Listens only where sshd has accepted the login.
@@ -195,9 +194,9 @@ async fn start(
             let trees = ClientTrees { client, force, dry_run, inbox, missing, _stand_in: stand_in };
             Ok(builder.any_order(true).receive(INBOX, files).receive_trees(INBOX, trees))
         }
-        Task::Share { archive } => Ok(shares.iter().fold(builder, |builder, (name, path)| {
+        Task::Share { archive, copied } => Ok(shares.iter().fold(builder, |builder, (name, path)| {
             let share = SharedPath::new(path).name(name).permits(move |peer| peer.node_id == client);
-            let share = share.among(Arc::clone(&real));
+            let share = share.among(Arc::clone(&real)).copy_links(copied.selected());
             builder.share_path(if archive { share.archive() } else { share })
         })),
     };
@@ -218,6 +217,19 @@ async fn start(
     let shared = shared.pop().unwrap_or_default();
     let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared, more };
     Ok((node, started))
+}
+
+/// Warns of surprising symbolic links in the `typed` paths of a task.
+fn warn_of_links<'a>(task: Task, typed: impl Iterator<Item = &'a OsString>) {
+    // `octopii rsync` has its paths in the job, and refuses the links of other users.
+    if matches!(task, Task::Rsync) {
+        return;
+    }
+    let paths: Vec<_> = typed.filter_map(|typed| expand(typed).ok()).collect();
+    advice::warn_of_foreign_links(&paths);
+    if matches!(task, Task::Share { archive: true, copied } if copied.selected() != CopyLinks::All) {
+        advice::warn_of_followed_links(paths.iter());
+    }
 }
 
 /// The place for received files. It is prepared once, even if the node needs a second start.
@@ -520,7 +532,7 @@ mod tests {
     fn only_the_command_can_read_and_nobody_can_write() {
         let scene = Scene::new();
         scene.runtime.block_on(Box::pin(async {
-            let remote = scene.remote(Task::Share { archive: false }).await;
+            let remote = scene.remote(Task::plain_share()).await;
             let addr = remote.local_addr();
             let other = scene.node(&scene.authority, OTHER_HOST).await;
             other.fetch(addr, "there", scene.path("copy")).await.unwrap_err();

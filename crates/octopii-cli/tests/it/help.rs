@@ -46,7 +46,7 @@ fn commands_for_files_come_first_however_the_help_is_requested() {
 
 #[test]
 fn unknown_option_of_a_copy_leads_to_rsync() {
-    let error = stderr(&Home::new().run(&["send", "-L", ".", "web1:"]));
+    let error = stderr(&Home::new().run(&["send", "-u", ".", "web1:"]));
     assert!(error.contains("`octopii rsync` has the options") && !error.contains("as a value"), "{error}");
     let typo = stderr(&Home::new().run(&["send", "--delte", ".", "web1:"]));
     assert!(typo.contains("'--delete'") && !typo.contains("rsync"), "{typo}");

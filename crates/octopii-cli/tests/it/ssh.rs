@@ -2,6 +2,7 @@
 
 mod as_typed;
 mod backups;
+mod copied_links;
 mod data_port;
 mod overlap;
 mod resuming;

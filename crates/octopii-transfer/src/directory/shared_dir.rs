@@ -11,6 +11,7 @@ use octopii_vfs::{Attributes, EntryKind, FileHandle, OpenMode, Vfs};
 use super::hash::hash_file;
 use super::path::check_entry_name;
 use super::sender::source_dir::SourceDir;
+use crate::plan::copy_links::CopyLinks;
 use crate::sender::source::DirFile;
 use crate::{Digest, SourceError};
 
@@ -25,6 +26,13 @@ impl SharedDir {
     /// Opens the directory at `path`. Follows a link to the directory itself.
     pub fn open(vfs: &Arc<dyn Vfs>, path: impl Into<PathBuf>) -> Result<Self, SourceError> {
         SourceDir::open(vfs, path.into()).map(Self)
+    }
+
+    /// Returns the directory at `path` as a transfer sees it that copies these `links`. They can lead anywhere.
+    #[doc(hidden)]
+    pub fn as_sent(&self, path: &Path, links: CopyLinks) -> Result<Self, SourceError> {
+        check(path).map_err(|_| SourceError::NotFound(path.to_owned()))?;
+        self.0.open_beneath(path)?.copying(links).map(Self)
     }
 
     /// Returns the metadata of a file, a directory or a link. The empty path is this directory.

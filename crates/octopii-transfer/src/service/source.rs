@@ -9,6 +9,7 @@ use octopii_vfs::{DirHandle, FileKind, Vfs};
 use tokio::io::AsyncRead;
 
 use crate::directory::sender::source_dir::SourceDir;
+use crate::plan::copy_links::CopyLinks;
 use crate::sender::block_source::{ByteStream, SendSource};
 use crate::shared::Shared;
 use crate::{ChunkSource, SharedDir, TransferError};
@@ -40,7 +41,8 @@ impl Source {
         Self(Content::Stream(Box::pin(reader)))
     }
 
-    /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of `dir`.
+    /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of `dir`, unless the plan
+    /// copies links.
     ///
     /// For serving a fetch: a file is offered even in a dry run, and the caller of the fetch refuses it.
     #[doc(hidden)]
@@ -64,17 +66,22 @@ impl Source {
         }
     }
 
-    pub(super) async fn open(self, shared: &Shared, only_directory: bool) -> Result<Opened, TransferError> {
+    pub(super) async fn open(
+        self,
+        shared: &Shared,
+        only_directory: bool,
+        links: CopyLinks,
+    ) -> Result<Opened, TransferError> {
         let vfs = Arc::clone(&shared.vfs);
         let executor = shared.executor.clone();
         let look: Box<dyn FnOnce() -> Result<Opened, TransferError> + Send> = match self.0 {
             Content::Path(path) => Box::new(move || match only_directory || is_directory(&*vfs, &path) {
-                true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?)),
+                true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?.copying(links)?)),
                 false => Ok(Opened::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
             }),
             Content::Shared(dir, path) => Box::new(move || match dir.file(&path)? {
                 Some(file) => Ok(Opened::Chunk(SendSource::DirFile(file))),
-                None => Ok(Opened::Directory(dir.0.open_beneath(&path)?)),
+                None => Ok(Opened::Directory(dir.0.open_beneath(&path)?.copying(links)?)),
             }),
             _ if only_directory => {
                 return Err(TransferError::InvalidOptions("an option is only for directories"));

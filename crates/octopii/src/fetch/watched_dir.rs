@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use octopii_transfer::Exclude;
+use octopii_transfer::internal::CopyLinks;
 use octopii_transport::{Backoff, Executor};
 use octopii_vfs::{ChangedDirs, DirWatcher};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
+
+use super::link_targets::LinkTargets;
 
 /// A transfer starts when nothing has changed for this time.
 const QUIET: Duration = Duration::from_millis(200);
@@ -67,6 +70,7 @@ pub(crate) struct WatchedDir {
     /// Path without symbolic links.
     pub(crate) path: PathBuf,
     exclude: Exclude,
+    links: CopyLinks,
     executor: Executor,
     /// All changes before this time were passed on.
     read_until: watch::Sender<Option<Instant>>,
@@ -75,8 +79,8 @@ pub(crate) struct WatchedDir {
 }
 
 impl WatchedDir {
-    pub(crate) fn new(path: PathBuf, exclude: Exclude, executor: Executor) -> Self {
-        Self { path, exclude, executor, read_until: watch::Sender::default(), asked: Notify::new() }
+    pub(crate) fn new(path: PathBuf, exclude: Exclude, links: CopyLinks, executor: Executor) -> Self {
+        Self { path, exclude, links, executor, read_until: watch::Sender::default(), asked: Notify::new() }
     }
 
     /// Waits until all changes so far were passed on. While the directory cannot be watched, they are unknown.
@@ -128,6 +132,7 @@ impl WatchedDir {
             Ok::<_, io::Error>((id, DirWatcher::new(&path, ignored)?))
         };
         let (id, mut watcher) = self.executor.blocking(open).await?;
+        let mut targets = self.scan_links().await?;
         let mut checked = Instant::now();
         *failures = 0;
         unsent.iter().for_each(|unsent| unsent.as_ref().add(missed));
@@ -140,6 +145,13 @@ impl WatchedDir {
                     return Ok(());
                 }
                 checked = Instant::now();
+            }
+            if let Some(earlier) = targets.as_mut().filter(|targets| targets.is_due())
+                && let Some(latest) = self.scan_links().await?
+            {
+                let changed = latest.changes_since(earlier);
+                unsent.iter().for_each(|unsent| unsent.as_ref().add(&changed));
+                *earlier = latest;
             }
             let now = Some(Instant::now());
             if !watcher.has_events()? {
@@ -158,6 +170,17 @@ impl WatchedDir {
             unsent.iter().for_each(|unsent| unsent.as_ref().add(&changed));
             self.read_until.send_replace(now);
         }
+    }
+
+    /// Returns what lies behind the followed links, or `None` if the transfers follow none.
+    async fn scan_links(&self) -> io::Result<Option<LinkTargets>> {
+        if !self.links.is_on() {
+            return Ok(None);
+        }
+        let path = self.path.clone();
+        let exclude = self.exclude.clone();
+        let links = self.links;
+        self.executor.blocking(move || LinkTargets::scan(&path, &exclude, links)).await.map(Some)
     }
 }
 
@@ -179,6 +202,7 @@ mod tests {
         let dir = WatchedDir::new(
             home.path().to_owned(),
             Exclude::default(),
+            CopyLinks::Off,
             Executor::new(tokio::runtime::Handle::current()),
         );
         let changing = async {

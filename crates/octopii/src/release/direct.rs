@@ -25,7 +25,7 @@ use crate::release::local::manifest::{Depth, summarize};
 use crate::release::local::removal::whole_size;
 use crate::release::local::repository::installed;
 use crate::release::local::site::{Retention, Site};
-use crate::release::local::source::{Selection, UnsafeLinks};
+use crate::release::local::source::Selection;
 
 /// [`Content`] → [`Found`].
 const LOOK: &str = "release.look";
@@ -220,23 +220,14 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Reads the source. Of `plan`, the patterns, compression, rate limit, retries and progress count.
+    /// Reads the source. Of `plan`, the patterns, copied links, compression, rate limit, retries and progress count.
     pub async fn new(node: &OctopiiNode, source: &Path, plan: TransferPlan) -> Result<Self, Status> {
-        Self::with_links(node, source, plan, UnsafeLinks::Keep).await
-    }
-
-    /// Like [`new`](Self::new), with a rule for the links that leave the source.
-    pub async fn with_links(
-        node: &OctopiiNode,
-        source: &Path,
-        plan: TransferPlan,
-        links: UnsafeLinks,
-    ) -> Result<Self, Status> {
         let transfers = &node.parts.transfers;
         let source = source.to_owned();
         let exclude = plan.exclude().clone();
+        let links = plan.copy_links();
         let (selection, content, survey) = transfers
-            .blocking(&transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude, links))
+            .blocking(&transfers.vfs, move |vfs| Selection::read(vfs, &source, exclude, links))
             .await?;
         Ok(Self {
             node: node.clone(),

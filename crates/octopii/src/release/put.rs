@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, Origin};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::TransferPlan;
+use octopii_transfer::internal::CopyLinks;
 use octopii_transport::Backoff;
 use serde::Serialize;
 
@@ -20,7 +21,7 @@ use crate::certificates::now;
 use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::label;
 use crate::release::exchange::upload::Upload;
-use crate::release::local::source::{Selection, Survey, UnsafeLinks};
+use crate::release::local::source::{Selection, Survey};
 use crate::release::protocol::{Demand, Shortage, View, Work};
 use crate::release::replicator::shortened;
 
@@ -41,7 +42,7 @@ pub struct Put {
     source: PathBuf,
     intent: Intent,
     origin: Origin,
-    links: UnsafeLinks,
+    links: CopyLinks,
     plan: TransferPlan,
 }
 
@@ -81,7 +82,7 @@ impl Releases {
             source: source.into(),
             intent: Intent::default(),
             origin: Origin::default(),
-            links: UnsafeLinks::Keep,
+            links: CopyLinks::Off,
             plan,
         }
     }
@@ -129,7 +130,7 @@ impl Put {
     /// Publishes the content of the symbolic links that are absolute or lead out of the source, instead of the links. The call
     /// fails if one leads nowhere.
     pub fn copy_unsafe_links(mut self) -> Self {
-        self.links = UnsafeLinks::Copy;
+        self.links = CopyLinks::Unsafe;
         self
     }
 
@@ -152,7 +153,7 @@ impl Put {
         let exclude = plan.exclude().clone();
         let (selection, content, survey) = releases
             .transfers
-            .blocking(&releases.transfers.vfs, move |vfs| Selection::read(&**vfs, &source, exclude, links))
+            .blocking(&releases.transfers.vfs, move |vfs| Selection::read(vfs, &source, exclude, links))
             .await?;
         let Content { files, bytes, .. } = content;
         let mut warnings = survey.warnings();

@@ -106,7 +106,7 @@ async fn run(
         Err(error) => return unwatched(error),
     };
     plan.set_name(name).set_only_directory(true).set_typed_path(Some(path.clone())).set_device(Some(device));
-    let dir = WatchedDir::new(real_path, plan.exclude().clone(), executor);
+    let dir = WatchedDir::new(real_path, plan.exclude().clone(), plan.copy_links(), executor);
     let unsent: Vec<Arc<Unsent>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
         // Changes during the first transfer are sent after it.

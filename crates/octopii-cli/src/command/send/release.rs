@@ -51,7 +51,7 @@ pub(super) async fn send(
     plan.on_progress(Arc::new(bars.callback()));
     // The end of a wait removes its bars for good.
     let none = TransferBars::new(output, &[]);
-    let reading = Sender::with_links(&node, &item.path, plan, options.links);
+    let reading = Sender::new(&node, &item.path, plan);
     let sender = delivery.wait(NOT_SWITCHED, &none, pin!(reading)).await??;
     for warning in sender.warnings() {
         tracing::warn!(target: ADVICE, "{warning}");

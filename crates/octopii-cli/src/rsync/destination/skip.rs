@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use octopii::internal::is_unsafe_link;
 use octopii::transfer::display_path;
 
 use super::entry::Entry;
@@ -10,7 +11,6 @@ use super::metadata::MetadataRules;
 use crate::rsync::change::NOT_COPIED;
 use crate::rsync::flags::Class;
 use crate::rsync::options::Options;
-use crate::rsync::source::is_unsafe;
 
 /// Why an entry is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,9 @@ pub(super) fn should_skip(rules: &MetadataRules, entry: &Entry<'_>) -> Option<Sk
         return Some(Skip::NotCopied);
     }
     match entry.class {
-        Class::Link if options.safe_links && is_unsafe(entry.target, entry.path) => Some(Skip::UnsafeLink),
+        Class::Link if options.safe_links && is_unsafe_link(entry.target, entry.path) => {
+            Some(Skip::UnsafeLink)
+        }
         Class::File if options.max_size.is_some_and(|max| entry.len > max) => Some(Skip::TooLarge),
         Class::File if options.min_size.is_some_and(|min| entry.len < min) => Some(Skip::TooSmall),
         Class::File if options.update && is_newer_at_destination(rules, entry) => {

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::ViewError;
+use octopii::internal::{ViewError, is_unsafe_link};
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, FileHandle, Names, OpenMode, RealVfs, Status, Timestamp, Vfs,
 };
@@ -260,7 +260,7 @@ impl Tree {
         let follows = status.attributes.kind == EntryKind::Link
             && (copy_links
                 || copy_dirlinks && found.real(path).is_dir()
-                || copy_unsafe_links && is_unsafe(found.dir.read_link(&found.below)?.as_bytes(), path));
+                || copy_unsafe_links && is_unsafe_link(found.dir.read_link(&found.below)?.as_bytes(), path));
         if !follows {
             return Ok(found);
         }
@@ -340,15 +340,6 @@ impl Tree {
         let is_hidden = |name: OsString| self.choose(&path.join(name)).is_err_and(|e| is_left_out(&e));
         self.list(path).ok()?.all(is_hidden).then(|| path.into())
     }
-}
-
-/// Returns whether the target of the link at `path` can lead out of the transfer, as `--copy-unsafe-links` defines it.
-pub(in crate::rsync) fn is_unsafe(target: &[u8], path: &Path) -> bool {
-    let names = || target.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
-    let climbs = names().take_while(|name| *name == b"..").count();
-    matches!(target, [] | [b'/', ..])
-        || climbs >= path.iter().count()
-        || names().skip(climbs).any(|name| name == b"..")
 }
 
 /// Returns the parent and the name. Both are empty for the root.

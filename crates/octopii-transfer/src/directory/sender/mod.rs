@@ -1,5 +1,6 @@
 //! Sending a directory to one peer, with retries.
 
+pub(crate) mod followed_links;
 pub(crate) mod group;
 pub(crate) mod large_progress;
 mod lookup;

@@ -291,8 +291,9 @@ impl TreeSender {
         if self.plan.delete {
             return;
         }
-        // The receiver cannot find itself in a view of several directories.
-        let has_no_place = walk.is_view && self.source.path.as_os_str().is_empty();
+        // The receiver cannot find itself in a view of several directories, or behind a link.
+        let has_no_place =
+            walk.is_view && self.source.path.as_os_str().is_empty() || self.plan.copy_links.is_on();
         if (walk.is_paused() || has_no_place) && !self.is_receiver_current(OVERLAP_WAIT).await {
             walk.own_copy = OwnCopy::Marked(UNKNOWN);
         }

@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use octopii_vfs::{Attributes, DirHandle, RealVfs, Vfs};
 
+use super::followed_links::FollowedLinks;
 use super::source_id::typed_path;
 use super::walk::{Walk, nanoseconds};
+use crate::plan::copy_links::CopyLinks;
 use crate::sender::changing::OnChange;
 use crate::sender::source::DirFile;
 use crate::{SourceError, TransferPlan};
@@ -32,7 +34,7 @@ impl SourceDir {
     /// Opens the directory at `path`. Blocks.
     pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: PathBuf) -> Result<Self, SourceError> {
         let unreadable = |error| unreadable(path.clone(), error);
-        // Follows a link to the directory itself. Links inside it are never followed.
+        // Follows a link to the directory itself. Only `copying` follows links inside it.
         let target = vfs.canonicalize(&path).map_err(unreadable)?;
         let root = vfs.open_dir(&target).map_err(unreadable)?;
         let name = path.file_name().or(target.file_name()).map(OsStr::to_owned);
@@ -60,6 +62,15 @@ impl SourceDir {
         }
         let name = path.file_name().map(OsStr::to_owned);
         Ok(Self { root, name, path: full, typed: self.typed.join(path), ..self.clone() })
+    }
+
+    /// Returns this directory with the content of these `links` in their place. A view follows its own links. Blocks.
+    pub(crate) fn copying(self, links: CopyLinks) -> Result<Self, SourceError> {
+        if self.is_view {
+            return Ok(self);
+        }
+        let root = FollowedLinks::for_transfer(&self.vfs, Arc::clone(&self.root), &self.path, links);
+        Ok(Self { root: root.map_err(|error| unreadable(self.path.clone(), error))?, ..self })
     }
 
     /// Returns the file at `path` below this directory.

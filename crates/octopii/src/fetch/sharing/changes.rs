@@ -47,7 +47,7 @@ pub(super) async fn watch(
     let watched = Arc::new(Watched { vfs, share, below, requested: request.path });
     let opening = Arc::clone(&watched);
     let (path, id) = executor.blocking(move || opening.locate()).await?;
-    let dir = Arc::new(WatchedDir::new(path, exclude, executor.clone()));
+    let dir = Arc::new(WatchedDir::new(path, exclude, watched.share.copy_links, executor.clone()));
     let unsent = Arc::<Unsent>::default();
     let source = Arc::clone(&dir);
     let collected = [Arc::clone(&unsent)];
@@ -121,7 +121,9 @@ impl Watched {
         if now != id {
             return Err(Status::new(Code::Unavailable, format!("{:?} was replaced", self.requested)));
         }
-        let exists = |path: &&Path| dir.attributes(&self.below.join(path)).is_ok();
+        let dir = dir.as_sent(&self.below, self.share.copy_links);
+        let dir = dir.map_err(|e| source_status(&e, &self.requested))?;
+        let exists = |path: &&Path| dir.attributes(path).is_ok();
         let mut visible = ChangedDirs::default();
         for (path, has_all_below) in changed.iter() {
             match path.ancestors().find(exists).unwrap_or(Path::new("")) {

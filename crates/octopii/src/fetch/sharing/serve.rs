@@ -11,6 +11,7 @@ use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::TransferPlan;
+use octopii_transfer::internal::CopyLinks;
 use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError, encode_name,
 };
@@ -190,6 +191,7 @@ impl ShareServer {
         let request = pull.fetch.clone();
         let options = &pull.options;
         let mut all_sources = Arc::default();
+        let mut copy_links = CopyLinks::Forbidden;
         let (opened, digest) = match &request.content {
             Requested::Path(path) => {
                 let (share, below) = self.shares.find(&context.peer, path)?;
@@ -203,6 +205,7 @@ impl ShareServer {
                 }
                 let vfs = Arc::clone(&self.vfs);
                 all_sources = Arc::clone(&share.all_sources);
+                copy_links = share.copy_links;
                 let opened = self.transfer.executor().blocking(move || share.open(&vfs, below)).await;
                 (opened.map_err(|e| source_status(&e, path))?, None)
             }
@@ -233,7 +236,9 @@ impl ShareServer {
         let listed = opened.clone();
         let requested = request.content.to_string();
         let checking = self.transfer.executor().blocking(move || {
-            pull.to_plan().and_then(|plan| listed.check_selected(plan.exclude(), &requested).map(|()| plan))
+            let mut plan = pull.to_plan()?;
+            plan.set_copy_links(copy_links);
+            listed.check_selected(&plan, &requested).map(|()| plan)
         });
         let mut plan = checking.await?;
         plan.set_node_id(Some(context.peer.node_id))
@@ -429,9 +434,11 @@ fn shared_file(name: String, found: &Attributes) -> SharedFile {
 fn transfer_status(error: TransferError, requested: &Requested) -> Status {
     match (error, requested) {
         (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),
-        (TransferError::SourceChanged(_), Requested::Path(_)) => Status::new(
+        (TransferError::SourceChanged(_), Requested::Path(path)) => Status::new(
             Code::Aborted,
-            "the file changed while it was being sent: fetch it again, or take it as it is read with `--allow-changing`",
+            format!(
+                "{path:?} changed while it was being sent: fetch it again, or take it as it is read with `--allow-changing`"
+            ),
         ),
         (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {
             Status::new(Code::Aborted, "the file changed while it was being sent: fetch it again")

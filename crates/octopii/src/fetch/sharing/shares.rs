@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::{Digest, Exclude, SharedDir, SourceError, decode_name, encode_name};
+use octopii_transfer::internal::{BrokenLink, CopyLinks};
+use octopii_transfer::{Digest, SharedDir, SourceError, TransferPlan, decode_name, encode_name};
 use octopii_transport::PeerIdentity;
 use octopii_vfs::{EntryKind, FileKind, Vfs};
 
@@ -27,6 +28,7 @@ pub struct SharedPath {
     name: Option<String>,
     permits: Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>,
     allows_archive: bool,
+    copy_links: CopyLinks,
     all_sources: Arc<[(PathBuf, bool)]>,
 }
 
@@ -35,7 +37,14 @@ impl SharedPath {
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         let all_sources = Arc::default();
-        Self { path, name: None, permits: Arc::new(|_| true), allows_archive: false, all_sources }
+        Self {
+            path,
+            name: None,
+            permits: Arc::new(|_| true),
+            allows_archive: false,
+            copy_links: CopyLinks::Forbidden,
+            all_sources,
+        }
     }
 
     /// Name under which peers fetch and list the path. It cannot contain a slash. Default: the last component
@@ -63,6 +72,13 @@ impl SharedPath {
     pub fn among(self, all_sources: Arc<[(PathBuf, bool)]>) -> Self {
         Self { all_sources, ..self }
     }
+
+    /// Lets each fetch of a directory follow these links, wherever they lead. Only for a caller that may read everything
+    /// that this process can, as after a login.
+    #[doc(hidden)]
+    pub fn copy_links(self, copy_links: CopyLinks) -> Self {
+        Self { copy_links, ..self }
+    }
 }
 
 impl fmt::Debug for SharedPath {
@@ -77,6 +93,7 @@ pub(super) struct Share {
     pub(super) name: String,
     pub(super) path: PathBuf,
     pub(super) allows_archive: bool,
+    pub(super) copy_links: CopyLinks,
     pub(super) all_sources: Arc<[(PathBuf, bool)]>,
 }
 
@@ -91,12 +108,24 @@ pub(crate) enum Opened {
 
 impl Opened {
     /// Fails if a selected path does not exist in the `requested` directory. Blocks.
-    pub(super) fn check_selected(&self, exclude: &Exclude, requested: &str) -> Result<(), Status> {
+    pub(super) fn check_selected(&self, plan: &TransferPlan, requested: &str) -> Result<(), Status> {
         let Self::Directory(dir, below) = self else { return Ok(()) };
-        exclude.selected().into_iter().flatten().try_for_each(|(path, _)| {
-            let shown = || Path::new(requested).join(path).to_string_lossy().into_owned();
-            dir.attributes(&below.join(path)).map(drop).map_err(|e| io_status(&e, &shown()))
-        })
+        let Some(selected) = plan.exclude().selected() else { return Ok(()) };
+        let is_directory = dir.attributes(below).is_ok_and(|found| found.kind == EntryKind::Directory);
+        let sent = if is_directory { Some(dir.as_sent(below, plan.copy_links())) } else { None };
+        let sent = sent.transpose().map_err(|e| source_status(&e, requested))?;
+
+        for (path, _) in selected {
+            let found =
+                sent.as_ref().map_or_else(|| dir.attributes(&below.join(path)), |sent| sent.attributes(path));
+            // The transfer reports a link without content, and sends the rest.
+            if let Err(error) = found
+                && BrokenLink::of(&error).is_none()
+            {
+                return Err(io_status(&error, &Path::new(requested).join(path).to_string_lossy()));
+            }
+        }
+        Ok(())
     }
 
     /// Returns size and SHA-256 of the content, or `None` if it is not a regular file. Fails if `is_needed`
@@ -152,8 +181,13 @@ impl Shares {
     fn check(&self, vfs: &Arc<dyn Vfs>, shared: &SharedPath) -> Result<Share, String> {
         let path = shared.path.clone();
         let allows_archive = shared.allows_archive;
-        let mut share =
-            Share { name: String::new(), path, allows_archive, all_sources: Arc::clone(&shared.all_sources) };
+        let mut share = Share {
+            name: String::new(),
+            path,
+            allows_archive,
+            copy_links: shared.copy_links,
+            all_sources: Arc::clone(&shared.all_sources),
+        };
         share.open(vfs, PathBuf::new()).map_err(|e| match e {
             SourceError::NotADirectory(_) => "it is neither a regular file nor a directory".to_owned(),
             e => e.to_string(),
@@ -228,6 +262,12 @@ pub(super) fn source_status(error: &SourceError, path: &str) -> Status {
 }
 
 pub(super) fn io_status(error: &std::io::Error, path: &str) -> Status {
+    if let Some(link) = BrokenLink::of(error) {
+        return Status::new(
+            Code::FailedPrecondition,
+            format!("{:?}: {link}", Path::new(path).join(&link.path)),
+        );
+    }
     match error.kind() {
         std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => missing(path),
         std::io::ErrorKind::PermissionDenied => {

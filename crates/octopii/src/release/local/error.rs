@@ -5,6 +5,7 @@ use std::path::Path;
 
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
+use octopii_transfer::internal::BrokenLink;
 
 /// A failed operation on a repository, a site or a source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +43,9 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> DiskError {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 DiskError::new(Cause::Full, format!("{path}: {error}; free some space there"))
+            }
+            _ if BrokenLink::of(&error).is_some() => {
+                DiskError::new(Cause::InvalidSource, format!("cannot copy the link {path}: {error}"))
             }
             _ => DiskError::new(Cause::Unusable, format!("{path}: {error}")),
         }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::ffi::{OsStr, OsString};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -11,27 +11,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
+use octopii_transfer::internal::{CopyLinks, FollowedLinks, Link};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, OpenMode, Vfs, VfsDir};
 
 use super::error::{Cause, DiskError, failed};
 use super::links::{LeavingLinks, leaves};
-use super::manifest::{Entry, FileSize, Kind, OWN_NAMES, scan, short_digest};
+use super::manifest::{Entry, FileSize, Kind, scan, short_digest};
 use super::repository::VERSIONS;
 use super::site::MARKER;
 
 /// Number of the largest files that a publisher can name to a member. They fit into one request.
 const MAX_LARGEST: usize = 1 << 15;
-
-/// What happens to symbolic links that lead out of a source.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum UnsafeLinks {
-    /// They stay links.
-    #[default]
-    Keep,
-    /// The version has their content instead.
-    Copy,
-}
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the upload both read this
 /// view, so they agree on the entries.
@@ -44,18 +35,9 @@ pub(crate) struct Selection {
     exclude: Arc<Exclude>,
     /// The name of a file in the release, and its real one.
     file: Option<(OsString, PathBuf)>,
-    copied: Option<Arc<CopiedLinks>>,
+    copies_links: bool,
     /// Hash of the metadata at the first reading.
     stamp: u64,
-}
-
-/// The links that a selection replaces by their content.
-#[derive(Debug, Clone)]
-struct CopiedLinks {
-    /// The directory `/`.
-    top: DirHandle,
-    /// The real path of the content, by the path of the link in the release.
-    targets: BTreeMap<PathBuf, PathBuf>,
 }
 
 /// What the first reading of a source has found beside its content.
@@ -68,10 +50,10 @@ pub(crate) struct Survey {
 impl Selection {
     /// Opens a source, and returns it with its content. Follows a link to the source itself.
     pub(crate) fn read(
-        vfs: &dyn Vfs,
+        vfs: &Arc<dyn Vfs>,
         path: &Path,
         exclude: Exclude,
-        links: UnsafeLinks,
+        links: CopyLinks,
     ) -> Result<(Self, Content, Survey), DiskError> {
         exclude.check().map_err(|error| invalid(error.to_string()))?;
         if vfs.metadata(&path.join(MARKER)).is_ok() && vfs.metadata(&path.join(VERSIONS)).is_ok() {
@@ -82,9 +64,9 @@ impl Selection {
                 display_path(&current)
             )));
         }
-        let mut selection = Self::open(vfs, path, exclude).map_err(failed(path))?;
-        if links == UnsafeLinks::Copy && selection.file.is_none() {
-            selection.copy_unsafe_links(vfs)?;
+        let mut selection = Self::open(&**vfs, path, exclude).map_err(failed(path))?;
+        if links.is_on() && selection.file.is_none() {
+            selection.copy_links(vfs, links).map_err(failed(path))?;
         }
         let mut survey = Survey::default();
         match selection.scan(true, &mut |entry| survey.add(&selection.real, entry))? {
@@ -114,8 +96,10 @@ impl Selection {
     }
 
     pub(crate) fn source(&self) -> Source {
-        let has_copies = self.copied.as_ref().is_some_and(|copied| !copied.targets.is_empty());
-        Source::view(Arc::new(self.clone()), if has_copies { PathBuf::new() } else { self.real.clone() })
+        Source::view(
+            Arc::new(self.clone()),
+            if self.copies_links { PathBuf::new() } else { self.real.clone() },
+        )
     }
 
     fn open(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> io::Result<Self> {
@@ -126,73 +110,25 @@ impl Selection {
                 let dir = vfs.open_dir(parent)?;
                 let file = Some((name.to_owned(), own.into()));
                 let typed = path.with_file_name("");
-                Self { dir, real: PathBuf::new(), typed, exclude, file, copied: None, stamp: 0 }
+                Self { dir, real: PathBuf::new(), typed, exclude, file, copies_links: false, stamp: 0 }
             }
             _ => {
                 let dir = vfs.open_dir(&real)?;
-                Self { dir, real, typed: path.to_owned(), exclude, file: None, copied: None, stamp: 0 }
+                Self { dir, real, typed: path.to_owned(), exclude, file: None, copies_links: false, stamp: 0 }
             }
         })
     }
 
-    /// Replaces each link that leaves the source. In a copied directory, the same happens to the links that leave that one.
-    fn copy_unsafe_links(&mut self, vfs: &dyn Vfs) -> Result<(), DiskError> {
-        let top = vfs.open_dir(Path::new("/")).map_err(failed(Path::new("/")))?;
-        self.copied = Some(Arc::new(CopiedLinks { top, targets: BTreeMap::new() }));
-        let mut dirs = vec![PathBuf::new()];
-        while let Some(dir) = dirs.pop() {
-            let names = DirLayer::list(self, &dir).map_err(failed(&self.typed.join(&dir)))?;
-            for name in names.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)) {
-                let path = dir.join(name);
-                if self.kind(&path)? == EntryKind::Link {
-                    self.copy_if_unsafe(vfs, &path)?;
-                }
-                if self.kind(&path)? == EntryKind::Directory && !self.is_excluded(&path) {
-                    self.refuse_loop(&path)?;
-                    dirs.push(path);
-                }
-            }
-        }
+    /// Replaces links by their content. In a copied directory, a link is unsafe if it leaves that directory.
+    fn copy_links(&mut self, vfs: &Arc<dyn Vfs>, links: CopyLinks) -> io::Result<()> {
+        let is_unsafe = |link: &Link<'_>| leaves(link.below_followed, link.target);
+        let dir = Arc::clone(&self.dir);
+        self.dir = match links {
+            CopyLinks::Unsafe => FollowedLinks::open(vfs, dir, &self.real, is_unsafe)?,
+            _ => FollowedLinks::for_transfer(vfs, dir, &self.real, links)?,
+        };
+        self.copies_links = true;
         Ok(())
-    }
-
-    fn copy_if_unsafe(&mut self, vfs: &dyn Vfs, link: &Path) -> Result<(), DiskError> {
-        let typed = self.typed.join(link);
-        let target = VfsDir::read_link(self, link).map_err(failed(&typed))?;
-        let below = self.copied_ancestor(link).map_or(link, |(_, below)| below);
-        if !leaves(below, target.as_ref()) {
-            return Ok(());
-        }
-        let real = vfs.canonicalize(&self.real_path(link)).map_err(|error| {
-            invalid(format!("cannot copy the link {}: {error}; remove or exclude it", display_path(&typed)))
-        })?;
-        if let Some(copied) = &mut self.copied {
-            Arc::make_mut(copied).targets.insert(link.to_owned(), real);
-        }
-        Ok(())
-    }
-
-    /// Fails if the directory at `path` contains one of the directories above it.
-    fn refuse_loop(&self, path: &Path) -> Result<(), DiskError> {
-        let real = self.real_path(path);
-        if path.ancestors().skip(1).any(|above| self.real_path(above).starts_with(&real)) {
-            let link = display_path(&self.typed.join(path));
-            return Err(invalid(format!(
-                "the link {link} leads to a directory above it: remove or exclude it"
-            )));
-        }
-        Ok(())
-    }
-
-    /// Returns the real path of the nearest copied link at or above `path`, and the rest of `path`.
-    fn copied_ancestor<'a>(&self, path: &'a Path) -> Option<(&Path, &'a Path)> {
-        let targets = &self.copied.as_ref()?.targets;
-        path.ancestors().find_map(|link| Some((&**targets.get(link)?, path.strip_prefix(link).ok()?)))
-    }
-
-    fn real_path(&self, path: &Path) -> PathBuf {
-        let (dir, below) = self.copied_ancestor(path).unwrap_or((&self.real, path));
-        dir.components().chain(below.components()).collect()
     }
 
     fn kind(&self, path: &Path) -> Result<EntryKind, DiskError> {
@@ -254,10 +190,6 @@ impl DirLayer for Selection {
     }
 
     fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
-        if let Some(copied) = self.copied.as_ref().filter(|_| self.copied_ancestor(path).is_some()) {
-            let below_top: PathBuf = self.real_path(path).components().skip(1).collect();
-            return (&*copied.top, below_top.into());
-        }
         let real = self.file.as_ref().filter(|(name, _)| path == *name).map(|(_, real)| real.as_path());
         (&*self.dir, real.unwrap_or(path).into())
     }

@@ -221,23 +221,24 @@ impl Mirror {
     fn admit_link(&self, place: &Place<'_>, target: &[u8], is_direct: bool) -> Result<Node, EntryFailure> {
         let Listed { path, depth, .. } = place.listed;
         let refuse = |why| Err(EntryFailure::new(FailureReason::Link, why));
-        match self.links {
-            AllowedLinks::Any => return Ok(Node::Link(target.to_owned())),
-            AllowedLinks::None => {
-                return refuse("the receiver does not accept symbolic links without its option `--links`");
-            }
-            AllowedLinks::Inside => {}
-        }
-        if stays_inside(target, *depth) {
-            return Ok(Node::Link(target.to_owned()));
-        }
+        let is_inside = stays_inside(target, *depth);
         // `a/../b` could lead outside later, when `a` has become a link.
         let direct = direct_target(target);
-        if is_direct && stays_inside(&direct, *depth) {
-            place.root.warnings.add(path, "the receiver shortened targets of links such as a/../b to b");
-            return Ok(Node::Link(direct));
+        let can_shorten = is_direct && stays_inside(&direct, *depth);
+        match self.links {
+            AllowedLinks::Any => Ok(Node::Link(target.to_owned())),
+            _ if !is_inside && !can_shorten => refuse(
+                "the link may lead out of the directory, and the receiver lacks the option `--privileged`",
+            ),
+            AllowedLinks::None => {
+                refuse("the receiver does not accept symbolic links without its option `--links`")
+            }
+            AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
+            AllowedLinks::Inside => {
+                place.root.warnings.add(path, "the receiver shortened targets of links such as a/../b to b");
+                Ok(Node::Link(direct))
+            }
         }
-        refuse("the link may lead out of the directory, and the receiver lacks the option `--privileged`")
     }
 }
 

@@ -9,29 +9,80 @@ use octopii_vfs::{EntryKind, Status};
 use super::{Walk, WalkError, failed};
 use crate::directory::path::{direct_target, stays_inside};
 use crate::directory::protocol::{Entry, MAX_TARGET, encode_special};
-use crate::internal::RELEASE;
+use crate::directory::sender::followed_links::FollowedLinks;
+use crate::plan::RELEASE;
+use crate::plan::copy_links::CopyLinks;
 use crate::{EntryError, FailureReason};
+
+/// The options that would transfer an omitted link.
+#[derive(Clone, Copy)]
+struct Remedy {
+    as_link: Option<&'static str>,
+    as_content: &'static str,
+}
+
+impl Remedy {
+    const ALL_CONTENT: Self = Self { as_link: None, as_content: "`--copy-links`" };
+}
 
 impl Walk {
     pub(super) fn link(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {
-        let omit = |name, why: &str| Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)));
-        if !self.plan.links && !self.plan.archive {
-            return omit(name, "symbolic links are sent only with the option `--links`");
-        }
         let target = self.root.read_link(path).map_err(|e| failed(&name, e))?.into_vec();
+        let omit = |name, what: &str, remedy| {
+            let why = format!("{what}: {}", self.advice(path, remedy));
+            Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)))
+        };
         if target.len() > MAX_TARGET {
-            return omit(name, &format!("a symbolic link with a target of more than {MAX_TARGET} bytes"));
+            return omit(name, "a symbolic link with too long a target", Remedy::ALL_CONTENT);
         }
-        let depth = self.levels.len() - 1;
-        let is_direct = self.is_extended && !stays_inside(&target, depth) && self.is_direct(&target);
-        // Receivers of version 0.1.0 refuse `a//b` and `a/`.
-        let is_known = self.is_extended || !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
+
+        let is_inside = stays_inside(&target, self.levels.len() - 1);
+        let is_direct = !is_inside && self.is_direct(&target);
         let takes_any = self.plan.archive || self.plan.purpose == RELEASE;
-        if !(takes_any || is_direct || (is_known && stays_inside(&target, depth))) {
-            return omit(name, "a symbolic link that may lead out of the directory");
+        if !is_inside && !is_direct && !takes_any {
+            let remedy = Remedy { as_link: Some("`--archive`"), as_content: "`--copy-unsafe-links`" };
+            return omit(name, "a symbolic link that may lead out of the directory", remedy);
+        }
+        if !self.plan.links && !self.plan.archive {
+            let option = if self.plan.is_for_fetch() { "leaving out `--no-links`" } else { "`--links`" };
+            return omit(name, "a symbolic link", Remedy { as_link: Some(option), ..Remedy::ALL_CONTENT });
+        }
+
+        // Receivers of version 0.1.0 refuse `a/../b`, `a//b` and `a/`.
+        let is_plain = is_inside && !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
+        if !self.is_extended && !is_plain && !takes_any {
+            return omit(name, "a symbolic link that the receiver's version refuses", Remedy::ALL_CONTENT);
         }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-        Ok(Entry::Link { name, target, is_direct, inode })
+        Ok(Entry::Link { name, target, is_direct: is_direct && self.is_extended, inode })
+    }
+
+    /// Returns the parts of a `remedy` that work for the link at `path`.
+    fn advice(&self, path: &Path, remedy: Remedy) -> String {
+        let Remedy { as_link, as_content } = remedy;
+        // The caller of a share must not learn whether a target outside it exists.
+        if self.plan.copy_links == CopyLinks::Forbidden {
+            return match as_link {
+                Some(option) => {
+                    format!("a share never follows links; {option} keeps it, or use ssh and {as_content}")
+                }
+                None => format!("a share never follows links; use ssh and {as_content}"),
+            };
+        }
+        match (self.has_content(path), as_link) {
+            (true, Some(option)) => format!("{as_content} sends its content, and {option} keeps the link"),
+            (true, None) => format!("{as_content} sends its content"),
+            (false, Some(option)) => format!("it has no content to send, but {option} keeps the link"),
+            (false, None) => "it has no content to send".to_owned(),
+        }
+    }
+
+    /// Returns whether the link at `path` leads to a file, or to a directory that is not above it.
+    fn has_content(&self, path: &Path) -> bool {
+        let plain = self.vfs.open_dir(&self.at);
+        let view =
+            plain.and_then(|dir| FollowedLinks::for_transfer(&self.vfs, dir, &self.at, CopyLinks::All));
+        view.and_then(|view| view.attributes(path)).is_ok_and(|found| found.kind != EntryKind::Special)
     }
 
     /// Returns whether a target such as `a/../b` stays inside, and has the same meaning without `a/..`.

@@ -1,0 +1,302 @@
+//! `--copy-links` and `--copy-unsafe-links`, and what the command says about links.
+
+use super::*;
+
+/// The same source at this machine and at the host, each with the command that copies it and the path of the copy.
+const DIRECTIONS: [Direction; 2] = [
+    Direction { home: ".", line: "send cache/model web1:out/", copy: "hosts/web1/out/model" },
+    Direction { home: "hosts/web1", line: "get web1:cache/model out/", copy: "out/model" },
+];
+
+#[derive(Clone, Copy)]
+struct Direction {
+    home: &'static str,
+    line: &'static str,
+    copy: &'static str,
+}
+
+/// A download cache, whose model consists of links.
+struct Cache {
+    scene: Scene,
+    direction: Direction,
+}
+
+impl Cache {
+    fn new(direction: Direction) -> Self {
+        let cache = Self { scene: Scene::new(&["web1", "web2"]), direction };
+        cache.put("blobs/1", "weights");
+        cache.put("shared/deep/words", "words");
+        cache.put("model/config", "config");
+        cache.link("model/alias", "config");
+        cache.link("model/weights", "../blobs/1");
+        cache.link("model/tokenizer", cache.path("shared"));
+        cache
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.scene.path(self.direction.home).join("cache").join(path)
+    }
+
+    fn put(&self, path: &str, content: &str) {
+        self.scene.put(self.path(path), content);
+    }
+
+    /// Creates or replaces a link.
+    fn link(&self, path: &str, target: impl AsRef<Path>) {
+        symlink(target, self.path("new")).unwrap();
+        fs::rename(self.path("new"), self.path(path)).unwrap();
+    }
+
+    fn command(&self, options: &str) -> Command {
+        let words = self.direction.line.split(' ').chain(options.split_whitespace());
+        self.scene.command(&Vec::from_iter(words))
+    }
+
+    fn run(&self, options: &str) -> Output {
+        self.command(options).output().unwrap()
+    }
+
+    fn copy(&self) -> String {
+        describe(&self.scene.path(self.direction.copy))
+    }
+}
+
+/// Lists a directory: `name=content` for a file, `name@` for a link, and `name(…)` for a directory.
+fn describe(dir: &Path) -> String {
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        entries.push(match () {
+            () if name.starts_with(".octopii") => continue,
+            () if path.is_symlink() => format!("{name}@"),
+            () if path.is_dir() => format!("{name}({})", describe(&path)),
+            () => format!("{name}={}", fs::read_to_string(&path).unwrap_or_default()),
+        });
+    }
+    entries.sort();
+    entries.join(" ")
+}
+
+const OUTSIDE: &str = "tokenizer(deep(words=words)) weights=weights";
+
+fn everything() -> String {
+    format!("alias=config config=config {OUTSIDE}")
+}
+
+#[test]
+fn content_replaces_the_selected_links() {
+    for direction in DIRECTIONS {
+        let cache = Cache::new(direction);
+        assert!(succeeded(&cache.run("-L -n")).contains("would send tokenizer/deep/words"));
+        assert_eq!(cache.copy(), "");
+        for (options, expected) in [
+            ("-a", "alias@ config=config tokenizer@ weights@".to_owned()),
+            ("-l --copy-unsafe-links", format!("alias@ config=config {OUTSIDE}")),
+            ("-aL", everything()),
+        ] {
+            succeeded(&cache.run(options));
+            assert_eq!(cache.copy(), expected, "{} {options}", direction.line);
+        }
+        assert!(succeeded(&cache.run("--copy-links --delete")).contains("0 files"));
+        assert_eq!(cache.copy(), everything());
+    }
+}
+
+#[test]
+fn patterns_and_lists_see_what_links_lead_to() {
+    for direction in DIRECTIONS {
+        let cache = Cache::new(direction);
+        cache.link("model/broken", "missing");
+        succeeded(&cache.run("-L --exclude tokenizer/ --exclude broken --exclude alias"));
+        assert_eq!(cache.copy(), "config=config weights=weights");
+
+        for (list, options) in
+            [("tokenizer/deep/words", "--files-from list"), ("tokenizer", "-r --files-from list")]
+        {
+            fs::remove_dir_all(cache.scene.path(direction.copy)).unwrap();
+            cache.scene.put("list", list);
+            succeeded(&cache.run(&format!("--copy-unsafe-links {options}")));
+            assert_eq!(cache.copy(), "tokenizer(deep(words=words))");
+        }
+    }
+}
+
+/// The target can be on a disk that is not mounted. The copy may then be the only one.
+#[test]
+fn a_link_without_a_target_fails_and_keeps_its_copy() {
+    for direction in DIRECTIONS {
+        let cache = Cache::new(direction);
+        succeeded(&cache.run("-L"));
+        fs::remove_dir_all(cache.path("blobs")).unwrap();
+        fs::remove_dir_all(cache.path("shared")).unwrap();
+        let output = cache.run("-L --delete");
+        assert_eq!(cache.copy(), everything());
+        failed(&output, 1, "2 entries");
+        assert!(
+            stdout(&output).contains("weights: cannot be read: the symbolic link has no target"),
+            "{output:?}"
+        );
+        failed(&cache.run("-L --strict"), 1, "tokenizer");
+    }
+}
+
+#[test]
+fn loops_fail_and_the_rest_arrives() {
+    let cache = Cache::new(DIRECTIONS[0]);
+    cache.link("model/itself", "itself");
+    cache.link("model/up", "..");
+    cache.link("shared/back", "../model");
+    let output = cache.run("-L");
+    failed(&output, 1, "3 entries");
+    assert!(
+        stdout(&output)
+            .contains("tokenizer/back: cannot be read: the symbolic link leads to a directory above")
+    );
+    assert_eq!(cache.copy(), everything());
+}
+
+#[test]
+fn a_link_to_the_destination_is_not_copied_into_it() {
+    let cache = Cache::new(DIRECTIONS[0]);
+    succeeded(&cache.run("-L"));
+    cache.link("model/zero", cache.scene.path(cache.direction.copy));
+    assert!(stdout(&cache.run("-L")).contains("left out of its own copy"));
+    failed(&cache.run("-L --delete"), 1, "inside the source");
+    assert!(!cache.copy().contains("zero(alias"), "{}", cache.copy());
+}
+
+#[test]
+fn every_kind_of_destination_gets_the_content() {
+    let Cache { scene, .. } = Cache::new(DIRECTIONS[0]);
+    succeeded(&scene.run(&["send", "-L", "cache/model", "web1:", "web2:"]));
+    succeeded(&scene.run(&["send", "-L", "cache/model", "web1:live", "--release"]));
+
+    let address = crate::free_addresses(1)[0].to_string();
+    let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
+    succeeded(&scene.run(&["send", "-L", "cache/model", &address]));
+
+    let mut sender =
+        Running::spawn(&mut scene.0.command(&["send", "-L", "cache/model", "--listen", "127.0.0.1:0"]));
+    succeeded(&scene.0.run(&["recv", "paired", sender.line()["ticket"].as_str().unwrap()]));
+
+    for copy in
+        ["hosts/web1/model", "hosts/web2/model", "hosts/web1/live/current", "inbox/model", "paired/model"]
+    {
+        assert_eq!(describe(&scene.path(copy)), everything(), "{copy}");
+    }
+}
+
+#[test]
+fn a_watch_sends_changes_behind_links() {
+    for direction in DIRECTIONS {
+        let cache = Cache::new(direction);
+        let _watch = Running::spawn(&mut cache.command("-L --watch --delete"));
+        until("the first copy", || cache.copy() == everything());
+        cache.put("shared/deep/words", "more words");
+        until("a change behind a link", || cache.copy().contains("words=more words"));
+        fs::remove_file(cache.path("shared/deep/words")).unwrap();
+        until("a removal behind a link", || cache.copy().contains("deep()"));
+
+        cache.put("blobs/2", "trained");
+        let time = cache.path("blobs/1").metadata().unwrap().modified().unwrap();
+        fs::File::open(cache.path("blobs/2")).unwrap().set_modified(time).unwrap();
+        cache.link("model/weights", "../blobs/2");
+        until("a new target with the same size and time", || cache.copy().contains("weights=trained"));
+    }
+}
+
+#[test]
+fn a_share_follows_no_link_and_says_so() {
+    let cache = Cache::new(DIRECTIONS[0]);
+    let address = crate::free_addresses(1)[0].to_string();
+    let _share = cache.scene.0.start(&["share", "cache/model", "--bind", &address]);
+    let source = format!("{address}:model");
+    for option in ["-L", "--copy-unsafe-links"] {
+        let output = cache.scene.run(&["get", option, &source]);
+        assert!(
+            output.status.code() == Some(2) && stderr(&output).contains("a share never follows"),
+            "{output:?}"
+        );
+    }
+    let printed = succeeded(&cache.scene.run(&["get", &source]));
+    assert_eq!(printed.matches("a share never follows links").count(), 2, "{printed}");
+    assert_eq!(describe(&cache.scene.path("model")), "alias@ config=config");
+}
+
+/// Such a host would ignore the option, and omit the links.
+#[test]
+fn a_host_of_version_0_1_3_is_passed_over() {
+    let cache = Cache::new(DIRECTIONS[1]);
+    let program = env!("CARGO_BIN_EXE_octopii");
+    cache.scene.put_program("bin/octopii", &format!("[ \"$2\" -le 2 ] && exec {program} \"$@\""));
+    failed(&cache.run("-L --no-upload"), 1, "has no suitable Octopii");
+    succeeded(&cache.run("--no-upload"));
+}
+
+#[test]
+fn each_advised_option_works_for_its_link() {
+    for direction in DIRECTIONS {
+        let cache = Cache::new(direction);
+        cache.link("model/broken", "/missing/target");
+        cache.link("model/lost", "missing");
+        cache.link("model/up", "..");
+        let no_links = if direction.line.starts_with("get") { "--no-links" } else { "" };
+        for (options, omitted) in [(no_links, 6), ("-l", 4)] {
+            let result = objects(&cache.run(&format!("--json {options}"))).pop().unwrap();
+            assert_eq!(result["omitted"], omitted, "{result}");
+            for entry in result["failures"].as_array().unwrap() {
+                let name = entry["path"].as_str().unwrap();
+                let advised: Vec<_> =
+                    entry["message"].as_str().unwrap().split('`').skip(1).step_by(2).collect();
+                assert!(!advised.is_empty(), "{entry}");
+                for option in advised {
+                    fs::remove_dir_all(cache.scene.path(direction.copy)).unwrap();
+                    // For `--no-links`, the advice is to leave it out.
+                    let options =
+                        if option == no_links { String::new() } else { format!("{options} {option}") };
+                    let options = if option == "--archive" { option } else { &options };
+                    cache.run(options);
+                    let copy = cache.scene.path(direction.copy).join(name);
+                    assert!(copy.symlink_metadata().is_ok(), "{option} for {entry}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_receiver_names_the_option_that_admits_a_link() {
+    let Cache { scene, .. } = Cache::new(DIRECTIONS[0]);
+    let address = crate::free_addresses(1)[0].to_string();
+    let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
+    let printed = stdout(&scene.run(&["send", "-a", "cache/model", &address]));
+    for (link, option) in [("alias:", "`--links`"), ("weights:", "`--privileged`")] {
+        assert!(printed.lines().any(|line| line.contains(link) && line.contains(option)), "{printed}");
+    }
+}
+
+#[test]
+#[ignore = "needs root: just system-tests"]
+fn root_is_warned_of_the_link_of_another_user() {
+    let scene = Scene::new(&["web1"]);
+    for home in [".", "hosts/web1"] {
+        scene.put(format!("{home}/etc/secret"), "");
+        let link = scene.path(home).join("planted");
+        symlink("etc", &link).unwrap();
+        std::os::unix::fs::lchown(&link, Some(4242), None).unwrap();
+    }
+    for line in [
+        "send planted/secret web1:in/",
+        "send site web1:planted/",
+        "send site web1:planted/live --release",
+        "send site web1: --exclude-from planted/secret",
+        "get web1:planted/secret in/",
+        "get web1:etc/secret planted/new/",
+    ] {
+        scene
+            .warns(&Vec::from_iter(line.split(' ')), "planted belongs to user 4242, but its target does not");
+    }
+    std::os::unix::fs::chown(scene.path("etc"), Some(4242), None).unwrap();
+    assert_eq!(scene.warnings(&["send", "planted/secret", "web1:in/"]), [""; 0]);
+}

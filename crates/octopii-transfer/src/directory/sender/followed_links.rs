@@ -1,0 +1,171 @@
+//! A view of a directory in which symbolic links appear as the files and directories that they lead to.
+//!
+//! The view stores nothing about the links. Each lookup resolves its path anew, so the sender sees a live directory, and
+//! its checks for replaced directories also cover a link that gets another target.
+
+use std::borrow::Cow;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_vfs::{Attributes, DirHandle, DirLayer, EntryKind, Status, Vfs, VfsDir};
+
+use crate::plan::copy_links::CopyLinks;
+
+/// A directory with followed links. All methods block.
+#[derive(Debug)]
+pub struct FollowedLinks {
+    vfs: Arc<dyn Vfs>,
+    dir: DirHandle,
+    /// Path of `dir`, without symbolic links.
+    real: PathBuf,
+    /// The directory `/`, in which the targets are looked up.
+    top: DirHandle,
+    follows: fn(&Link<'_>) -> bool,
+}
+
+/// A symbolic link that a view can follow.
+#[derive(Debug)]
+pub struct Link<'a> {
+    /// Path in the view.
+    pub path: &'a Path,
+    /// The rest of `path` after the nearest followed link above it, or all of it.
+    pub below_followed: &'a Path,
+    /// The target as it is written.
+    pub target: &'a Path,
+}
+
+/// A link that has no content to send. It is the cause of an [`io::Error`].
+///
+/// That error never has the kind `NotFound`. The entry must count as failed and not as removed, so that its copy stays.
+#[derive(Debug, thiserror::Error)]
+#[error("the symbolic link {defect}: remove or exclude it")]
+pub struct BrokenLink {
+    /// Path in the view.
+    pub path: PathBuf,
+    defect: &'static str,
+}
+
+/// The real entry behind a path of the view.
+struct Resolved {
+    /// Path below `/`, without symbolic links. `None` if no followed link leads to the entry.
+    below_top: Option<PathBuf>,
+    status: Status,
+}
+
+impl FollowedLinks {
+    /// Returns a view of `dir`, which has the path `real`, with the links for which `follows` returns true.
+    pub fn open(
+        vfs: &Arc<dyn Vfs>,
+        dir: DirHandle,
+        real: &Path,
+        follows: fn(&Link<'_>) -> bool,
+    ) -> io::Result<DirHandle> {
+        let top = vfs.open_dir(Path::new("/"))?;
+        Ok(Arc::new(Self { vfs: Arc::clone(vfs), dir, real: real.to_owned(), top, follows }))
+    }
+
+    /// Returns `dir` as a transfer with this option sees it.
+    pub fn for_transfer(
+        vfs: &Arc<dyn Vfs>,
+        dir: DirHandle,
+        real: &Path,
+        links: CopyLinks,
+    ) -> io::Result<DirHandle> {
+        let is_unsafe =
+            |link: &Link<'_>| CopyLinks::Unsafe.follows(link.target.as_os_str().as_bytes(), link.path);
+        match links {
+            CopyLinks::Off | CopyLinks::Forbidden => Ok(dir),
+            CopyLinks::Unsafe => Self::open(vfs, dir, real, is_unsafe),
+            CopyLinks::All => Self::open(vfs, dir, real, |_| true),
+        }
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<Resolved> {
+        // Most paths have no link. The lookup fails with `NotADirectory` for one on the way.
+        match self.dir.status(path) {
+            Ok(status) if status.attributes.kind != EntryKind::Link => {
+                Ok(Resolved { below_top: None, status })
+            }
+            Err(error) if error.kind() != ErrorKind::NotADirectory => Err(error),
+            _ => self.resolve_by_name(path),
+        }
+    }
+
+    /// Resolves one name of `path` after the other.
+    fn resolve_by_name(&self, path: &Path) -> io::Result<Resolved> {
+        let mut real = self.real.clone();
+        let mut in_view = PathBuf::new();
+        let mut below_followed = PathBuf::new();
+        let mut followed = Vec::new();
+
+        for name in path {
+            real.push(name);
+            in_view.push(name);
+            below_followed.push(name);
+            if self.top.attributes(below_top(&real))?.kind != EntryKind::Link {
+                continue;
+            }
+            let target = PathBuf::from(self.top.read_link(below_top(&real))?);
+            if (self.follows)(&Link { path: &in_view, below_followed: &below_followed, target: &target }) {
+                followed.push(real.clone());
+                real = self.follow(&real, &in_view, &followed)?;
+                below_followed.clear();
+            }
+        }
+
+        let mut status = self.top.status(below_top(&real))?;
+        // A symbolic link is not one of the counted names of its target, and must not use one of them up.
+        if below_followed.as_os_str().is_empty() {
+            status.links = 1;
+        }
+        Ok(Resolved { below_top: Some(below_top(&real).to_owned()), status })
+    }
+
+    /// Returns the real path of the target of `link`. `followed` has this link, and those on the way to it.
+    fn follow(&self, link: &Path, in_view: &Path, followed: &[PathBuf]) -> io::Result<PathBuf> {
+        let broken = |defect| io::Error::other(BrokenLink { path: in_view.to_owned(), defect });
+        let target = self.vfs.canonicalize(link).map_err(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory => broken("has no target"),
+            _ => error,
+        })?;
+        if followed.iter().any(|link| link.starts_with(&target)) {
+            return Err(broken("leads to a directory above it"));
+        }
+        Ok(target)
+    }
+}
+
+impl DirLayer for FollowedLinks {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.dir
+    }
+
+    fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
+        match self.resolve(path) {
+            Ok(Resolved { below_top: Some(real), .. }) => (&*self.top, real.into()),
+            // After an error, the call fails in the directory itself, where it follows no link.
+            _ => (&*self.dir, path.into()),
+        }
+    }
+
+    fn attributes(&self, path: &Path) -> io::Result<Attributes> {
+        Ok(self.resolve(path)?.status.attributes)
+    }
+
+    fn status(&self, path: &Path) -> io::Result<Status> {
+        Ok(self.resolve(path)?.status)
+    }
+}
+
+impl BrokenLink {
+    /// Returns the link that has caused `error`.
+    pub fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+fn below_top(real: &Path) -> &Path {
+    real.strip_prefix("/").unwrap_or(real)
+}
