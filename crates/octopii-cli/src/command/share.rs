@@ -12,6 +12,8 @@ use crate::output::CommandLine;
 use crate::output::advice::warn_of_foreign_links;
 use crate::process::signals::Stop;
 
+const NO_UPLOADS: &str = "`octopii share` accepts no files: use `octopii recv`";
+
 pub(crate) async fn run(cx: &mut Context, args: Share) -> Result<(), Failure> {
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
@@ -19,7 +21,7 @@ pub(crate) async fn run(cx: &mut Context, args: Share) -> Result<(), Failure> {
     let stop = Stop::listen()?;
     let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.
-    let builder = builder.receive(INBOX, Refuse("`octopii share` accepts no files: use `octopii recv`"));
+    let builder = builder.receive(INBOX, Refuse(NO_UPLOADS)).receive_trees(INBOX, Refuse(NO_UPLOADS));
     let shared =
         args.dirs.iter().map(SharedPath::new).map(|dir| if args.archive { dir.archive() } else { dir });
     let node = cx.start(shared.fold(builder, NodeBuilder::share_path)).await?;

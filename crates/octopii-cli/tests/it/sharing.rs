@@ -106,3 +106,13 @@ fn continued_directory_shows_how_much_has_travelled() {
     let summary = succeeded(&home.run(&get));
     assert!(summary.contains("MiB downloaded)"), "{summary}");
 }
+
+/// The default inbox is a temporary directory, so a copy that was reported as durable would vanish with the command.
+#[test]
+fn a_share_accepts_no_directory() {
+    let home = Home::new();
+    fs::create_dir(home.path().join("site")).unwrap();
+    let address = free_addresses(1)[0].to_string();
+    let _share = home.start(&["share", "site", "--bind", &address]);
+    failed(&home.run(&["send", "site", &address]), 1, "accepts no files");
+}
