@@ -6,12 +6,13 @@ pub(crate) mod search;
 mod stream;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use octopii::network::{ConnectError, client_bind_address};
-use octopii::transfer::{Pairing, TreeReport};
+use octopii::transfer::{Pairing, TransferPlan, TreeReport};
 use octopii::{Address, NodeId, OctopiiNode, TransferError};
 
 use self::printer::{is_host, is_skipped};
@@ -113,6 +114,14 @@ impl Delivery {
             }
         }
         Ok(peers)
+    }
+
+    /// Lets each transfer of a watch of `source` print its progress events. A watch has no bars.
+    pub(crate) fn report_watch(&self, source: &Path, options: &mut TransferPlan) {
+        let known = self.peers.iter().filter_map(|(label, address)| Some((label.clone(), address.ip()?)));
+        let bars =
+            TransferBars::new(self.output, &[]).with_events(self.output, source, &Vec::from_iter(known));
+        options.on_progress(Arc::new(bars.callback()));
     }
 
     /// Waits for one transfer. If the user stops it, shuts the node down and fails with `advice`.

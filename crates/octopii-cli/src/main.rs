@@ -26,6 +26,7 @@ mod rsync;
 mod setting_names;
 mod ssh;
 mod ticket;
+mod utf16;
 
 use std::process::ExitCode;
 
@@ -106,7 +107,8 @@ fn main() -> ExitCode {
     let output = Output::new(args.json).quiet(is_quiet).strict(is_strict).verbose(is_verbose);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
-        Command::Get(get) => output.aside(get.is_piped()),
+        Command::Send(send) => output.with_progress_events(send.transfer.progress_events),
+        Command::Get(get) => output.aside(get.is_piped()).with_progress_events(get.transfer.progress_events),
         Command::Recv(recv) => output.aside(recv.stdout),
         _ => output,
     };

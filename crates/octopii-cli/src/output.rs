@@ -20,6 +20,7 @@ use data_encoding::HEXLOWER;
 use octopii::identity::Rights;
 use octopii::rpc::Metadata;
 use octopii::transfer::{display_path, display_text};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
@@ -35,6 +36,7 @@ pub(crate) struct Output {
     is_strict: bool,
     is_aside: bool,
     is_verbose: bool,
+    has_progress_events: bool,
 }
 
 impl Output {
@@ -46,6 +48,7 @@ impl Output {
             is_strict: false,
             is_aside: false,
             is_verbose: false,
+            has_progress_events: false,
         }
     }
 
@@ -62,6 +65,11 @@ impl Output {
     /// Returns an output that also prints [details](Self::detail), or one that does not.
     pub(crate) fn verbose(self, is_verbose: bool) -> Self {
         Self { is_verbose, ..self }
+    }
+
+    /// Returns an output that prints the progress of transfers with `--json`, or one that does not.
+    pub(crate) fn with_progress_events(self, is_on: bool) -> Self {
+        Self { has_progress_events: is_on && self.json, ..self }
     }
 
     pub(crate) fn is_json(self) -> bool {
@@ -145,6 +153,13 @@ impl Output {
     /// Returns whether standard output is still open.
     pub(crate) fn is_open(self) -> bool {
         !CLOSED.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a short line can be printed without a wait for its reader.
+    pub(crate) fn has_room(self) -> bool {
+        let stdout = io::stdout();
+        let mut streams = [PollFd::new(&stdout, PollFlags::OUT)];
+        self.is_aside || poll(&mut streams, Some(&Timespec::default())) != Ok(0)
     }
 
     /// Prints response metadata on standard error. Binary values are hexadecimal.

@@ -181,6 +181,9 @@ pub(crate) struct TransferArgs {
     /// Print each entry of a directory that is stored, removed or corrected, and how much content has moved to TCP
     #[arg(long, short, action = ArgAction::Count, help_heading = OUTPUT)]
     pub(crate) verbose: u8,
+    /// With --json: print the progress of each peer twice a second, with bytes done, total and rate
+    #[arg(long, help_heading = OUTPUT)]
+    pub(crate) progress_events: bool,
     /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept
     #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
           action = ArgAction::Count, help_heading = OUTPUT)]

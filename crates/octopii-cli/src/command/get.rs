@@ -1,5 +1,6 @@
 //! `octopii get`.
 
+mod destination;
 mod wildcards;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -10,21 +11,20 @@ use std::time::Duration;
 use futures_util::future::{join_all, maybe_done};
 use octopii::TransferError;
 use octopii::transfer::{
-    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name, display_path,
-    encode_name,
+    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name, encode_name,
 };
 use serde_json::json;
 use tokio::io::stdout;
 use tokio::time::timeout;
 
+use self::destination::{Destination, warn_of_number};
 use self::wildcards::{Match, last_name};
 use crate::context::{Context, sweep_after_success};
 use crate::delivery::{Delivery, check_entries, printer};
 use crate::exit::{Failure, Kind};
 use crate::files::{check_creatable, create_dir_durable};
-use crate::output::Output;
-use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
+use crate::output::{Output, WithName};
 use crate::plan::{Plan, Pull, surprises, together};
 use crate::process::signals::Stop;
 use crate::ssh::Session;
@@ -37,6 +37,7 @@ const AT_ONCE: usize = 8;
 
 /// Fetches the sources one after the other. A failure does not stop the others.
 pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
+    surprises::warn_of_idle_events(cx.output);
     let mut sources = Sources { todo: plans.into(), ..Sources::default() };
     let mut next = Stop::listen()?;
     while let Some((plan, later)) = sources.todo.make_contiguous().split_first_mut() {
@@ -259,14 +260,16 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         options.set_name(Some(encode_name(&name)));
         destination = &parent;
     }
+    let place = Destination::new(destination, &name, &options);
     let warn_if_numbered = |copy: &Path| {
         if !is_piped && !typed.contains(&copy.file_name().map(Into::into)) {
-            warn_of_number(copy);
+            place.warn_of_number(copy);
         }
     };
     if plan.is_watch {
+        delivery.report_watch(&name, &mut options);
         let fetch = node.fetch(address, path, destination).plan(options);
-        return delivery.watch(pin!(watch(output, &label, fetch, &warn_if_numbered))).await;
+        return delivery.watch(pin!(watch(output, &label, fetch, &place, &warn_if_numbered))).await;
     }
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
@@ -278,18 +281,21 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         (_, [], Some((_, error))) => return Err(FetchError::from(error.clone()).into()),
         (Some(digest), ..) if *is_piped => node.fetch_digest_into(digest, peers.addresses(), stdout()),
         (Some(digest), ..) => node.fetch_digest(digest, peers.addresses(), destination),
-        (None, found, _) if *is_piped => node.fetch_into(found[0].1, path, stdout()),
-        (None, found, _) => node.fetch(found[0].1, path, destination),
+        (None, found, _) if *is_piped => node.fetch_into(found[0].1, path.clone(), stdout()),
+        (None, found, _) => node.fetch(found[0].1, path.clone(), destination),
     };
     let bars = TransferBars::new(output, if dry_run { &[] } else { &peers.found });
+    let bars = if dry_run { bars } else { bars.with_events(output, &name, &peers.found) };
     bars.name_files(&name, &mut options);
     let outcome = wait_for(delivery, fetch.plan(options), &bars, advice).await?;
     let mut fetched = match outcome {
-        Err(FetchError::Transfer(TransferError::Unacceptable(refusal)))
-            if refusal.code == FailureCode::Skipped =>
-        {
-            output.result(format_args!("skipped: {refusal}"), &json!({ "skipped": refusal.message }));
-            return Ok(());
+        Err(error) if !is_piped && destination::is_cause_of(&error) => {
+            let is_directory =
+                place.lacks_slash() && digest.is_none() && is_known_directory(delivery, &path).await?;
+            return report_refusal(output, &place, &error, is_directory);
+        }
+        Err(error @ FetchError::Transfer(TransferError::Unacceptable(_))) => {
+            return Err(Failure::at(&name, error));
         }
         // Its message would promise that another fetch continues the file.
         Err(FetchError::Interrupted { peer, reason }) if *is_piped => {
@@ -300,6 +306,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         }
         fetched => fetched?,
     };
+    bars.finish(fetched.peer, fetched.bytes);
     if *is_piped {
         fetched.path = "-".into();
     }
@@ -339,18 +346,49 @@ fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
     Ok(())
 }
 
-fn warn_of_number(copy: &Path) {
-    let copy = display_path(copy);
-    let advice = "--existing replace updates the existing one, a directory with --as NAME";
-    tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {advice}");
+/// Returns whether the peer says that `path` is a directory. Only a message depends on it, so only a signal is an error.
+async fn is_known_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
+    match wildcards::is_directory(delivery, path).await {
+        Err(failure) if failure.kind != Kind::Stopped => Ok(false),
+        answer => answer,
+    }
+}
+
+/// Returns the failure for an `error` of the destination, or prints that the source was skipped.
+fn report_refusal(
+    output: Output,
+    place: &Destination<'_>,
+    error: &FetchError,
+    is_directory: bool,
+) -> Result<(), Failure> {
+    match error {
+        FetchError::Transfer(TransferError::Unacceptable(refusal))
+            if refusal.code == FailureCode::Skipped =>
+        {
+            let object = json!({ "skipped": refusal.message }).with_name("path", place.copy(is_directory));
+            output.result(format_args!("skipped: {}", place.describe(refusal, is_directory)), &object);
+            Ok(())
+        }
+        _ => Err(Failure::failed(place.describe(error, is_directory))),
+    }
 }
 
 /// Fetches a directory and its changes. Prints a line for each fetch.
-async fn watch(output: Output, peer: &str, fetch: Fetch, on_first: &dyn Fn(&Path)) -> Result<(), Failure> {
+async fn watch(
+    output: Output,
+    peer: &str,
+    fetch: Fetch,
+    place: &Destination<'_>,
+    on_first: &dyn Fn(&Path),
+) -> Result<(), Failure> {
     let mut watch = fetch.watch()?;
     let mut is_back = false;
     let mut on_first = Some(on_first);
     while let Some(event) = watch.next().await {
+        let event = event.map_err(|error| match destination::is_cause_of(&error) {
+            true => Failure::failed(place.describe(error, true)),
+            false => error.into(),
+        });
         match event? {
             FetchEvent::Fetched { fetched, in_sync, .. } => {
                 on_first.take().inspect(|call| call(&fetched.path));

@@ -17,13 +17,14 @@ use crate::delivery::printer::also;
 use crate::delivery::{Delivery, Route};
 use crate::exit::{Failure, Kind};
 use crate::output::{Output, WithName, counted};
-use crate::plan::{Plan, Push};
+use crate::plan::{Plan, Push, surprises};
 use crate::process::signals::Stop;
 
 /// Items in a row that reach no peer before the others are given up. Each costs the timeout of a connection.
 const MAX_UNREACHABLE: usize = 3;
 
 pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Failure> {
+    surprises::warn_of_idle_events(cx.output);
     let mut delivery = match plan.content.is_to_all {
         true => to_all::open(cx, &mut plan).boxed_local().await?,
         false => plan.route.open(cx, Stop::listen()?).await?,
@@ -92,6 +93,7 @@ fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: us
     let unreachable = failures.iter().filter(|failure| failure.kind == Kind::Unreachable).count();
     match (failures.last(), results.len()) {
         (None, _) => Ok(()),
+        (Some(last), 1) if results[0].is_refused => Err(Failure::at(&plan.content.items[0].path, last)),
         (Some(&last), all) if all == 1 || last.kind == Kind::Stopped => Err(last.clone()),
         (_, all) if unreachable == all => Err(Failure::unreachable("no peer could be reached")),
         (Some(&last), _) if failures.iter().all(|failure| failure.kind == Kind::Unknown) => Err(last.clone()),

@@ -1,5 +1,6 @@
-//! Progress bars on a terminal.
+//! The progress of transfers: bars on a terminal, or events for a program.
 
+mod events;
 mod pace;
 mod terminal;
 
@@ -16,6 +17,7 @@ use indicatif::{
 use octopii::transfer::{Phase, Progress, TransferPlan, TreeProgress, display_path};
 use parking_lot::Mutex;
 
+use self::events::Events;
 use self::pace::Pace;
 use self::terminal::Terminal;
 use crate::exit::one_line;
@@ -132,7 +134,12 @@ impl Bar {
         let done = weighted(now.settled, now.settled_bytes);
         let total = weighted(now.found, now.found_bytes).max(done).max(1);
         let mut files = self.files.lock();
-        files.counts = format!("{}/{}{more} files, {}  ", now.settled, now.found, bytes(now.settled_bytes));
+        let sizes = format!(
+            "{} of {}{more}",
+            bytes(now.settled_bytes),
+            bytes(now.found_bytes.max(now.settled_bytes))
+        );
+        files.counts = format!("{}/{}{more} files, {sizes}  ", now.settled, now.found);
         let seconds = (total - done) as f64 / files.work.rate(done);
         let remaining = Duration::try_from_secs_f64(seconds).ok();
         let rate = describe_rate(done as f32 / total as f32, files.bytes.rate(now.settled_bytes), remaining);
@@ -160,7 +167,10 @@ impl Bar {
             return self.set_open_ended(verified, None);
         }
         self.set(verified, size.unwrap_or(u64::MAX), text);
-        self.show_files(&self.files.lock());
+        let mut files = self.files.lock();
+        files.counts =
+            size.map(|size| format!("{} of {}  ", bytes(verified), bytes(size))).unwrap_or_default();
+        self.show_files(&files);
     }
 
     fn show_files(&self, files: &Files) {
@@ -177,6 +187,7 @@ impl Bar {
 pub(crate) struct TransferBars {
     bars: BTreeMap<SocketAddr, Bar>,
     tallies: Arc<Mutex<BTreeMap<SocketAddr, Tally>>>,
+    events: Option<Arc<Events>>,
 }
 
 /// Resumed and repeated bytes of one peer.
@@ -208,7 +219,13 @@ impl TransferBars {
     pub(crate) fn new(output: Output, peers: &[(String, SocketAddr)]) -> Self {
         let all = Bars::new(output);
         let bars = peers.iter().map(|(label, addr)| (*addr, all.add(label))).collect();
-        Self { bars, tallies: Arc::default() }
+        Self { bars, tallies: Arc::default(), events: None }
+    }
+
+    /// Also prints the progress of `source` at these `peers` as events, if the user has asked for them.
+    pub(crate) fn with_events(self, output: Output, source: &Path, peers: &[(String, SocketAddr)]) -> Self {
+        let events = output.has_progress_events.then(|| Arc::new(Events::new(output, source, peers)));
+        Self { events, ..self }
     }
 
     /// Lets the bars name `source`, and for a directory each file that a transfer with these `options` has reached.
@@ -229,7 +246,11 @@ impl TransferBars {
     pub(crate) fn callback(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let bars = self.bars.clone();
         let tallies = Arc::clone(&self.tallies);
+        let events = self.events.clone();
         move |progress| {
+            if let Some(events) = &events {
+                events.update(&progress);
+            }
             // The receiver's answer contains `resumed`, so skip the phases before it.
             let has_answer = !matches!(progress.phase, Phase::Connecting | Phase::Queued);
             let mut is_first = false;
@@ -256,6 +277,13 @@ impl TransferBars {
                 _ => "",
             };
             bar.set_file(progress.verified, progress.total, text);
+        }
+    }
+
+    /// Reports that the transfer with `peer` has succeeded. `size` is that of its receipt.
+    pub(crate) fn finish(&self, peer: SocketAddr, size: u64) {
+        if let Some(events) = &self.events {
+            events.finish(peer, size);
         }
     }
 
@@ -342,7 +370,7 @@ mod tests {
         for width in [60, 80, 120] {
             let file = screen(width, |bars| {
                 let bar = bars.add("database-1.example.com:4700");
-                bar.set(1 << 30, 3 << 30, "");
+                bar.set_file(1 << 30, Some(3 << 30), "");
                 bar.bar.tick();
             });
             let directory = screen(width, |bars| {
@@ -358,6 +386,19 @@ mod tests {
                 assert!(line.contains("[=") || line.contains("[>"), "no bar: {line}");
             }
         }
+    }
+
+    #[test]
+    fn bars_show_the_total_size() {
+        screen(80, |bars| {
+            let bar = bars.add("web1");
+            bar.set_file(1 << 30, Some(3 << 30), "");
+            assert_eq!(bar.bar.message(), "1.00 GiB of 3.00 GiB  ");
+            let tree =
+                TreeProgress { found: 9, found_bytes: 2048, settled: 4, settled_bytes: 5, complete: false };
+            bar.set_tree(&tree);
+            assert_eq!(bar.bar.message(), "4/9+ files, 5 B of 2.00 KiB+  ");
+        });
     }
 
     #[test]

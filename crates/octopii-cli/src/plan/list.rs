@@ -11,6 +11,7 @@ use octopii::vfs::describe_content;
 
 use super::patterns::read_input;
 use crate::exit::Failure;
+use crate::utf16::{SAVE_AS_UTF8, is_utf16};
 
 /// Maximum size of a list in bytes.
 const MAX_LIST: usize = 64 << 20;
@@ -74,6 +75,9 @@ fn read_bounded(list: &Path) -> Result<Vec<u8>, Failure> {
     let bytes = read_input(list, MAX_LIST).map_err(|why| failure(list, why))?;
     if bytes.len() > MAX_LIST {
         return Err(failure(list, "it has more than 64 MiB: split it, or use patterns".to_owned()));
+    }
+    if is_utf16(&bytes, true) {
+        return Err(failure(list, SAVE_AS_UTF8.to_owned()));
     }
     Ok(bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes))
 }

@@ -24,6 +24,7 @@ use crate::exit::Failure;
 use crate::files::read_limited;
 use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
+use crate::utf16::{SAVE_AS_UTF8, is_utf16};
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;
@@ -357,7 +358,7 @@ pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
 fn read_text(path: &Path) -> Result<String, String> {
     let bytes = read_input(path, MAX_FILE)?;
     let what = match &bytes[..] {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it seems to be UTF-16",
+        _ if is_utf16(&bytes, false) => return Err(SAVE_AS_UTF8.to_owned()),
         _ if bytes.contains(&0) => "it seems to be binary data",
         _ if bytes.starts_with(b"-----BEGIN ") => "it seems to be a key or certificate",
         _ if bytes.len() > MAX_FILE => "it has more than 64 KiB",

@@ -287,9 +287,9 @@ fn name_for_host(
     }
     // The host must not choose what is replaced here.
     if !has_name && (ends_with_slash(destination) || destination.is_dir()) {
-        return Err(Failure::failed(
-            "the path on the host has no name: add --as NAME, or write the whole path",
-        ));
+        return Err(Failure::failed(format!(
+            "the path {source:?} on the host has no name: add --as NAME, or write the whole path"
+        )));
     }
     Ok(None)
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use octopii::Address;
 use octopii::transfer::{TransferPlan, display_path};
 
+use crate::output::Output;
 use crate::output::advice::warn_of_foreign_links;
 use crate::output::command_line::was_typed;
 use crate::output::log::ADVICE;
@@ -14,6 +15,13 @@ use crate::ssh::HostPath;
 pub(crate) fn warn_of_idle(options: &[&str], situation: &str) {
     for option in options.iter().filter(|option| was_typed(option)) {
         tracing::warn!(target: ADVICE, "--{option} has no effect {situation}");
+    }
+}
+
+/// Warns of `--progress-events` in text output.
+pub(crate) fn warn_of_idle_events(output: Output) {
+    if !output.is_json() {
+        warn_of_idle(&["progress-events"], "without --json");
     }
 }
 

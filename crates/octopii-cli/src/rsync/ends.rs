@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use super::change::{Change, Progress, Report};
 use super::destination::{Destination, FIRST_PASS};
 use super::error::{Error, ExitCode};
+use super::lists::RuleFiles;
 use super::options::Options;
 use super::scope::Scope;
 use super::source::Source;
@@ -96,7 +97,9 @@ impl Receiver {
         let can_be_file = path.metadata().map_or_else(is_missing, |found| !found.is_dir());
         let file_name = path.file_name().filter(|name| last == Some(name) && can_be_file);
         let destination = |dir: PathBuf, name| {
-            Destination::new(options, dir, Scope::new(options, sources, name)?, changes(events)).map(Arc::new)
+            let mut scope = Scope::new(options, sources, name)?;
+            scope.rule_files = RuleFiles::new(options, changes(events));
+            Destination::new(options, dir, scope, changes(events)).map(Arc::new)
         };
         let parent = Some(Path::new(".").join(path.with_file_name("")));
         let parent = parent.filter(|parent| file_name.is_some() && (options.mkpath || parent.exists()));

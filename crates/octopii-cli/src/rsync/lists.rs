@@ -1,15 +1,39 @@
-//! Reads the lists and rule files that the options name.
+//! Reads the lists and rule files that the options name, and the rule files of directories.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::fmt;
 use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 
+use octopii_vfs::{RealVfs, read_file};
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
+use super::change::{Change, Report};
 use super::links;
 use super::options::Options;
+use crate::utf16::{SAVE_AS_UTF8, is_blank, is_utf16};
 
 /// Maximum size of all lists and rule files of a run, in bytes.
 pub(super) const MAX_LISTS: usize = 128 << 20;
+
+/// Maximum size of a rule file in a directory, in bytes.
+const MAX_RULES: u64 = 4 << 20;
+
+/// Maximum number of rule files with a warning.
+const MAX_WARNINGS: usize = 1024;
+
+/// Reads the rule files that directories have.
+///
+/// One in UTF-16 causes only a warning. Such a `.gitignore` can lie anywhere in a backup, which rsync completes.
+#[derive(Default)]
+pub(super) struct RuleFiles {
+    report: Option<Report>,
+    from0: bool,
+    /// A file is read several times, but gets one warning.
+    warned: Mutex<BTreeSet<PathBuf>>,
+}
 
 impl Options {
     /// Returns the content of a list or rule file on the machine of the command. `-` is standard input. The command
@@ -27,8 +51,55 @@ impl Options {
             if file.take(room as u64 + 1).read_to_end(&mut content)? > room {
                 return Err(io::Error::other("the lists are larger than 128 MiB: split the run"));
             }
+            if is_utf16(&content, self.from0) {
+                if !is_blank(&content) {
+                    return Err(io::Error::other(SAVE_AS_UTF8));
+                }
+                content.clear();
+            }
             lists.insert(name.to_owned(), content);
         }
         lists.get(name).cloned().ok_or_else(|| io::Error::other("the command has not sent this file"))
+    }
+}
+
+impl RuleFiles {
+    pub(super) fn new(options: &Options, report: Report) -> Self {
+        let files = Self { report: Some(report), from0: options.from0, warned: Mutex::default() };
+        // The parser reads this file itself, and reports its other errors.
+        if options.cvs_exclude
+            && let Some(home) = std::env::home_dir()
+        {
+            drop(files.read(&home.join(".cvsignore")));
+        }
+        files
+    }
+
+    pub(super) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        // Opening a pipe would wait for ever.
+        if !path.metadata()?.is_file() {
+            return Ok(Vec::new());
+        }
+        let content = read_file(&RealVfs, path, MAX_RULES)?;
+        if is_utf16(&content, self.from0) && !is_blank(&content) {
+            self.warn(path);
+        }
+        Ok(content)
+    }
+
+    fn warn(&self, path: &Path) {
+        let mut warned = self.warned.lock();
+        if let Some(report) = &self.report
+            && warned.len() < MAX_WARNINGS
+            && warned.insert(path.to_owned())
+        {
+            report(Change::Warning(format!("the rules in {path:?} match nothing, because {SAVE_AS_UTF8}")));
+        }
+    }
+}
+
+impl fmt::Debug for RuleFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RuleFiles").finish_non_exhaustive()
     }
 }

@@ -8,16 +8,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::OnceLock;
 
-use octopii_vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 
 use super::error::{Error, ExitCode};
 use super::filter::{Filter, Parser, Question, lines, normalize};
+use super::lists::RuleFiles;
 use super::options::{Options, Rule};
 use super::pattern::{Pattern, has_wildcards};
 
-/// Maximum size of a rule file in a directory, in bytes.
-const MAX_RULES: u64 = 4 << 20;
 /// Maximum number of directories with remembered rules.
 const MAX_ENTERED: usize = 1 << 22;
 
@@ -60,6 +58,8 @@ pub(super) struct Scope {
     common: Filter,
     /// The rules of directories, as they were when they were first needed.
     entered: Mutex<BTreeMap<OsString, Filter>>,
+    /// Silent by default.
+    pub(super) rule_files: RuleFiles,
 }
 
 /// Parses the rules of the command.
@@ -81,12 +81,6 @@ pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
         parser.add(b"-C", b"")?;
     }
     Ok(parser.finish())
-}
-
-/// Reads a rule file that a directory has.
-pub(super) fn read_rules(path: &Path) -> io::Result<Vec<u8>> {
-    // Opening a pipe would wait for ever.
-    if path.metadata()?.is_file() { read_file(&RealVfs, path, MAX_RULES) } else { Ok(Vec::new()) }
 }
 
 /// Passes the sources to `each`, or the entries of `--files-from`.
@@ -181,7 +175,18 @@ impl Scope {
         let is_renamed = rename.is_some();
         let filter = filter(options)?;
         let entered = Mutex::default();
-        Ok(Self { roles, wildcards, home, recursive, is_renamed, common: filter.common(), filter, entered })
+        let rule_files = RuleFiles::default();
+        Ok(Self {
+            roles,
+            wildcards,
+            home,
+            recursive,
+            is_renamed,
+            common: filter.common(),
+            filter,
+            entered,
+            rule_files,
+        })
     }
 
     /// Returns whether the command has asked for this entry, and has not excluded it. Nobody can check the rules
@@ -237,6 +242,7 @@ impl Scope {
     pub(super) fn enter(&self, root: &Path, dir: &Path) -> io::Result<Filter> {
         let dir = if self.filter.has_merges() { dir } else { Path::new("") };
         let mut entered = self.entered.lock();
+        let read_rules = |path: &Path| self.rule_files.read(path);
         let failed = |error: Error| io::Error::other(error.message);
         let missing: Vec<_> =
             dir.ancestors().take_while(|dir| !entered.contains_key(dir.as_os_str())).collect();

@@ -5,6 +5,7 @@ mod backups;
 mod copied_links;
 mod data_port;
 mod overlap;
+mod progress_events;
 mod resuming;
 mod rsync;
 mod stopping;

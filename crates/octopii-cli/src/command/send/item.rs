@@ -26,6 +26,8 @@ pub(super) struct ItemResult {
     /// Whether a dry run has found the file at every peer.
     pub(super) is_unchanged: bool,
     pub(super) failure: Option<Failure>,
+    /// Whether the failure is the answer of the only peer, which does not name the item.
+    pub(super) is_refused: bool,
 }
 
 impl ItemResult {
@@ -35,7 +37,16 @@ impl ItemResult {
 
     fn of<T>(noun: &str, results: &Outcomes<'_, T>, quorum: Option<usize>) -> Self {
         let is_skipped = results.iter().all(|(_, result)| result.as_ref().is_err_and(printer::is_skipped));
-        Self { is_skipped, failure: check_peers(noun, results, quorum).err(), ..Self::default() }
+        let is_refused = matches!(
+            results[..],
+            [(
+                _,
+                Err(TransferError::Refused { .. }
+                    | TransferError::PeerFailed { .. }
+                    | TransferError::StorageFull(_))
+            )]
+        );
+        Self { is_skipped, is_refused, failure: check_peers(noun, results, quorum).err(), ..Self::default() }
     }
 }
 
@@ -66,6 +77,7 @@ pub(super) async fn send(
     let peers = delivery.resolve(advice).await?;
     let has_bars = !dry_run;
     let bars = TransferBars::new(output, if has_bars { &peers.found } else { &[] });
+    let bars = bars.with_events(output, path, &peers.found);
     let source = match kind {
         ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
         _ => path.into(),
@@ -99,6 +111,7 @@ pub(super) async fn send(
     let mut sent = delivery.wait(advice, &bars, pin!(transfer.into_future())).await?;
     repeat_unknown(delivery, item, &bars, &mut sent).await?;
     let results = peers.with(sent);
+    finish_progress(&bars, &peers, &results);
     if is_directory {
         let not_a_directory = || SourceError::NotADirectory(path.clone()).into();
         let reports = results
@@ -138,6 +151,15 @@ pub(super) async fn repeat_unknown(
         }
     }
     Ok(())
+}
+
+/// Ends the progress of each peer that has the item.
+pub(super) fn finish_progress(bars: &TransferBars, peers: &Resolution, results: &Outcomes<'_, Receipt>) {
+    for (addr, (_, result)) in peers.addresses().zip(results) {
+        if let Ok(receipt) = result {
+            bars.finish(addr, receipt.bytes);
+        }
+    }
 }
 
 /// Prints the result of each peer for a file.

@@ -45,7 +45,7 @@ pub(super) async fn send(
 ) -> Result<(), Failure> {
     let output = delivery.output;
     let peers = delivery.resolve(NOT_SWITCHED).await?;
-    let bars = TransferBars::new(output, &peers.found);
+    let bars = TransferBars::new(output, &peers.found).with_events(output, &item.path, &peers.found);
     let mut plan = item.options.clone();
     let node = delivery.node.clone();
     plan.on_progress(Arc::new(bars.callback()));
@@ -62,7 +62,10 @@ pub(super) async fn send(
     let mut hosts = Vec::new();
     for ((label, _), host) in peers.found.iter().zip(prepared) {
         match host {
-            Ok(host) => hosts.push(host),
+            Ok(host) => {
+                bars.finish(host.addr, sender.size().1);
+                hosts.push(host);
+            }
             Err(error) => print_failure(output, label, &error.message),
         }
     }

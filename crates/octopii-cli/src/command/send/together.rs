@@ -10,7 +10,7 @@ use octopii::TransferError;
 use octopii::transfer::FailureCode;
 use tokio::time::Instant;
 
-use super::item::{ItemResult, STOPPED, print_file, repeat_unknown};
+use super::item::{ItemResult, STOPPED, finish_progress, print_file, repeat_unknown};
 use crate::delivery::Delivery;
 use crate::delivery::printer::Printer;
 use crate::exit::Failure;
@@ -50,7 +50,10 @@ pub(super) async fn send(
     let node = delivery.node.clone();
     let output = delivery.output;
     let has_one_peer = delivery.peers.len() == 1;
-    let bars: Vec<_> = items.iter().map(|_| TransferBars::new(output, &[])).collect();
+    let bars: Vec<_> = items
+        .iter()
+        .map(|item| TransferBars::new(output, &[]).with_events(output, &item.path, &peers.found))
+        .collect();
     let transfer = |at: usize, addresses: Vec<_>| {
         let mut options = items[at].options.clone();
         options.on_progress(Arc::new(bars[at].callback()));
@@ -84,7 +87,9 @@ pub(super) async fn send(
             has_one_peer,
             started,
         };
-        results.push(print_file(&printer, &peers, &bars[at], &peers.with(sent), None));
+        let sent = peers.with(sent);
+        finish_progress(&bars[at], &peers, &sent);
+        results.push(print_file(&printer, &peers, &bars[at], &sent, None));
     }
     stop.map_or(Ok(()), Err)
 }

@@ -18,6 +18,7 @@ pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<
     let output = delivery.output;
     let addresses = delivery.peers.iter().map(|(_, address)| address.clone());
     let mut options = dir.options.clone();
+    delivery.report_watch(&dir.path, &mut options);
     if plan.lists_entries {
         printer::list_entries(output, &mut options, |addr| addr.to_string());
     }

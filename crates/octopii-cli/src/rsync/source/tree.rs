@@ -20,8 +20,9 @@ use parking_lot::Mutex;
 use super::errors::{Errors, is_left_out};
 use crate::rsync::filter::{Filter, Question};
 use crate::rsync::links;
+use crate::rsync::lists::RuleFiles;
 use crate::rsync::options::Options;
-use crate::rsync::scope::{Role, read_rules};
+use crate::rsync::scope::Role;
 
 /// Maximum number of cached directories. Each can keep descriptors open.
 const MAX_CACHED: usize = 64;
@@ -37,6 +38,7 @@ pub(super) struct Tree {
     /// The latest entry that has kept directories from `-m`.
     content: Mutex<PathBuf>,
     checked: links::CheckedDirs,
+    rule_files: RuleFiles,
     pub(super) errors: Errors,
 }
 
@@ -295,7 +297,7 @@ impl Tree {
         for dir in missing.into_iter().rev() {
             let all = if dir == Path::new("") && !self.has_root() { Vec::new() } else { self.find_all(dir)? };
             let entered = all.into_iter().filter(|found| found.has_content).filter_map(|found| {
-                let filter = found.filter.enter(dir, &read_rules);
+                let filter = found.filter.enter(dir, &|path| self.rule_files.read(path));
                 Some(Found { filter: filter.map_err(|error| self.errors.gap(error.message)).ok()?, ..found })
             });
             layers = entered.collect::<Arc<[_]>>();

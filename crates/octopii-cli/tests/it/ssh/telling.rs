@@ -7,6 +7,15 @@ impl Scene {
         self.run(&words(line))
     }
 
+    /// Runs a command to which permissions apply, also if the test runs as root.
+    fn unprivileged(&self, args: &[&str]) -> Output {
+        if !rustix::process::geteuid().is_root() {
+            return self.run(args);
+        }
+        let launch = ["--bounding-set=-all", "--inh-caps=-all", env!("CARGO_BIN_EXE_octopii")];
+        self.0.program("setpriv", &launch).args(args).args(["-e", "sh login"]).output().unwrap()
+    }
+
     /// Lets permissions apply to the login at `web1`, also if the test runs as root.
     fn drop_privileges(&self) {
         if rustix::process::geteuid().is_root() {
@@ -150,5 +159,98 @@ fn the_bar_of_a_verbose_directory_names_its_file_and_rate() {
         for part in ["[=", "B/s", "B  film", "stored film"] {
             assert!(screen.contains(part), "{part}: {screen:?}");
         }
+    }
+}
+
+#[test]
+fn a_directory_without_a_slash_is_named_with_the_way_into_it() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/logs/today", "log");
+    scene.put("Downloads/other", "");
+    scene.put("locked/tmp/other", "");
+    let address = crate::free_addresses(1)[0].to_string();
+    let _share = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
+    let advice = |dir: &str| format!("a final slash fetches into the directory, as in {dir}/");
+
+    for source in ["web1:logs", &format!("{address}:logs")] {
+        let warnings = scene.warnings(&["get", source, "Downloads"]);
+        assert!(warnings[0].contains(&format!("Downloads (1); {}", advice("Downloads"))), "{warnings:?}");
+        let skipped = succeeded(&scene.run(&["get", source, "locked/tmp", "--existing", "skip"]));
+        assert!(
+            skipped.contains("skipped: locked/tmp: ") && skipped.contains(&advice("locked/tmp")),
+            "{skipped}"
+        );
+
+        scene.set_mode("locked", 0o555);
+        let directory = scene.unprivileged(&["get", source, "locked/tmp"]);
+        let file = scene.unprivileged(&["get", &format!("{source}/today"), "locked"]);
+        scene.set_mode("locked", 0o755);
+        for words in ["locked/tmp: ", "Permission denied", &advice("locked/tmp")] {
+            failed(&directory, 1, words);
+        }
+        failed(&file, 1, "locked/today: ");
+        assert!(!stderr(&file).contains("slash"), "{file:?}");
+    }
+}
+
+#[test]
+fn a_refusal_of_the_only_source_names_it() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/login/inner", "");
+    scene.put("hosts/web1/site", "");
+    failed(&scene.line("send login web1:"), 1, "octopii: login: web1: refused");
+    failed(&scene.line("send site web1:"), 1, "octopii: site: web1: refused");
+    failed(&scene.line("get -q web1:login -"), 1, "octopii: login: a directory cannot be written to a pipe");
+}
+
+#[test]
+fn lists_and_rule_files_in_utf16_are_named() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/site/index.html", "");
+    let encode = |text: &str, order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
+    for content in [
+        encode("\u{feff}index.html\r\n", u16::to_le_bytes),
+        encode("\u{feff}index.html\r\n", u16::to_be_bytes),
+        encode("index.html\n", u16::to_le_bytes),
+        encode("./index.html", u16::to_be_bytes),
+    ] {
+        scene.put("list", content);
+        for command in ["send site web1:in", "get web1:site in", "rsync -r site/ in", "rsync -r0 site/ in"] {
+            for option in ["--files-from", "--exclude-from", "--include-from"] {
+                for name in ["list", "-"] {
+                    let mut command = scene.command(&words(&format!("{command} {option}={name}")));
+                    let output = command.stdin(fs::File::open(scene.path("list")).unwrap()).output().unwrap();
+                    assert!(
+                        !output.status.success() && stderr(&output).contains("UTF-16"),
+                        "{command:?}: {output:?}"
+                    );
+                }
+            }
+        }
+        assert!(stderr(&scene.line("rsync -r site/ in --filter=._list")).contains("UTF-16"));
+    }
+    assert!(scene.logins("web1").is_empty() && !scene.path("in").exists());
+
+    // These have always worked.
+    scene.put("list", encode("\u{feff}\r\n", u16::to_le_bytes));
+    succeeded(&scene.line("rsync -r site/ in --exclude-from=list"));
+    scene.put("hosts/web1/short/a", "");
+    scene.put("hosts/web1/short/b", "");
+    scene.put("list", "a\0b\0");
+    succeeded(&scene.line("get web1:short --files-from list"));
+    assert_eq!(scene.names("short"), "a b");
+}
+
+#[test]
+fn an_ignore_file_in_utf16_is_named_and_stops_no_backup() {
+    let scene = Scene::new(&["web1"]);
+    let rules = Vec::from_iter("\u{feff}*.log\r\n".encode_utf16().flat_map(u16::to_le_bytes));
+    for dir in ["here", "hosts/web1/there", "hosts/web1/old"] {
+        scene.put(format!("{dir}/.gitignore"), &rules);
+    }
+    for paths in ["here/ web1:new", "web1:there/ new", "--delete site/ web1:old"] {
+        let output = scene.line(&format!("rsync -r --filter=:-_.gitignore {paths}"));
+        succeeded(&output);
+        assert_eq!(stderr(&output).matches("UTF-16").count(), 1, "{paths}: {output:?}");
     }
 }

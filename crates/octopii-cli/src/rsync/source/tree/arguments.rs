@@ -12,8 +12,9 @@ use super::{Errors, Place, Tree, split};
 use crate::rsync::change::Report;
 use crate::rsync::error::{Error, ExitCode};
 use crate::rsync::filter::{Filter, Question};
+use crate::rsync::lists::RuleFiles;
 use crate::rsync::options::Options;
-use crate::rsync::scope::{self, Argument, Role, read_rules};
+use crate::rsync::scope::{self, Argument, Role};
 
 impl Tree {
     pub(in crate::rsync::source) fn new(
@@ -26,6 +27,7 @@ impl Tree {
                 .open_dir(&Path::new(".").join(dir).join("."))
                 .map_err(|e| Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {e}")))?;
         }
+        let rule_files = RuleFiles::new(options, Arc::clone(&report));
         let errors = Errors::new(options, report);
         let mut tree = Self {
             options: options.clone(),
@@ -34,6 +36,7 @@ impl Tree {
             layers: Default::default(),
             content: Default::default(),
             checked: Default::default(),
+            rule_files,
             errors,
         };
         let filter = scope::filter(options)?;
@@ -76,9 +79,11 @@ impl Tree {
         let implied = name.ancestors().skip(1).collect::<Vec<_>>();
         let typed_rules = place.filter.clone();
         if options.relative {
-            let above = place.filter.scan_above(Path::new(""), &read_rules)?;
-            place.filter =
-                implied.iter().rev().try_fold(above, |filter, dir| filter.enter(dir, &read_rules))?;
+            let above = place.filter.scan_above(Path::new(""), &|path| self.rule_files.read(path))?;
+            place.filter = implied
+                .iter()
+                .rev()
+                .try_fold(above, |filter, dir| filter.enter(dir, &|path| self.rule_files.read(path)))?;
         }
         let found = match self.open_place(&Arc::new(place.clone()), name) {
             Err(e) => {
@@ -106,7 +111,7 @@ impl Tree {
             self.errors.notice(format!("skipping directory {}", display_path(name)));
             return Ok(());
         } else if found.has_content && !options.relative {
-            place.filter = place.filter.scan_above(name, &read_rules)?;
+            place.filter = place.filter.scan_above(name, &|path| self.rule_files.read(path))?;
         }
         self.arguments += 1;
         self.insert_above(name, &place);

@@ -1,0 +1,79 @@
+//! The messages of `octopii get` about its local destination.
+
+use std::path::{Path, PathBuf};
+
+use octopii::TransferError;
+use octopii::transfer::{FetchError, TransferPlan, decode_name, display_path};
+
+use crate::output::log::ADVICE;
+use crate::output::quoted;
+
+/// The place of one source, as it was before the fetch.
+pub(super) struct Destination<'a> {
+    typed: &'a Path,
+    /// The path of the copy inside `typed`, if that is a directory to fetch into.
+    inside: Option<PathBuf>,
+    /// Whether `typed` is an existing directory without a final slash. A file goes into it, but it is the name for a directory.
+    lacks_slash: bool,
+}
+
+impl<'a> Destination<'a> {
+    /// `name` is the last name of the source.
+    pub(super) fn new(typed: &'a Path, name: &Path, options: &TransferPlan) -> Self {
+        let has_slash = typed.as_os_str().as_encoded_bytes().ends_with(b"/");
+        let is_container = has_slash || typed.file_name().is_none() || options.name().is_some();
+        let lacks_slash = !is_container && typed.is_dir();
+        let name = options.name().as_deref().map_or_else(|| name.into(), decode_name);
+        Self { typed, inside: (is_container || lacks_slash).then(|| typed.join(name)), lacks_slash }
+    }
+
+    /// Returns whether the path of the copy depends on the kind of the source.
+    pub(super) fn lacks_slash(&self) -> bool {
+        self.lacks_slash
+    }
+
+    /// Returns the path that the copy gets, unless it needs a number.
+    pub(super) fn copy(&self, is_directory: bool) -> &Path {
+        if self.lacks_slash && is_directory {
+            self.typed
+        } else {
+            self.inside.as_deref().unwrap_or(self.typed)
+        }
+    }
+
+    /// Returns a message about the copy with its path, and with the advice of a slash where that would help.
+    pub(super) fn describe(&self, message: impl std::fmt::Display, is_directory: bool) -> String {
+        let copy = display_path(self.copy(is_directory));
+        if self.lacks_slash && is_directory {
+            return format!("{copy}: {message}; {}", self.advise_slash());
+        }
+        format!("{copy}: {message}")
+    }
+
+    /// Warns that the `copy` has got a number.
+    pub(super) fn warn_of_number(&self, copy: &Path) {
+        if !self.lacks_slash || copy.starts_with(self.typed) {
+            return warn_of_number(copy);
+        }
+        let copy = display_path(copy);
+        let advice = self.advise_slash();
+        tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {advice}, and {UPDATE}");
+    }
+
+    fn advise_slash(&self) -> String {
+        format!("a final slash fetches into the directory, as in {}", quoted(self.typed.join("").as_os_str()))
+    }
+}
+
+const UPDATE: &str = "--existing replace updates the existing one, a directory with --as NAME";
+
+pub(super) fn warn_of_number(copy: &Path) {
+    let copy = display_path(copy);
+    tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {UPDATE}");
+}
+
+/// Returns whether the destination has caused an error. Most of these are worded for the sender, and have no path.
+pub(super) fn is_cause_of(error: &FetchError) -> bool {
+    use TransferError::{StorageFull, Store, Unacceptable};
+    matches!(error, FetchError::Transfer(Unacceptable(_) | StorageFull(_) | Store { .. }))
+}
