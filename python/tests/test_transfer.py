@@ -1,9 +1,12 @@
 """`send` and `get`, with the real command."""
 
+import asyncio
 import hashlib
 import json
 import os
+import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -94,3 +97,123 @@ def test_wrong_use_names_the_cause(share):
         octopii.send("site", share, binary="./missing")
     with pytest.raises(octopii.TransferError, match="--wrong"):
         octopii.send("site", share, options=["--wrong"])
+
+
+def script(text):
+    """Returns a program that stands for the command."""
+    path = Path("command").absolute()
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o700)
+    return path
+
+
+def hanging(on_term):
+    """Returns a command that prints one receipt, and then runs until a signal ends it."""
+    receipt = json.dumps({"peer": "web1", "path": "site/a", "bytes": 5, "sha256": "11"})
+    loop = "while :; do sleep 0.05; done"
+    return script(f"trap '{on_term}' TERM; echo $$ >pid; echo '{receipt}'; {loop}")
+
+
+def assert_gone():
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(Path("pid").read_text()), 0)
+
+
+def blocking(function):
+    return lambda *args, **keywords: asyncio.run(function(*args, **keywords))
+
+
+both_sends = pytest.mark.parametrize("send", [octopii.send, blocking(octopii.send_async)])
+both_gets = pytest.mark.parametrize("get", [octopii.get, blocking(octopii.get_async)])
+
+
+@both_gets
+def test_byte_progress_arrives_during_one_file(share, get):
+    size, steps, files = 6 << 20, [], []
+    Path("site/large").write_bytes(os.urandom(size))
+    source, slow = f"{share}:site/large", ["--limit-rate=2M"]
+    receipt = get(source, options=slow, byte_progress=steps.append, progress=files.append)
+    assert any(0 < step.bytes < size == step.total and step.bytes_per_second for step in steps)
+    assert (steps[-1].peer, steps[-1].path, steps[-1].bytes) == (share, "large", size)
+    assert [step.bytes for step in files] == [size] == [receipt.bytes]
+
+
+def test_only_byte_progress_needs_a_new_command():
+    older = script('case "$*" in *--progress-events*) exit 2;; esac')
+    assert octopii.send("site", "web1:", binary=older, progress=print, timeout=60) == []
+    with pytest.raises(octopii.TransferError):
+        octopii.send("site", "web1:", binary=older, byte_progress=print)
+
+
+@both_sends
+def test_warnings_and_omitted_entries_are_logged(cluster, caplog, send):
+    for number in range(23):
+        Path(f"site/link{number:02}").symlink_to(f"../{ODD}")
+    peer = cluster.addresses[0]
+    [receipt] = send("site", peer, options=["--no-resume"])
+    assert {(record.name, record.levelname) for record in caplog.records} == {
+        ("octopii", "WARNING")
+    }
+    assert "--no-resume has no effect on a directory" in caplog.messages
+    named = [message for message in caplog.messages if f"omitted '{receipt.path}/link" in message]
+    assert len(named) == 20
+    assert "--copy-unsafe-links" in named[0]
+    assert f"{peer}: omitted 3 more entries of '{receipt.path}'" in caplog.messages
+
+
+def test_warning_is_visible_without_a_configured_logger():
+    command = script("echo 'octopii: warning: look out' >&2")
+    code = f"import octopii; octopii.send('site', 'web1:', binary='{command}')"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True).stderr == b"look out\n"
+
+
+@both_sends
+def test_timeout_stops_the_command_and_keeps_its_receipts(send):
+    with pytest.raises(octopii.TransferTimeout) as caught:
+        send("site", "web1:", binary=hanging("touch stopped; exit 0"), timeout=2)
+    assert caught.value.code == "timeout"
+    assert [receipt.path for receipt in caught.value.receipts] == ["site/a"]
+    assert Path("stopped").exists()
+    assert_gone()
+
+
+@both_sends
+def test_command_that_ignores_the_stop_is_killed(send, monkeypatch):
+    monkeypatch.setattr("octopii._command.STOP_SECONDS", 0.2)
+    with pytest.raises(ZeroDivisionError):
+        send("site", "web1:", binary=hanging(""), progress=lambda _: 1 / 0)
+    assert_gone()
+
+
+@both_gets
+def test_timeout_ends_a_watch(share, get):
+    with pytest.raises(octopii.TransferTimeout):
+        get(f"{share}:site", "copy", options=["--watch"], timeout=0.5)
+    with pytest.raises(ValueError, match="positive"):
+        get(f"{share}:site", "copy", timeout=0)
+
+
+def test_cancelled_task_stops_the_command():
+    async def main():
+        started = asyncio.Event()
+        command = hanging("touch stopped; exit 130")
+        sending = octopii.send_async(
+            "site", "web1:", binary=command, progress=lambda _: started.set()
+        )
+        task = asyncio.create_task(sending)
+        await started.wait()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(main())
+    assert Path("stopped").exists()
+    assert_gone()
+
+
+@both_sends
+def test_command_that_dies_or_prints_text_is_an_error(send):
+    with pytest.raises(octopii.TransferError, match=f"ended with -{signal.SIGKILL}: why"):
+        send("site", "web1:", binary=script("echo why >&2; kill -9 $$"))
+    with pytest.raises(octopii.TransferError, match="has printed b'text'"):
+        send("site", "web1:", binary=script("echo text; echo more; exec sleep 60"))

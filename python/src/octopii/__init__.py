@@ -17,13 +17,15 @@ from ._errors import (
 from ._lease import Lease
 from ._lock import Lock
 from ._releases import Release, Releases, Rollout
+from ._results import ByteProgress, Progress, Receipt
 from ._store import Listing, Store
 from ._transaction import Committed, Transaction
-from ._transfer import Progress, Receipt, TransferError, get, send
+from ._transfer import TransferError, TransferTimeout, get, get_async, send, send_async
 from ._values import Entry
 from ._watch import Change, Event, Watch
 
 __all__ = [
+    "ByteProgress",
     "Change",
     "Client",
     "Committed",
@@ -48,8 +50,11 @@ __all__ = [
     "Store",
     "Transaction",
     "TransferError",
+    "TransferTimeout",
     "Unavailable",
     "Watch",
     "get",
+    "get_async",
     "send",
+    "send_async",
 ]

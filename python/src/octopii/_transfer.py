@@ -1,49 +1,19 @@
 """Transfers of files and directories, by the command `octopii`."""
 
+import asyncio
 import json
 import os
-import signal
-import subprocess
-import tempfile
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+import select
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from ._command import Command, NotJson, Pause
 from ._errors import Error
+from ._results import ByteProgress, Progress, Receipt, Results
 
 StrPath = str | os.PathLike[str]
 
 _CODES = {2: "invalid_argument", 3: "outcome_unknown", 4: "unavailable", 130: "interrupted"}
 """The `code` of an error, by the exit code of the command."""
-
-
-@dataclass(frozen=True)
-class Progress:
-    """A file that has arrived. `files` and `bytes` are the sums for this peer so far."""
-
-    peer: str
-    path: str
-    files: int
-    bytes: int
-
-
-@dataclass(frozen=True)
-class Receipt:
-    """Result of one file or directory at one peer."""
-
-    peer: str
-    path: str
-    """The local path, or the name of a sent directory."""
-    bytes: int
-    """Size of the file, or of the changed files of a directory."""
-    sha256: str | None
-    """Digest of the file, or of the manifest of a directory."""
-    skipped: bool
-    """Whether the receiver has kept an existing file or directory instead."""
-    error: str | None
-    details: dict[str, Any] = field(repr=False)
-    """All fields that the command prints with `--json`."""
 
 
 class TransferError(Error):
@@ -54,25 +24,35 @@ class TransferError(Error):
         self.receipts = list(receipts)
 
 
+class TransferTimeout(TransferError):
+    """The `timeout` has passed, and the command was stopped. The same call resumes the transfer."""
+
+    code = "timeout"
+
+
 def send(
     paths: StrPath | Iterable[StrPath],
     peers: str | Iterable[str],
     *,
     progress: Callable[[Progress], object] | None = None,
+    byte_progress: Callable[[ByteProgress], object] | None = None,
+    timeout: float | None = None,
     options: Sequence[str] = (),
     binary: StrPath | None = None,
 ) -> list[Receipt]:
     """Sends files and directories to peers, such as `web1:4700`, or over ssh, as to `web1:/srv`.
 
-    They are verified and durable when this returns. `options` are those of `octopii send`.
-    `binary` is the command; by default `$OCTOPII_BINARY`, or `octopii` on the path.
+    They are verified and durable when this returns. `progress` is called after each file, and
+    `byte_progress` about twice a second for each peer. After `timeout` seconds, the command is
+    stopped, which can take 10 s, and `TransferTimeout` is raised. The logger `octopii` gets
+    warnings and omitted entries.
+
+    `options` are those of `octopii send`. `binary` is the command; by default `$OCTOPII_BINARY`,
+    or `octopii` on the path.
     """
-    sources = [*map(_local, [paths] if isinstance(paths, str | os.PathLike) else paths)]
-    targets = [*map(_remote, [peers] if isinstance(peers, str) else peers)]
-    # Without a peer, the command would print a ticket and wait.
-    if not sources or not targets:
-        raise ValueError("send needs at least one path and one peer")
-    return _run(binary, "send", options, [*sources, *targets], progress)
+    results = Results(progress, byte_progress)
+    words = _words(binary, "send", [*results.options(), *options], _send_operands(paths, peers))
+    return _run(_Transfer(words, results, timeout))
 
 
 def get(
@@ -80,6 +60,8 @@ def get(
     destination: StrPath = "./",
     *,
     progress: Callable[[Progress], object] | None = None,
+    byte_progress: Callable[[ByteProgress], object] | None = None,
+    timeout: float | None = None,
     options: Sequence[str] = (),
     binary: StrPath | None = None,
 ) -> Receipt:
@@ -87,7 +69,61 @@ def get(
 
     `destination` is the new name, or a directory if it ends with a slash. The rest is as in `send`.
     """
-    return _run(binary, "get", options, [_remote(source), _local(destination)], progress)[-1]
+    results = Results(progress, byte_progress)
+    words = _words(
+        binary, "get", [*results.options(), *options], _get_operands(source, destination)
+    )
+    return _run(_Transfer(words, results, timeout))[-1]
+
+
+async def send_async(
+    paths: StrPath | Iterable[StrPath],
+    peers: str | Iterable[str],
+    *,
+    progress: Callable[[Progress], object] | None = None,
+    byte_progress: Callable[[ByteProgress], object] | None = None,
+    timeout: float | None = None,
+    options: Sequence[str] = (),
+    binary: StrPath | None = None,
+) -> list[Receipt]:
+    """Like `send`, for asyncio. The callbacks are plain functions, and run in the event loop.
+
+    Cancelling the task stops the command, and waits up to 10 s for it. A second cancel kills it.
+    """
+    results = Results(progress, byte_progress)
+    words = _words(binary, "send", [*results.options(), *options], _send_operands(paths, peers))
+    return await _run_async(_Transfer(words, results, timeout))
+
+
+async def get_async(
+    source: str,
+    destination: StrPath = "./",
+    *,
+    progress: Callable[[Progress], object] | None = None,
+    byte_progress: Callable[[ByteProgress], object] | None = None,
+    timeout: float | None = None,
+    options: Sequence[str] = (),
+    binary: StrPath | None = None,
+) -> Receipt:
+    """Like `get`, for asyncio. Callbacks and cancellation are as in `send_async`."""
+    results = Results(progress, byte_progress)
+    words = _words(
+        binary, "get", [*results.options(), *options], _get_operands(source, destination)
+    )
+    return (await _run_async(_Transfer(words, results, timeout)))[-1]
+
+
+def _send_operands(paths: StrPath | Iterable[StrPath], peers: str | Iterable[str]) -> list[str]:
+    sources = [*map(_local, [paths] if isinstance(paths, str | os.PathLike) else paths)]
+    targets = [*map(_remote, [peers] if isinstance(peers, str) else peers)]
+    # Without a peer, the command would print a ticket and wait.
+    if not sources or not targets:
+        raise ValueError("send needs at least one path and one peer")
+    return [*sources, *targets]
+
+
+def _get_operands(source: str, destination: StrPath) -> list[str]:
+    return [_remote(source), _local(destination)]
 
 
 def _local(path: StrPath) -> str:
@@ -103,79 +139,90 @@ def _remote(address: str) -> str:
     return address
 
 
-def _run(
-    binary: StrPath | None,
-    verb: str,
-    options: Sequence[str],
-    operands: Sequence[str],
-    progress: Callable[[Progress], object] | None,
-) -> list[Receipt]:
+def _words(
+    binary: StrPath | None, verb: str, options: Sequence[str], operands: Sequence[str]
+) -> list[str]:
     program = os.fspath(binary or os.environ.get("OCTOPII_BINARY") or "octopii")
-    verbose = ["--verbose"] if progress else []
-    command = [program, verb, "--json", *verbose, *options, "--", *operands]
-    # A file, unlike a second pipe, cannot fill up and block the command.
-    with tempfile.TemporaryFile() as log:
+    return [program, verb, "--json", *options, "--", *operands]
+
+
+class _Transfer:
+    """One call, without its waits. `_run` and `_run_async` differ only in how they pause."""
+
+    def __init__(self, words: Sequence[str], results: Results, timeout: float | None) -> None:
+        if timeout is not None and not timeout > 0:
+            raise ValueError("the timeout must be a positive number of seconds, or None")
+        self._results = results
+        self._timeout = timeout
+        self._is_late = False
         try:
-            process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
-            )
+            self.command = Command(words)
         except OSError as error:
-            message = f"cannot run {program}: {error.strerror}; install it, or set OCTOPII_BINARY"
+            message = f"cannot run {words[0]}: {error.strerror}; install it, or set OCTOPII_BINARY"
             raise TransferError(message) from error
-        with process:
-            try:
-                receipts = _collect(process.stdout or (), progress)
-                process.wait()
-            finally:
-                _stop(process)
-        if process.returncode == 0:
-            return receipts
-        log.seek(0)
-        raise _failure(log.read().decode(errors="replace"), process.returncode, receipts)
 
-
-def _collect(
-    lines: Iterable[bytes], progress: Callable[[Progress], object] | None
-) -> list[Receipt]:
-    receipts = []
-    files: Counter[str] = Counter()
-    sizes: Counter[str] = Counter()
-    for line in lines:
+    def follow(self) -> Iterator[Pause]:
         try:
-            result = json.loads(line)
-        except ValueError as cause:
-            raise TransferError(f"octopii has printed {line!r}: check the options") from cause
-        peer, size = result.get("peer", ""), result.get("bytes", 0)
-        path = _name(result, "path") or _name(result, "name")
-        is_entry = "would" in result and "dry_run" not in result
-        if "event" not in result and not is_entry:
-            digest = result.get("sha256") or result.get("manifest_sha256")
-            skipped, error = bool(result.get("skipped")), result.get("error")
-            if result.get("failed"):
-                error = f"{result['failed']} entries have failed: see details['failures']"
-            receipts.append(Receipt(peer, path, size, digest, skipped, error, result))
-        # Other events have a digest too, such as the upload of the command to a host.
-        is_stored = result["event"] == "stored" if "event" in result else result.get("sha256")
-        if progress and is_stored:
-            files[peer] += 1
-            sizes[peer] += size
-            progress(Progress(peer, path, files[peer], sizes[peer]))
-    return receipts
+            yield from self.command.follow(self._results.add, self._timeout)
+        except NotJson as error:
+            raise TransferError(str(error)) from error.__cause__
+        # A command that has exited in time can still have unread output.
+        self._is_late = self.command.status is None
+
+    def stop(self) -> Iterator[Pause]:
+        return self.command.stop(self._results.record)
+
+    def receipts(self) -> list[Receipt]:
+        receipts, status = self._results.receipts, self.command.status
+        if self._is_late or status is None:
+            message = f"the transfer has not finished within {self._timeout} s: repeat it to resume"
+            raise TransferTimeout(message, receipts=receipts)
+        if status != 0:
+            raise _failure(self.command.last_errors, status, receipts)
+        return receipts
 
 
-def _name(result: dict[str, Any], key: str) -> str:
-    """Returns a name as `os.listdir` does. The command escapes one that is not UTF-8."""
-    exact = result.get(f"{key}_hex")
-    return os.fsdecode(bytes.fromhex(exact)) if exact else result.get(key) or ""
+def _run(transfer: _Transfer) -> list[Receipt]:
+    with transfer.command:
+        try:
+            for pause in transfer.follow():
+                _wait(pause)
+        finally:
+            for pause in transfer.stop():
+                _wait(pause)
+        return transfer.receipts()
 
 
-def _stop(process: subprocess.Popen[bytes]) -> None:
-    """Ends a running command as Ctrl-C does, so that a later transfer can resume."""
-    process.send_signal(signal.SIGINT)
+async def _run_async(transfer: _Transfer) -> list[Receipt]:
+    with transfer.command:
+        try:
+            for pause in transfer.follow():
+                await _wait_async(pause)
+        finally:
+            for pause in transfer.stop():
+                await _wait_async(pause)
+        return transfer.receipts()
+
+
+def _wait(pause: Pause) -> None:
+    poll = select.poll()
+    if pause.readable is not None:
+        poll.register(pause.readable, select.POLLIN)
+    poll.poll(pause.seconds * 1000)
+
+
+async def _wait_async(pause: Pause) -> None:
+    if pause.readable is None:
+        return await asyncio.sleep(pause.seconds)
+    loop = asyncio.get_running_loop()
+    over = asyncio.Event()
+    timer = loop.call_later(pause.seconds, over.set)
+    loop.add_reader(pause.readable, over.set)
     try:
-        process.communicate(timeout=10)
-    except subprocess.TimeoutExpired:
-        process.kill()
+        await over.wait()
+    finally:
+        loop.remove_reader(pause.readable)
+        timer.cancel()
 
 
 def _failure(log: str, status: int, receipts: Sequence[Receipt]) -> TransferError:
