@@ -111,9 +111,9 @@ random-transfers seeds="0..5000":
 fleet:
     cargo test -p octopii-sim --test it -- --ignored --nocapture releases::fleet
 
-# Repeat the tests to find flaky ones
-repeat times="10":
-    for i in $(seq {{times}}); do cargo test -q || exit 1; done
+# Repeat the tests in shuffled order beside busy loops, and count their failures: `just repeat octopii-raft --rounds 20 --busy 4`
+repeat *args: (_needs "python3" "python3")
+    tests/repeat {{args}}
 
 # Cut the power of a real ext4 under the log and the store, as root: `just power-cuts 30`
 power-cuts cuts="15": (_needs "mkfs.ext4" "e2fsprogs") (_needs "strace" "strace")
