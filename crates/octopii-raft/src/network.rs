@@ -5,6 +5,7 @@ mod commit_notice;
 pub(crate) mod local_node;
 pub(crate) mod member_client;
 pub(crate) mod message;
+pub(crate) mod presence;
 mod redial;
 pub(crate) mod removal;
 mod snapshot_pause;

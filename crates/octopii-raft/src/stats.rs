@@ -71,6 +71,16 @@ pub(crate) struct Counters {
     pub(crate) queries: Requests,
 }
 
+impl Counters {
+    /// Returns the time since this node has learned of the leader of `term`, or zero if that is not recorded yet.
+    pub(crate) fn time_since_election(&self, term: u64) -> Duration {
+        match *self.elected.lock() {
+            Some((recorded, at)) if recorded == term => at.elapsed(),
+            _ => Duration::ZERO,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Requests(Mutex<RequestStats>);
 

@@ -258,7 +258,7 @@ impl Service {
     async fn propose(&self, context: Context, request: Bytes) -> Response<Bytes> {
         let (header, commands) = message::decode_propose(request).map_err(malformed)?;
         self.local.check(&context, header)?;
-        let proposed = match self.operations.propose(commands).await {
+        let proposed = match self.operations.propose(commands, context.deadline).await {
             Attempt::Done(outcomes) => Proposed::Applied(outcomes),
             Attempt::NotLeader => Proposed::NotLeader,
             Attempt::Refused(reason) | Attempt::Failed(reason) => Proposed::Failed(reason),

@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 
 use octopii_transport::NodeId;
-use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::apply::room::Admitted;
+use crate::apply::room::{Admitted, SHORT, WEIGHT};
 use crate::network::member_client::Network;
+use crate::network::presence::Presence;
 use crate::protocol::types::{Entry, is_majority};
 use crate::protocol::version;
 
@@ -20,6 +20,28 @@ impl Network {
     /// Admits commands of `bytes` on the leader. Otherwise returns the reason.
     pub(crate) fn admit(&self, bytes: u64) -> Result<Admitted<'_>, String> {
         self.machine.room.admit(self.node_id, bytes, |member, full| self.is_needed(member, full))
+    }
+
+    /// Returns whether the cluster may soon take growth that [`admit`](Self::admit) refuses now: a new leader still
+    /// waits for a voter that would make a full member dispensable, or a full leader is about to hand over.
+    pub(crate) fn may_admit_soon(&self) -> bool {
+        let Some(metrics) = self.metrics.get() else { return false };
+        let membership = metrics.borrow_watched().membership_config.clone();
+        let awaits_voter = membership.voter_ids().any(|id| self.voter_presence(id) == Presence::Unknown);
+        awaits_voter || !self.successors_with_room().is_empty()
+    }
+
+    /// Returns the voters to which this leader should hand over. There are none unless it is almost full, and they are
+    /// a majority with plenty of room.
+    pub(crate) fn successors_with_room(&self) -> BTreeSet<NodeId> {
+        let room = &self.machine.room;
+        // A leader refuses large commands before it is full, so they never make it full.
+        if room.own() >= WEIGHT * self.config.max_command as i64 {
+            return BTreeSet::new();
+        }
+        let short = room.reports().into_iter().filter(|(_, room)| *room < SHORT);
+        let short = short.map(|(id, _)| id).chain([self.node_id]).collect();
+        self.majority_without(&short).unwrap_or_default()
     }
 
     /// Returns whether the leader keeps these entries from a member.
@@ -31,14 +53,15 @@ impl Network {
 
     /// Returns the running voters except `others`, if they form a majority. Before version 4, none may be left out,
     /// because a member of an earlier release stops when its disk is full.
-    pub(crate) fn majority_without(&self, others: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
+    fn majority_without(&self, others: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let membership = self.metrics.get()?.borrow_watched().membership_config.clone();
-        let answers = self.data_metrics.get()?.borrow_watched().heartbeat.clone()?;
-        let silence = (2 * self.config.election_timeout_max).max(4 * self.patience());
-        let answered = |id| answers.get(&id).copied().flatten().is_some_and(|at| at.elapsed() < silence);
-        let running = membership.voter_ids().filter(|id| *id == self.node_id || answered(*id));
+        let running = membership.voter_ids().filter(|id| self.voter_presence(*id) == Presence::Running);
         let rest = running.filter(|id| !others.contains(id)).collect();
         (self.machine.version().number >= version::FOURTH && is_majority(&membership, &rest)).then_some(rest)
+    }
+
+    fn voter_presence(&self, voter: NodeId) -> Presence {
+        self.presence(voter, (2 * self.config.election_timeout_max).max(4 * self.patience()))
     }
 
     /// Returns whether commits depend on `member`, which is one of the `full` members.

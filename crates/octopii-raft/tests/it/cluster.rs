@@ -27,6 +27,16 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// A timeout that no test reaches.
 pub(crate) const NEVER: Duration = Duration::from_secs(3600);
 
+/// Returns settings with which only a transfer changes the leader, and no member counts as down during a test.
+pub(crate) fn without_elections() -> RaftConfig {
+    RaftConfig {
+        election_timeout_min: NEVER / 2,
+        election_timeout_max: NEVER,
+        request_timeout: 2 * PATIENCE,
+        ..RaftConfig::default()
+    }
+}
+
 /// A running node.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
@@ -252,6 +262,18 @@ impl Node {
             other => panic!("{other:?}"),
         }
     }
+}
+
+/// Drops the datagrams between two nodes, until [`reconnect`].
+pub(crate) fn disconnect(first: &Node, second: &Node) {
+    first.endpoint.block(second.addr());
+    second.endpoint.block(first.addr());
+}
+
+/// Ends all effects of [`disconnect`] on two nodes.
+pub(crate) fn reconnect(first: &Node, second: &Node) {
+    first.endpoint.unblock_all();
+    second.endpoint.unblock_all();
 }
 
 pub(crate) fn members(nodes: &[Node]) -> BTreeMap<NodeId, SocketAddr> {

@@ -7,11 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use futures_util::future::try_join_all;
 use octopii_raft::{ConsensusError, KeyRange, KvCommand, KvTransaction, Operation, Proposer, RaftConfig};
 use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
+use tokio::time::timeout;
 
-use crate::cluster::{Cluster, Node, eventually, form, leader, put};
+use crate::cluster::{
+    Cluster, Node, PATIENCE, disconnect, eventually, form, leader, put, reconnect, without_elections,
+};
 
 /// Returns the disk space of all files below `path`. The node removes files meanwhile.
 fn used(path: &Path) -> u64 {
@@ -221,7 +225,7 @@ async fn follower_does_not_take_entries_without_space_for_them() {
     let last = nodes[1].consensus.status().last_log;
     nodes.pop().unwrap().stop().await;
     let mut deleting = std::pin::pin!(delete(&nodes[0], "key"));
-    assert!(tokio::time::timeout(Duration::from_secs(4), &mut deleting).await.is_err());
+    assert!(timeout(Duration::from_secs(4), &mut deleting).await.is_err());
     assert_eq!(nodes[1].consensus.status().last_log, last);
     volumes.set(nodes[1].id, LARGE);
     deleting.await;
@@ -233,6 +237,81 @@ async fn full_leader_hands_over() {
     volumes.fill(&cluster, &nodes[0], 40 << 20).await;
     eventually("another leader", || nodes[1..].iter().any(|node| node.consensus.is_leader())).await;
     nodes[1].put("key", "value").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn puts_wait_until_the_full_leader_has_handed_over() {
+    let (cluster, nodes, volumes) = start_three(without_elections()).await;
+    volumes.fill(&cluster, &nodes[0], 40 << 20).await;
+    let putting = try_join_all(nodes.iter().map(|node| node.put("key", "value")));
+    timeout(PATIENCE, putting).await.unwrap().unwrap();
+    assert!(!nodes[0].consensus.is_leader());
+}
+
+/// Lets the full first node hand over while the other two are disconnected. Returns the new leader, when it knows of
+/// the full disk.
+async fn successor_without_third_voter<'a>(
+    cluster: &Cluster,
+    nodes: &'a [Node],
+    volumes: &Volumes,
+) -> &'a Node {
+    disconnect(&nodes[1], &nodes[2]);
+    volumes.fill(cluster, &nodes[0], 40 << 20).await;
+    let successor = &nodes[1 + leader(&nodes[1..]).await];
+    eventually("a report", || successor.consensus.troubles().refusal.is_some()).await;
+    successor
+}
+
+async fn assert_full(asked: &Node, full: &Node) {
+    let result = timeout(PATIENCE, asked.put("key", "value")).await.unwrap();
+    let Err(ConsensusError::Rejected(rejected)) = result else { panic!("{result:?}") };
+    let expected = format!("the disk of node {} is almost full, so the store cannot grow", full.id);
+    assert!(rejected.reason().starts_with(&expected), "{rejected}");
+}
+
+/// The report of the full node can arrive before the first answer of the third voter. The full node then only seems
+/// to be needed for the majority.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_waits_for_the_voters_before_it_rejects() {
+    let (cluster, nodes, volumes) = start_three(without_elections()).await;
+    let successor = successor_without_third_voter(&cluster, &nodes, &volumes).await;
+    timeout(PATIENCE, delete(successor, "key")).await.expect("a deletion waits for no voter");
+
+    let mut putting = std::pin::pin!(successor.put("key", "value"));
+    let early = timeout(Duration::from_secs(1), &mut putting).await;
+    assert!(early.is_err(), "{early:?}");
+
+    reconnect(&nodes[1], &nodes[2]);
+    timeout(PATIENCE, putting).await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_for_a_voter_ends_with_a_rejection_instead_of_a_timeout() {
+    let config = RaftConfig { request_timeout: Duration::from_secs(20), ..without_elections() };
+    let (cluster, nodes, volumes) = start_three(config).await;
+    let successor = successor_without_third_voter(&cluster, &nodes, &volumes).await;
+    tokio::join!(assert_full(successor, &nodes[0]), assert_full(&nodes[0], &nodes[0]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_stops_waiting_for_a_voter_that_is_down() {
+    let (cluster, mut nodes, volumes) =
+        start_three(RaftConfig { request_timeout: 2 * PATIENCE, ..config() }).await;
+    volumes.fill(&cluster, &nodes[2], 40 << 20).await;
+    nodes.remove(0).stop().await;
+    eventually("a report", || nodes.iter().any(|node| node.consensus.troubles().refusal.is_some())).await;
+    assert_full(&nodes[0], &nodes[1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_leader_without_a_successor_rejects_at_once() {
+    let (cluster, nodes, volumes) = start_three(without_elections()).await;
+    volumes.fill(&cluster, &nodes[2], 50 << 20).await;
+    eventually("a report", || nodes[0].consensus.troubles().short.contains_key(&nodes[2].id)).await;
+    volumes.fill(&cluster, &nodes[0], 30 << 20).await;
+    for node in &nodes {
+        assert_full(node, &nodes[0]).await;
+    }
 }
 
 /// A store that grows in large steps stops just before its leader is full.

@@ -358,6 +358,39 @@ fn hidden_command_is_refused_or_stops_the_member_that_lacks_it() {
     });
 }
 
+/// A member that has not answered a new leader yet is not down. The command would stop it.
+#[test]
+fn new_leader_asks_every_member_about_a_hidden_command() {
+    let runtime = OctopiiRuntime::new(2);
+    let (mut configs, _dirs) = configs(3, 100_000);
+    for Config { raft, .. } in &mut configs {
+        // No member starts an election, or replaces a silent connection.
+        raft.heartbeat_interval = Duration::from_secs(5);
+        raft.election_timeout_min = LONG;
+        raft.election_timeout_max = 2 * LONG;
+    }
+    runtime.block_on(async {
+        let first = start::<NewTagged>(&configs[0], &runtime).await;
+        let second = start::<NewTagged>(&configs[1], &runtime).await;
+        let old = start::<OldTagged>(&configs[2], &runtime).await;
+        upgrade(&old).await;
+        first.transfer_leader(2).await.unwrap();
+        eventually("the second leader", async || second.is_leader()).await;
+        first.propose(NewTag::Deposit { amount: 50 }).await.unwrap();
+        first.read(|_| ()).await.unwrap();
+
+        testing::partition([&*first], [&*old]);
+        second.transfer_leader(1).await.unwrap();
+        eventually("the third term", async || first.is_leader()).await;
+        let mut withdrawing = std::pin::pin!(first.propose(NewTag::Withdraw { amount: 30 }));
+        let early = tokio::time::timeout(Duration::from_secs(1), &mut withdrawing).await;
+        assert!(early.is_err(), "{early:?}");
+
+        testing::heal([&*first, &*old]);
+        assert_rejected(withdrawing.await, &["on node 3", "Withdraw"]);
+    });
+}
+
 /// Stands for a member of 0.1.0: it has no types, and applies any bytes.
 struct Untyped;
 

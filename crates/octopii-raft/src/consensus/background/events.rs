@@ -78,9 +78,8 @@ pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConf
 pub(crate) fn living_leader(local: &LocalNode, removal: &Removal, network: &Network) -> Option<NodeId> {
     let metrics = local.raft.metrics().borrow_watched().clone();
     // The votes are the first sign of a quorum.
-    let elected = network.counters.elected.lock().filter(|(term, _)| *term == metrics.current_term);
     let since_election =
-        metrics.state.is_leader().then(|| elected.map_or(Duration::ZERO, |(_, at)| at.elapsed()));
+        metrics.state.is_leader().then(|| network.counters.time_since_election(metrics.current_term));
     let is_recent = silence(&metrics, removal)
         .or(since_election)
         .is_some_and(|silence| silence < patience(&network.config));

@@ -1,6 +1,5 @@
 //! Keeps one full disk from stopping the cluster, and lets deletions reach a follower that is behind for lack of room.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -8,7 +7,6 @@ use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use crate::apply::room::{SHORT, WEIGHT};
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::core::catch_core_panic;
 
@@ -31,10 +29,7 @@ pub(crate) async fn run(leader: LeaderOperations) {
     loop {
         local.wait_while(|| !local.is_leader() || local.membership().nodes().count() == 1).await;
         sleep(PAUSE).await;
-        // A leader refuses large commands before it is full, so they never make it full.
-        if machine.room.own() < WEIGHT * leader.config.max_command as i64 {
-            hand_over(&leader).await;
-        }
+        hand_over(&leader).await;
         let deleted = machine.applied().borrow().deleted_bytes;
         // An installed snapshot starts to count again.
         checked = deleted.min(checked);
@@ -52,11 +47,9 @@ pub(crate) async fn run(leader: LeaderOperations) {
     }
 }
 
-/// Passes the leadership on, if a majority has plenty of room. This node would refuse growth that they can take.
+/// Passes the leadership on, if this node would refuse growth that a majority can take.
 async fn hand_over(leader: &LeaderOperations) {
-    let short = leader.network.machine.room.reports().into_iter().filter(|(_, room)| *room < SHORT);
-    let short: BTreeSet<_> = short.map(|(id, _)| id).chain([leader.local.node_id]).collect();
-    for to in leader.network.majority_without(&short).unwrap_or_default() {
+    for to in leader.network.successors_with_room() {
         if leader.transfer(to, Instant::now() + PAUSE).await == Attempt::Done(()) {
             return tracing::warn!("the disk is almost full, so node {to} takes over as the leader");
         }

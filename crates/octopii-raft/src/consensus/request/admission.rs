@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use openraft::Instant as _;
-use openraft::async_runtime::watch::WatchReceiver;
 use serde_bytes::ByteBuf;
+use tokio::time::Instant;
 
 use crate::config::COMMAND_LIMIT;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::network::message;
+use crate::network::presence::Presence;
 use crate::protocol::proposal::{Command, Commands, Outcome};
 use crate::protocol::version::{self, ClusterVersion};
 use crate::state_machine::typed::TypedMachine;
@@ -21,10 +21,11 @@ use crate::store::disk_machine::DiskStateMachine;
 type Checked = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
+const AWAITS_ROOM: &str = "a disk is almost full, and the leader waits for the voters that have room";
 
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
-    pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
+    pub(crate) async fn propose(&self, commands: Arc<[Command]>, deadline: Instant) -> Attempt<Vec<Outcome>> {
         let machine = &self.network.machine;
         if let Some(typed) = &machine.typed {
             return Box::pin(self.propose_typed(&**typed, commands)).await;
@@ -33,7 +34,7 @@ impl LeaderOperations {
         match (self.network.admit(bytes), &machine.disk_machine) {
             // Older members cannot record a refusal.
             (Err(_), Some(disk_machine)) if machine.version().number > version::FIRST => {
-                Box::pin(self.propose_on_full_disk(&**disk_machine, &commands)).await
+                Box::pin(self.propose_on_full_disk(&**disk_machine, &commands, deadline)).await
             }
             (_admitted, _) => self.write(Commands::Batch(commands)).await,
         }
@@ -43,7 +44,20 @@ impl LeaderOperations {
         &self,
         disk_machine: &dyn DiskStateMachine,
         commands: &[Command],
+        deadline: Instant,
     ) -> Attempt<Vec<Outcome>> {
+        if !self.local.is_leader() {
+            return Attempt::NotLeader;
+        }
+
+        // A refusal is final, whereas the proposer repeats a failed attempt, also at the next leader. The last quarter
+        // of the time is for the commit of the refusal.
+        let can_wait = deadline.saturating_duration_since(Instant::now()) > self.config.request_timeout / 4;
+        let grows = commands.iter().any(|command| disk_machine.needs_space(&command.payload));
+        if grows && can_wait && self.network.may_admit_soon() {
+            return Attempt::Failed(AWAITS_ROOM.to_owned());
+        }
+
         let machine = &self.network.machine;
         let mut admitted = Vec::new();
         let mut check = |command: &Command| {
@@ -118,14 +132,10 @@ impl LeaderOperations {
     async fn ask_members(&self, prepared: &mut [Checked]) {
         let membership = self.local.membership();
         let recently = self.config.election_timeout_max;
-        let is_running = |id| {
-            let metrics = self.local.raft.data_metrics();
-            let answered = metrics.borrow_watched().heartbeat.as_ref().and_then(|times| *times.get(id)?);
-            answered.is_some_and(|at| at.elapsed() < 2 * recently)
-        };
+        let may_run = |id| self.network.presence(id, 2 * recently) != Presence::Down;
         let payloads: Vec<_> =
             prepared.iter().flatten().map(|command| ByteBuf::from(command.payload.to_vec())).collect();
-        let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id && is_running(id));
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id && may_run(**id));
         let asking = others.map(|(&id, member)| {
             let reasons = self.network.call::<_, Vec<Option<String>>>(
                 id,

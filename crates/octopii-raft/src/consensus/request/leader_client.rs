@@ -174,7 +174,7 @@ impl LeaderClient {
         if leader == self.network.node_id {
             return match request {
                 LeaderRequest::Propose(commands) => {
-                    self.operations.propose(Arc::clone(commands)).await.map(LeaderAnswer::Outcomes)
+                    self.operations.propose(Arc::clone(commands), deadline).await.map(LeaderAnswer::Outcomes)
                 }
                 LeaderRequest::ReadIndex => {
                     self.read_index.find(leader, None).await.map(LeaderAnswer::ReadIndex)
