@@ -5,6 +5,7 @@
 mod checked_changes;
 mod cluster;
 mod conformance;
+mod deposed_leader;
 mod earlier_cluster;
 mod forged;
 mod killed;

@@ -100,6 +100,7 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
         if let Some(to) = successor(operations, beyond).await {
             match operations.transfer(to, Instant::now() + limit).await {
                 Attempt::Stopped(_) => return,
+                Attempt::NotLeader => {}
                 Attempt::Refused(reason) => tracing::warn!("{fault}, but {reason}"),
                 _ => tracing::warn!("{fault}, so node {to} takes over as the leader"),
             }

@@ -74,9 +74,23 @@ impl LeaderOperations {
 
     /// Changes the membership. Repeating a completed change succeeds.
     pub(crate) async fn change(&self, change: Change, deadline: Instant) -> Attempt<()> {
-        if !self.local.raft.is_leader() {
-            return Attempt::NotLeader;
+        let Some(term) = self.term_as_leader() else { return Attempt::NotLeader };
+        match self.change_as_leader(change, deadline).await {
+            // The checks take time. A node that has lost the leadership meanwhile sees no progress of the members, and
+            // its successor may reach those that it does not.
+            Attempt::Refused(_) if self.term_as_leader() != Some(term) => Attempt::NotLeader,
+            attempt => attempt,
         }
+    }
+
+    /// Returns the current term, if this node leads and its consensus runs.
+    fn term_as_leader(&self) -> Option<u64> {
+        let metrics = self.local.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.state.is_leader().then_some(metrics.current_term)
+    }
+
+    async fn change_as_leader(&self, change: Change, deadline: Instant) -> Attempt<()> {
         if !matches!(change, Change::TransferLeader { .. }) && !self.is_change_complete() {
             return Attempt::Failed(IN_PROGRESS.to_owned());
         }
@@ -443,6 +457,10 @@ impl LeaderOperations {
         // The leader accepts no writes from here on, until the next election.
         if let Err(fault) = self.check_working(&[to].into(), deadline).await {
             return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
+        }
+        // openraft would ignore the request without an error.
+        if !self.local.raft.is_leader() {
+            return Attempt::NotLeader;
         }
         if let Err(error) = catch_core_panic(self.local.raft.trigger().transfer_leader(to)).await {
             return Attempt::Stopped(cause(&error));
