@@ -301,6 +301,16 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
     }
 }
 
+/// Makes a voter the leader. On a busy machine, another one can win the election that a transfer starts.
+pub(crate) async fn lead(node: &Node) {
+    let start = Instant::now();
+    while !node.consensus.is_leader() {
+        let asked = node.consensus.transfer_leader(node.id).await;
+        assert!(start.elapsed() < PATIENCE, "node {} does not lead: {asked:?}", node.id);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// Waits until `condition` is true.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();

@@ -3,7 +3,7 @@
 use octopii_raft::RaftConfig;
 use octopii_transport::Executor;
 
-use crate::cluster::{Cluster, NEVER, PATIENCE, eventually, form, leader};
+use crate::cluster::{Cluster, NEVER, PATIENCE, eventually, form, lead, leader};
 
 /// Kills the leader and restarts it at the same address. Its peers have entries in flight on old connections,
 /// which look alive until their idle timeout. The restarted node must end these connections earlier, with
@@ -21,8 +21,7 @@ async fn restarted_leader_receives_entries_immediately() {
     let mut nodes =
         vec![cluster.start(1).await, cluster.start(2).await, cluster.start_on(3, &executor).await];
     form(&nodes).await;
-    nodes[0].consensus.transfer_leader(3).await.unwrap();
-    eventually("node 3 leads", || nodes[2].consensus.is_leader()).await;
+    lead(&nodes[2]).await;
     for i in 0..20 {
         nodes[0].put(&format!("before {i}"), "value").await.unwrap();
     }

@@ -177,17 +177,10 @@ async fn wiped_first_node_does_not_form_a_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bootstrap_errors_name_the_cause() {
+async fn bootstrap_names_the_member_that_does_not_answer() {
     let config = RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
     let mut cluster = Cluster::new(config);
-    let (one, two) = (cluster.start(1).await, cluster.start(2).await);
-    let both = BTreeMap::from([(1, one.addr()), (2, two.addr())]);
-
-    let error = one.consensus.bootstrap(BTreeMap::from([(2, two.addr())])).await.unwrap_err();
-    assert_eq!(error, BootstrapError::NotAMember { node: 1 });
-    let error =
-        one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (3, two.addr())])).await.unwrap_err();
-    assert_eq!(error, BootstrapError::WrongNode { addr: two.addr().into(), expected: 3, found: 2 });
+    let one = cluster.start(1).await;
     let unused = crate::ports::free_addresses(1)[0];
     let start = Instant::now();
     let error = one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (2, unused)])).await.unwrap_err();
@@ -196,6 +189,19 @@ async fn bootstrap_errors_name_the_cause() {
         "{error:?}"
     );
     assert!(start.elapsed() < RaftConfig::default().bootstrap_timeout, "the setting has no effect");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_errors_name_the_cause() {
+    let mut cluster = Cluster::new(RaftConfig::default());
+    let (one, two) = (cluster.start(1).await, cluster.start(2).await);
+    let both = BTreeMap::from([(1, one.addr()), (2, two.addr())]);
+
+    let error = one.consensus.bootstrap(BTreeMap::from([(2, two.addr())])).await.unwrap_err();
+    assert_eq!(error, BootstrapError::NotAMember { node: 1 });
+    let error =
+        one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (3, two.addr())])).await.unwrap_err();
+    assert_eq!(error, BootstrapError::WrongNode { addr: two.addr().into(), expected: 3, found: 2 });
 
     let (first, second) =
         tokio::join!(one.consensus.bootstrap(both.clone()), two.consensus.bootstrap(both.clone()));

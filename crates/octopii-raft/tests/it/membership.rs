@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use octopii_raft::{BootstrapError, ConsensusError, RaftConfig, Role};
 
-use crate::cluster::{Cluster, Node, eventually, form, leader, members, put};
+use crate::cluster::{Cluster, Node, eventually, form, leader, members, put, without_elections};
 
 /// Takes snapshots often enough for a short test.
 fn compacting() -> RaftConfig {
@@ -83,24 +83,29 @@ async fn lagging_follower_catches_up_by_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_are_removed_and_leadership_is_transferred() {
+async fn leadership_is_transferred_through_a_follower() {
+    let (_cluster, nodes) = Cluster::of_three(without_elections()).await;
+    fill(&nodes[0], 0..5).await;
+    nodes[2].consensus.transfer_leader(nodes[1].id).await.unwrap();
+    eventually("the leadership is transferred", || nodes[1].consensus.is_leader()).await;
+    check(&nodes[1], 0..5).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_is_removed_through_a_follower() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     fill(&nodes[0], 0..5).await;
-    let at = leader(&nodes).await;
-    let next = (at + 1) % 3;
-    nodes[(at + 2) % 3].consensus.transfer_leader(nodes[next].id).await.unwrap();
-    eventually("the leadership is transferred", || nodes[next].consensus.is_leader()).await;
-
-    // The leader removes itself.
-    nodes[at].consensus.remove(nodes[next].id).await.unwrap();
+    let removed = leader(&nodes).await;
+    let at = (removed + 2) % 3;
+    nodes[at].consensus.remove(nodes[removed].id).await.unwrap();
     eventually("another node leads", || {
-        nodes.iter().enumerate().any(|(i, n)| i != next && n.consensus.is_leader())
+        nodes.iter().enumerate().any(|(i, n)| i != removed && n.consensus.is_leader())
     })
     .await;
     fill(&nodes[at], 5..10).await;
     check(&nodes[(at + 2) % 3], 0..10).await;
     assert_eq!(nodes[at].consensus.status().members.len(), 2);
-    nodes[at].consensus.remove(nodes[next].id).await.unwrap();
+    nodes[at].consensus.remove(nodes[removed].id).await.unwrap();
 }
 
 /// The new membership lacks the leader, but the leader must still commit it.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Node, eventually, leader, put};
+use crate::cluster::{Cluster, Node, eventually, leader, put, without_elections};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_accepts_proposals_and_queries() {
@@ -83,8 +83,8 @@ async fn only_the_proposer_receives_a_rejection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queries_change_nothing() {
-    let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
-    // The rise of the cluster version is an entry too.
+    // An election and the rise of the cluster version add entries too.
+    let (_cluster, nodes) = Cluster::of_three(without_elections()).await;
     eventually("the upgrade", || nodes[0].consensus.status().cluster_version >= 4).await;
     nodes[0].put("k", "v").await.unwrap();
     for node in &nodes {

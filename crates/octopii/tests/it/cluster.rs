@@ -61,12 +61,16 @@ fn members_start_in_any_order_and_serve_clients() {
     cluster.runtime.block_on(async {
         let mut nodes = Vec::new();
         for id in [3, 1, 2] {
-            nodes.push(cluster.start(id).await);
+            let mut config = cluster.config(id);
+            // The first leader must stay, also on a busy machine.
+            config.raft.election_timeout_min = 10 * crate::SOON;
+            config.raft.election_timeout_max = 20 * crate::SOON;
+            nodes.push(OctopiiNode::start(config, &cluster.runtime).await.unwrap());
         }
         for node in &nodes {
             node.joined().await.unwrap();
         }
-        nodes[0].wait_for_leader(Duration::from_secs(10)).await.unwrap();
+        nodes[0].wait_for_leader(crate::SOON).await.unwrap();
         for (n, node) in nodes.iter().enumerate() {
             node.propose(put(&format!("key{n}"), "value")).await.unwrap();
         }

@@ -119,7 +119,13 @@ fn batches_switch_one_after_the_other_and_outlive_the_leader() {
             let rival = world.releases.switch_to("site", first, Some(first)).await;
             assert_eq!(rival.unwrap_err().code, Code::Aborted);
 
-            world.nodes.iter().find(|node| node.is_leader()).unwrap().shutdown().await;
+            let mut leader = None;
+            until("a leader", || {
+                leader = world.nodes.iter().find(|node| node.is_leader());
+                leader.is_some()
+            })
+            .await;
+            leader.unwrap().shutdown().await;
             hooks.0.lock().is_released = true;
             assert_eq!(world.releases.wait("site", version, SOON).await, Ok(5));
             assert_eq!(hooks.runs("hanging"), [0, 1, 2, 3, 4]);
