@@ -145,7 +145,7 @@ options! {
     /// Whether a file that a program keeps rewriting arrives as it was read. Its copy can mix versions, and has an earlier time
     /// than its source, so that no later transfer trusts it. A [warning](crate::TreeReport::warnings) names it, which the log has
     /// for a single file. Peers do not relay such a single file. Releases and transfers by digest ignore this.
-    /// Default: such a file fails.
+    /// If the file shrinks while it is read, its copy is padded with zeroes. Default: such a file fails.
     allow_changing() set_allow_changing: bool = false;
     /// Entries of a directory that are neither sent nor removed. Default: none.
     exclude(&) set_exclude: Exclude = Exclude::default();

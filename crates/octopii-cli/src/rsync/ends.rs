@@ -29,6 +29,7 @@ use super::lists::RuleFiles;
 use super::options::Options;
 use super::scope::Scope;
 use super::source::Source;
+use crate::released_text::is_mixed_copy;
 
 /// Purpose of a transfer that gives its only file the name of the destination.
 const ONE_FILE: &str = "file";
@@ -61,6 +62,28 @@ pub(super) enum Event {
     Failed(ExitCode, String),
     /// The last event, with the numbers of content bytes that were sent.
     End(u64),
+    /// A file was stored although it has changed while it was read. Between machines, this has its
+    /// [released form](Self::into_released).
+    #[serde(skip)]
+    InUse(String),
+}
+
+impl Event {
+    /// Returns the event in a form that commands of all versions can decode.
+    pub(super) fn into_released(self) -> Self {
+        match self {
+            Self::InUse(why) => Self::Failed(ExitCode::PARTIAL, why),
+            other => other,
+        }
+    }
+
+    /// Reverses [`into_released`](Self::into_released), for an event from a host of any version.
+    pub(super) fn restored(self) -> Self {
+        match self {
+            Self::Failed(ExitCode::PARTIAL, why) if is_mixed_copy(&why) => Self::InUse(why),
+            other => other,
+        }
+    }
 }
 
 /// Gets the events. It can block.
@@ -395,6 +418,7 @@ fn explain_entry(failure: &FailedEntry) -> Event {
         FailureReason::Attributes if why.starts_with(OWN_COPY) => {
             Event::Change(Change::Warning(format!("{path}: {why}")))
         }
+        FailureReason::Attributes if is_mixed_copy(why) => Event::InUse(format!("{path}: {why}")),
         FailureReason::StorageFull if is_root => Event::Failed(ExitCode::FILE_IO, NO_SPACE.to_owned()),
         FailureReason::StorageFull => Event::Failed(ExitCode::FILE_IO, format!("{path}: {why}")),
         _ => Event::Failed(ExitCode::PARTIAL, format!("{path}: {why}")),

@@ -63,8 +63,10 @@ pub(crate) fn serve(
     node: Arc<OnceLock<OctopiiNode>>,
 ) -> (NodeBuilder, String) {
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
-    let events: Events = Arc::new(move |event| {
-        queued.send(event).unwrap_or_else(|_| tracing::debug!("the command takes no more events"));
+    let events: Events = Arc::new(move |event: Event| {
+        queued
+            .send(event.into_released())
+            .unwrap_or_else(|_| tracing::debug!("the command takes no more events"));
     });
     let (builder, sender, answer): (_, _, Answer) = match open(job, &events) {
         Ok((sender, None)) => (builder, Some(sender), Ok(None)),

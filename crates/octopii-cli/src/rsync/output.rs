@@ -102,6 +102,10 @@ impl Printer {
                 self.show_progress(false);
             }
             Event::Failed(code, why) => self.fail(code, &why),
+            Event::InUse(why) => {
+                self.end_progress();
+                self.messages.note_in_use(&why);
+            }
             Event::End(sent) => self.conclude(sent),
         }
     }

@@ -218,7 +218,7 @@ impl Host<'_> {
                 was_lost = true;
                 lacks_events = true;
             }
-            for event in answer {
+            for event in answer.into_iter().map(Event::restored) {
                 match &event {
                     // The lost host has ended the transfer, and may have had errors to report.
                     Event::End(_) if lacks_events => return Err(lost("its last messages are missing")),

@@ -189,15 +189,11 @@ impl OpenSource {
         }
     }
 
-    /// Reports a change, or fails. A file that has become shorter lacks content that the receiver expects.
+    /// Reports a change, or fails.
     fn accept_change(&self) -> Result<(), TransferError> {
-        let (Some(tolerance), SourceContent::File { path, file, .. }) = (&self.tolerance, &self.content)
-        else {
+        let (Some(tolerance), SourceContent::File { path, .. }) = (&self.tolerance, &self.content) else {
             return Err(self.changed());
         };
-        if file.len().map_err(|error| unreadable(path, error))? < self.size {
-            return Err(self.changed());
-        }
         tolerance.report(path);
         Ok(())
     }
@@ -301,8 +297,19 @@ impl OpenSource {
 
     fn read(&self, file: &dyn VfsFile, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut buffer = self.buffers.take(len);
-        file.read_exact_at(buffer.as_mut_slice(), offset)?;
+        self.fill(file, buffer.as_mut_slice(), offset)?;
         Ok(buffer.freeze())
+    }
+
+    /// Reads a whole buffer. If the file may change and has shrunk, zeroes stand for its lost end, because the receiver
+    /// expects the offered length.
+    fn fill(&self, file: &dyn VfsFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let len = read_available(file, buffer, offset)?;
+        if len < buffer.len() {
+            self.accept_change().map_err(|_| io::ErrorKind::UnexpectedEof)?;
+            buffer[len..].fill(0);
+        }
+        Ok(())
     }
 
     /// Reads content without reading the holes in it. If another process fills a hole,
@@ -322,7 +329,7 @@ impl OpenSource {
             let (hole, behind) = rest.split_at_mut((start - at) as usize);
             let (content, behind) = behind.split_at_mut(stop.saturating_sub(start) as usize);
             hole.fill(0);
-            file.read_exact_at(content, start)?;
+            self.fill(file, content, start)?;
             at = start.max(stop);
             rest = behind;
             next = match at < end {
@@ -500,7 +507,7 @@ impl BlockReader {
 
     fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
         if self.source.tolerance.as_ref().is_some_and(Tolerance::is_mixed) {
-            return self.source.accept_change();
+            return Ok(());
         }
         match self.check_one_version(block_size) {
             Err(TransferError::SourceChanged(_)) => self.source.accept_change(),
@@ -536,6 +543,20 @@ impl BlockReader {
         let is_first_version = source.sample.is_none() || source.sample == Some(source.read_sample()?);
         if is_one_version && is_first_version { Ok(()) } else { Err(source.changed()) }
     }
+}
+
+/// Reads until the buffer is full or the file ends. Returns the number of bytes.
+pub(crate) fn read_available(file: &dyn VfsFile, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut len = 0;
+    while len < buffer.len() {
+        match file.read_at(&mut buffer[len..], offset + len as u64) {
+            Ok(0) => break,
+            Ok(read) => len += read,
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(len)
 }
 
 /// Returns the time since a modification. It is zero for a time in the future.

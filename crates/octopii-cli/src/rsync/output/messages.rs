@@ -2,12 +2,12 @@
 //!
 //! - An error begins with `rsync: ` and ends with a number in brackets. No warning contains `rsync:`.
 //! - `No space left on device (28)` lets a tool remove old backups, and try again.
-//! - The last line of a failed run begins with `rsync error: `.
+//! - The last line of a failed run begins with `rsync error: `. If files have only vanished or were in use, it begins with
+//!   `rsync warning: `, so that a tool keeps the backup.
 
 use std::fs::File;
 use std::io::Write;
 
-use octopii::internal::MIXED;
 use rustix::fs::OFlags;
 
 use super::format::now;
@@ -21,6 +21,8 @@ use crate::rsync::options::Options;
 pub(in crate::rsync) struct Messages {
     log: Option<File>,
     code: Option<ExitCode>,
+    /// Whether a file was stored although it has changed while it was read.
+    has_file_in_use: bool,
 }
 
 impl Messages {
@@ -30,7 +32,7 @@ impl Messages {
         let log = log.map_err(|e| {
             Error::new(ExitCode::FILE_IO, format!("cannot open the log {}: {e}", path.display()))
         })?;
-        Ok(Self { log: Some(log), code: None })
+        Ok(Self { log: Some(log), ..Self::default() })
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -40,15 +42,17 @@ impl Messages {
     pub(in crate::rsync) fn fail(&mut self, code: ExitCode, why: &str) {
         // The code can come from the host.
         let code = if code == ExitCode::SUCCESS { ExitCode::PROTOCOL } else { code };
-        self.code = self.code.into_iter().chain([code]).min_by_key(ExitCode::rank);
+        self.raise(code);
         if code == ExitCode::VANISHED {
             self.print(&one_line(why));
-        } else if why.ends_with(MIXED) {
-            // A tool must not discard the backup that has this file.
-            self.warn(why);
         } else {
             self.print(&error_line(code, &one_line(why)));
         }
+    }
+
+    pub(super) fn note_in_use(&mut self, why: &str) {
+        self.has_file_in_use = true;
+        self.warn(why);
     }
 
     pub(super) fn warn(&mut self, why: &str) {
@@ -57,10 +61,23 @@ impl Messages {
 
     /// Prints the summary of a failed run, and returns the exit code.
     pub(in crate::rsync) fn finish(&mut self) -> u8 {
+        let has_error = self.code.is_some_and(|code| code != ExitCode::VANISHED);
+        if self.has_file_in_use && !has_error {
+            self.print("rsync warning: some files changed while they were read (code 23) [octopii]");
+            return ExitCode::PARTIAL.0;
+        }
+        if self.has_file_in_use {
+            self.raise(ExitCode::PARTIAL);
+        }
+
         let Some(code) = self.code else { return ExitCode::SUCCESS.0 };
-        let weight = if code == ExitCode::VANISHED { "warning" } else { "error" };
+        let weight = if has_error { "error" } else { "warning" };
         self.print(&format!("rsync {weight}: {} (code {}) [octopii]", summary(code), code.0));
         code.0
+    }
+
+    fn raise(&mut self, code: ExitCode) {
+        self.code = self.code.into_iter().chain([code]).min_by_key(ExitCode::rank);
     }
 
     fn print(&mut self, line: &str) {

@@ -1,6 +1,7 @@
 //! What backup tools need: files in use, errors that they can read, and the options of their scripts.
 //! `tests/rsync/surroundings` has the cases that need root.
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,11 +15,16 @@ fn status(scene: &Scene, path: &str) -> fs::Metadata {
 /// Runs a command while the first byte of `vm/disk` keeps changing.
 fn beside_writer(scene: &Scene, line: &str) -> Output {
     let file = fs::File::options().write(true).open(scene.path("vm/disk")).unwrap();
+    beside(scene, line, |step| file.write_all_at(&[step as u8], 0).unwrap())
+}
+
+/// Runs a command while another thread keeps calling `change`, with the number of the call.
+fn beside(scene: &Scene, line: &str, change: impl Fn(u64) + Sync) -> Output {
     let has_ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            for byte in (0..=u8::MAX).cycle().take_while(|_| !has_ended.load(Ordering::Relaxed)) {
-                file.write_all_at(&[byte], 0).unwrap();
+            for step in (0..).take_while(|_| !has_ended.load(Ordering::Relaxed)) {
+                change(step);
                 std::thread::sleep(Duration::from_millis(2));
             }
         });
@@ -26,6 +32,112 @@ fn beside_writer(scene: &Scene, line: &str) -> Output {
         has_ended.store(true, Ordering::Relaxed);
         output
     })
+}
+
+/// Runs `octopii rsync` slowly, and calls `action` with its process id when 8 MiB have arrived.
+pub(super) fn midway(scene: &Scene, line: &str, action: impl FnOnce(u32)) -> Output {
+    let mut command = scene.command(&["rsync", "--progress", "--bwlimit=5m"]);
+    command.args(line.split(' ')).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut running = command.spawn().unwrap();
+    let mut updates = BufReader::new(running.stdout.take().unwrap()).split(b'\r');
+    let arrived = |update: Vec<u8>| -> Option<u64> {
+        String::from_utf8(update).ok()?.split_whitespace().next()?.replace(',', "").parse().ok()
+    };
+
+    assert!(updates.any(|update| arrived(update.unwrap()) >= Some(8 << 20)), "{line} has ended too early");
+    action(running.id());
+
+    updates.for_each(drop);
+    running.wait_with_output().unwrap()
+}
+
+/// Runs a command while `vm/disk` keeps losing its last byte.
+fn beside_truncation(scene: &Scene, line: &str) -> Output {
+    let file = fs::File::options().write(true).open(scene.path("vm/disk")).unwrap();
+    let len = file.metadata().unwrap().len();
+    beside(scene, line, |step| file.set_len(len - step).unwrap())
+}
+
+#[test]
+fn a_file_that_keeps_shrinking_arrives_padded_with_zeroes() {
+    let content = noise(12 << 20);
+    for (line, code) in [
+        ("rsync -a --bwlimit=10m vm copy/", 23),
+        ("rsync -ac --inplace --bwlimit=10m vm web1:../../copy/", 23),
+        ("rsync -aS --bwlimit=10m web1:../../vm copy/", 23),
+        ("send --limit-rate 10M --allow-changing vm web1:../../copy", 0),
+        ("send --limit-rate 10M --allow-changing vm/disk web1:../../copy/vm/", 0),
+        ("get --limit-rate 10M --allow-changing web1:../../vm/disk copy/vm/", 0),
+    ] {
+        let scene = Scene::new(&["web1"]);
+        scene.put("vm/disk", &content);
+        scene.put("copy/vm/disk", "old");
+
+        let output = beside_truncation(&scene, line);
+
+        let printed = stdout(&output) + &stderr(&output);
+        assert!(
+            output.status.code() == Some(code) && printed.contains("can mix versions"),
+            "{line}: {printed}"
+        );
+        let copy = fs::read(scene.path("copy/vm/disk")).unwrap();
+        let read = copy.iter().zip(&content).take_while(|(copied, original)| copied == original).count();
+        assert!(read as u64 >= status(&scene, "vm/disk").len(), "{line}");
+        assert!(copy[read..].iter().all(|byte| *byte == 0), "{line}");
+    }
+}
+
+#[test]
+fn by_default_send_and_get_store_no_file_that_keeps_shrinking() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("vm/disk", noise(12 << 20));
+    for line in ["send vm web1:../../copy", "get web1:../../vm/disk copy/vm/"] {
+        let output = beside_truncation(&scene, &format!("{line} --limit-rate 10M"));
+        assert!(
+            output.status.code() == Some(1) && stderr(&output).contains("--allow-changing"),
+            "{output:?}"
+        );
+        assert!(!scene.path("copy/vm/disk").exists());
+    }
+}
+
+#[test]
+fn files_in_use_end_with_a_warning_unless_something_else_has_failed() {
+    for (from, to) in WAYS {
+        for (more, weight) in [(String::new(), "warning"), (format!(" {from}missing"), "error")] {
+            let scene = Scene::new(&["web1"]);
+            scene.put("vm/disk", noise(12 << 20));
+
+            let line = format!("rsync -a --log-file=log --bwlimit=20m {from}vm{more} {to}copy/");
+            let output = beside_writer(&scene, &line);
+
+            let printed = stderr(&output);
+            assert!(output.status.code() == Some(23) && printed.contains("can mix versions"), "{printed}");
+            let summary = printed.lines().last().unwrap();
+            assert!(
+                summary.starts_with(&format!("rsync {weight}: ")) && summary.contains("(code 23)"),
+                "{printed}"
+            );
+            // rsync-time-backup searches the log for these words.
+            let has_error = ["rsync:", "rsync error:"].iter().any(|words| scene.text("log").contains(words));
+            assert_eq!(has_error, weight == "error", "{line}");
+        }
+    }
+}
+
+/// So does the journal of a database.
+#[test]
+fn a_file_that_changes_and_then_disappears_has_vanished() {
+    let scene = Scene::new(&[]);
+    scene.put("vm/journal", noise(24 << 20));
+    let file = fs::File::options().write(true).open(scene.path("vm/journal")).unwrap();
+
+    let output = midway(&scene, "-a vm/ copy/", |_| {
+        fs::remove_file(scene.path("vm/journal")).unwrap();
+        file.set_len(0).unwrap();
+    });
+
+    assert!(output.status.code() == Some(24) && stderr(&output).contains("file has vanished"), "{output:?}");
 }
 
 #[test]

@@ -26,7 +26,7 @@ use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
 use crate::sender::changing::{LOOKS, OnChange, QUIET, backdated};
 use crate::sender::checkpoints::Checkpoints;
-use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
+use crate::sender::source::{BlockReader, DirFile, OpenSource, age, read_available};
 use crate::{Digest, EntryError};
 
 /// A file that the receiver has requested.
@@ -85,10 +85,7 @@ impl Current {
         }
         if is_small(self.request.size) {
             let mut content = vec![0; self.request.size as usize];
-            let mut len = 0;
-            while let read @ 1.. = self.file.read_at(&mut content[len..], len as u64)? {
-                len += read;
-            }
+            let len = read_available(&*self.file, &mut content, 0)?;
             content.truncate(len);
             self.request.size = len as u64;
             self.saved.content = Some((Digest::of(&content), content.into()));
@@ -113,25 +110,24 @@ impl FileRequest {
         }
     }
 
-    /// Returns the version for the second and last attempt.
+    /// Returns the version for the second and last attempt, or the reason to give the file up.
     pub(super) async fn current(
         &self,
         executor: &Executor,
         root: &DirHandle,
         plan: &TransferPlan,
-    ) -> Option<Current> {
+    ) -> Result<Current, EntryError> {
         let archive = plan.archive;
         let saved = self.saved_version(executor, root, archive).await;
         let is_read = saved.as_ref().is_some_and(|saved| is_small(saved.request.size));
         if is_read || !plan.takes_changing() {
-            return saved;
+            return saved.ok_or_else(changed);
         }
         let listed = self.clone();
         let root = Arc::clone(root);
-        executor
-            .blocking(move || saved.map_or_else(|| listed.reopen(&root, archive), Ok)?.take_changing())
-            .await
-            .ok()
+        let taking = move || saved.map_or_else(|| listed.reopen(&root, archive), Ok)?.take_changing();
+        // The journal of a database changes, and is gone a moment later.
+        executor.blocking(taking).await.map_err(not_read)
     }
 
     /// Returns the version that has replaced the listed one. Returns `None` if the file is unreadable, or if a program
@@ -191,18 +187,14 @@ impl FileRequest {
 
     /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from the manifest. Blocks.
     pub(crate) fn read_small(&self, root: &DirHandle, content: &mut Vec<u8>) -> Result<Digest, EntryError> {
-        let failed = |e: io::Error| match e.kind() {
-            io::ErrorKind::NotFound => vanished(),
-            _ => unreadable(&e),
-        };
-        let file = root.open(&self.path, OpenMode::Read).map_err(failed)?;
+        let file = root.open(&self.path, OpenMode::Read).map_err(not_read)?;
         content.clear();
         content.resize(self.size as usize, 0);
         file.read_exact_at(content, 0).map_err(|e| match e.kind() {
             io::ErrorKind::UnexpectedEof => changed(),
-            _ => failed(e),
+            _ => not_read(e),
         })?;
-        let seen = file.version().map_err(failed)?;
+        let seen = file.version().map_err(not_read)?;
         if seen.len != self.size || seen.modified_ns != nanoseconds(self.modified) {
             return Err(changed());
         }
@@ -214,6 +206,13 @@ impl FileRequest {
     pub(crate) fn read_grown(&self, root: &DirHandle, content: &mut Vec<u8>) -> Option<Digest> {
         self.sample?;
         read_checked(&self.source(root, Path::new("")), content)
+    }
+}
+
+fn not_read(error: io::Error) -> EntryError {
+    match error.kind() {
+        io::ErrorKind::NotFound => vanished(),
+        _ => unreadable(&error),
     }
 }
 

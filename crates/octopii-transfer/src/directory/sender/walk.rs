@@ -501,7 +501,7 @@ pub(crate) fn unreadable(error: &io::Error) -> EntryError {
 pub(crate) fn changed() -> EntryError {
     EntryError::new(
         FailureReason::Changed,
-        "changed while the directory was being sent: `--allow-changing` takes a file in use, unless it keeps shrinking",
+        "changed while the directory was being sent: `--allow-changing` takes a file in use",
     )
 }
 

@@ -232,14 +232,14 @@ impl<'a> FileSender<'a> {
         let SenderState { accepts_growth, destination, .. } = *sending.state.lock();
         let accepts_versions = destination.is_some();
         let _working = sending.pulse.working();
-        let current = match accepts_growth && !listed.is_announced {
-            true => listed.current(&sending.shared.executor, &sending.source.root, &sending.plan).await,
-            false => None,
-        };
-        let Some(Current { mut request, file, saved }) =
-            current.filter(|current| accepts_versions || current.has_only_grown(&listed))
-        else {
+        if !accepts_growth || listed.is_announced {
             return self.give_up(entry, &changed()).await;
+        }
+        let current = listed.current(&sending.shared.executor, &sending.source.root, &sending.plan).await;
+        let Current { mut request, file, saved } = match current {
+            Ok(current) if accepts_versions || current.has_only_grown(&listed) => current,
+            Ok(_) => return self.give_up(entry, &changed()).await,
+            Err(why) => return self.give_up(entry, &why).await,
         };
         let size = request.size;
         let saved = accepts_versions.then_some(saved);
