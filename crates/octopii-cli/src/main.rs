@@ -169,7 +169,11 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Cluster(args) => Box::pin(cluster::run(cx, args)),
         Command::Token(args) => Box::pin(token::run(cx, args)),
         Command::HttpToken(args) => Box::pin(http_token::run(cx, args)),
-        Command::Remote(args) => Box::pin(ssh::remote::run(cx, args, rsync::serve)),
+        Command::Remote(args) => Box::pin(async move {
+            let outcome = ssh::remote::run(cx, args, rsync::serve).await;
+            rsync::finish_writes().await;
+            outcome
+        }),
         Command::Rsync { .. } if output.is_json() => {
             Box::pin(async { Err(Failure::usage("rsync has no --json: use --out-format")) })
         }

@@ -26,12 +26,15 @@ mod source;
 
 use std::ffi::OsString;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 
+use octopii::transfer::display_path;
 use parking_lot::Mutex;
 
-use self::error::Error;
+use self::error::{Error, ExitCode};
 pub(crate) use self::host::serve;
+use self::keep::running_writes::WRITES;
 use self::options::Options;
 use self::output::Printer;
 use self::output::messages::Messages;
@@ -39,6 +42,7 @@ use self::paths::Paths;
 use crate::args::help;
 use crate::context::Context;
 use crate::output::write;
+use crate::process::signals::Stop;
 
 /// Tools read the version, the protocol and the capabilities of rsync from this text. An empty line must end the capabilities.
 const VERSION: &str = concat!(
@@ -90,8 +94,41 @@ async fn try_run(cx: &mut Context, words: &[OsString]) -> Result<u8, Error> {
     let printer = Arc::new(Mutex::new(Printer::new(&options, &paths)?));
     let shared = Arc::clone(&printer);
     let events = Arc::new(move |event| shared.lock().print(event));
+    let host_writes_in_place = options.inplace && !options.dry_run && paths.host.is_some() && !paths.is_pull;
     let outcome = run::run(cx, options, paths, events).await;
+    finish_own_writes(&printer).await;
+
     let mut printer = printer.lock();
+    if host_writes_in_place && outcome.as_ref().is_err_and(|error| error.code == ExitCode::INTERRUPTED) {
+        printer.warn("if the host is writing into a file, that is a mix of two versions until the host has finished it");
+    }
     outcome.unwrap_or_else(|Error { code, message: why }| printer.fail(code, &why));
     Ok(printer.finish())
+}
+
+/// Lets the running writes of `--inplace` finish. If a further signal ends the wait, names their files.
+async fn finish_own_writes(printer: &Mutex<Printer>) {
+    let running = WRITES.close();
+    if running.is_empty() {
+        return;
+    }
+    // Without a listener, the wait is still right.
+    let mut stop = Stop::listen().unwrap_or_else(|_| Stop::never());
+    for path in running.iter().map(|path| display_path(path)) {
+        printer
+            .lock()
+            .warn(&format!("finishing the write into {path}; another signal leaves a mix of two versions"));
+    }
+
+    if stop.guard("", pin!(WRITES.finish())).await.is_err() {
+        for path in WRITES.close().iter().map(|path| display_path(path)) {
+            let why = format!("{path} is a mix of two versions: repeat the command to repair it");
+            printer.lock().fail(ExitCode::INTERRUPTED, &why);
+        }
+    }
+}
+
+/// Lets the running writes of `--inplace` on a host finish, also if the command has gone.
+pub(crate) async fn finish_writes() {
+    WRITES.finish().await;
 }

@@ -18,6 +18,7 @@ mod hard_links;
 mod itemize;
 mod metadata;
 mod own_files;
+mod shared_files;
 mod skip;
 mod survey;
 
@@ -40,6 +41,7 @@ use self::decision::Decided;
 use self::entry::Entry;
 use self::hard_links::HardLinks;
 use self::metadata::MetadataRules;
+use self::shared_files::SharedFiles;
 use super::change::{Change, Item, Report, Totals};
 use super::error::Error;
 use super::flags::{Class, Flags};
@@ -50,6 +52,9 @@ use super::scope::Scope;
 
 /// The `meta` of a transfer that precedes the copy, and stores nothing. See [`Pass`].
 pub(super) const FIRST_PASS: &[u8] = b"prelude";
+
+/// The name of such a transfer if it lists all files. Version 0.1.3 ignores the name.
+pub(super) const FULL_SCAN: &str = "rsync-all";
 
 /// Receives the transfers of one run into a directory.
 pub(super) struct Destination {
@@ -99,6 +104,7 @@ struct State {
     seen_before: u64,
     totals: Totals,
     hard_links: HardLinks,
+    shared_files: SharedFiles,
     /// Directories that an entry of another kind replaces.
     replaced: BTreeSet<PathBuf>,
     /// The latest directory with a new entry, and the permissions that it allows.
@@ -162,6 +168,9 @@ impl Destination {
         } else {
             Pass::Scan
         };
+        if state.pass != Pass::Copy {
+            state.shared_files = SharedFiles::begin_scan(offer.name == Path::new(FULL_SCAN));
+        }
         let mut to = TreeDestination::new(existing, "destination");
         to.delete = options.delete || options.force;
         to.limits.entries = u64::from(u32::MAX);
@@ -233,12 +242,18 @@ impl Destination {
         if let Err(e) = self.keep.lock().finish(&|| true) {
             (self.report)(Change::Warning(format!("a hidden file of --delay-updates stays: {e}")));
         }
+        if !self.rules.options.dry_run {
+            self.keep.lock().sweep();
+        }
         let state = &mut *self.state.lock();
         state.waiting.retain(|_, waiting| waiting.is_done);
         self.flush(state);
         state.replaced = BTreeSet::new();
         state.new_mode = None;
         state.hard_links.forget_firsts();
+        if is_complete && state.pass != Pass::Copy {
+            state.shared_files.end_scan();
+        }
         match state.pass {
             Pass::Scan => {}
             Pass::ScanAndRemove => state.has_removed |= is_complete,

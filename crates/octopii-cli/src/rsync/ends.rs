@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::change::{Change, Progress, Report};
-use super::destination::{Destination, FIRST_PASS};
+use super::destination::{Destination, FIRST_PASS, FULL_SCAN};
 use super::error::{Error, ExitCode};
 use super::lists::RuleFiles;
 use super::options::Options;
@@ -233,7 +233,12 @@ impl Sender {
             let mut plan = plan.clone();
             let removes = removes && plan.delete();
             plan.set_meta(Bytes::from_static(FIRST_PASS)).set_checksum(false).set_delete(removes);
-            source.show_only_hard_links(!removes);
+            // Two names that are separate here can still be one file at the destination.
+            let lists_all = removes || options.inplace;
+            if lists_all {
+                plan.set_name(Some(FULL_SCAN.to_owned()));
+            }
+            source.show_only_hard_links(!lists_all);
             let outcome = transfer(plan).await;
             source.show_only_hard_links(false);
             outcome

@@ -5,8 +5,11 @@
 mod backups;
 mod changed_pieces;
 mod delayed;
+mod elsewhere;
 pub(super) mod in_place;
 mod place;
+mod private_dir;
+pub(super) mod running_writes;
 mod sparse;
 
 use std::io;
@@ -14,10 +17,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::DirHandle;
+use octopii_vfs::{DirHandle, VfsDir};
 
 use self::backups::Backups;
 use self::delayed::Delayed;
+use self::elsewhere::Elsewhere;
 use self::in_place::InPlace;
 use self::place::Place;
 use self::sparse::Sparse;
@@ -32,6 +36,7 @@ pub(super) struct Keep {
     place: Option<Arc<Place>>,
     backups: Option<Arc<Backups>>,
     delayed: Option<Arc<Delayed>>,
+    elsewhere: Option<Arc<Elsewhere>>,
     pub(super) in_place: Option<Arc<InPlace>>,
 }
 
@@ -52,6 +57,7 @@ impl Keep {
             view = Arc::clone(keep.delayed.insert(Arc::new(Delayed::new(view)))) as _;
         }
         if options.inplace && !options.dry_run {
+            view = Arc::clone(keep.elsewhere.insert(Arc::new(Elsewhere::new(view, dir)))) as _;
             let layer = InPlace::new(view, keep.backups.clone(), options.sparse);
             view = Arc::clone(keep.in_place.insert(Arc::new(layer))) as _;
         }
@@ -69,9 +75,26 @@ impl Keep {
         self.delayed.iter().filter(|_| is_directory).for_each(|delayed| delayed.sweep(path));
     }
 
-    /// Returns the absolute path of an entry, if a followed link leads to it.
+    /// Returns the absolute path of an entry, if a followed link leads to it, or if it is a hidden file in the private directory.
     pub(super) fn behind_link(&self, path: &Path) -> Option<PathBuf> {
+        if let Some(diverted) = self.elsewhere.as_ref().and_then(|elsewhere| elsewhere.absolute(path)) {
+            return Some(diverted);
+        }
         Some(Path::new("/").join(self.place.as_ref()?.behind_link(path)?))
+    }
+
+    /// Fails if `--inplace` would stage a new entry elsewhere, from where it could not get its name.
+    pub(super) fn check_creatable(&self, path: &Path) -> io::Result<()> {
+        match self.elsewhere.as_ref().zip(path.parent()) {
+            Some((elsewhere, dir)) => elsewhere.check_writable(dir),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the expired hidden files outside the destination. Call it after an attempt, which could continue them.
+    pub(super) fn sweep(&self) {
+        self.elsewhere.iter().for_each(|elsewhere| elsewhere.release());
+        private_dir::sweep();
     }
 
     /// Returns whether an entry must stay, although the source lacks it.

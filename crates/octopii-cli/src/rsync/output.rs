@@ -78,10 +78,7 @@ impl Printer {
                 let path = escape(path.strip_prefix(b"./").unwrap_or(path), &self.options);
                 self.created(&[format!("created {count} director{end} for ").as_bytes(), &path].concat());
             }
-            Event::Change(Change::Warning(why)) => {
-                self.end_progress();
-                self.messages.warn(&why);
-            }
+            Event::Change(Change::Warning(why)) => self.warn(&why),
             Event::Change(Change::Notice(text)) => {
                 let line = match self.source_name.as_ref().filter(|_| text.starts_with(NOT_COPIED)) {
                     Some(name) => [NOT_COPIED.as_bytes(), b" \"", name, b"\""].concat(),
@@ -113,6 +110,11 @@ impl Printer {
     pub(super) fn fail(&mut self, code: ExitCode, why: &str) {
         self.end_progress();
         self.messages.fail(code, why);
+    }
+
+    pub(super) fn warn(&mut self, why: &str) {
+        self.end_progress();
+        self.messages.warn(why);
     }
 
     fn created(&mut self, line: &[u8]) {

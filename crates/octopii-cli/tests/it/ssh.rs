@@ -4,6 +4,7 @@ mod as_typed;
 mod backups;
 mod copied_links;
 mod data_port;
+mod inplace;
 mod overlap;
 mod progress_events;
 mod resuming;

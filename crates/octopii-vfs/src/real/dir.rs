@@ -305,7 +305,12 @@ impl VfsDir for RealDir {
             AtFlags::EACCESS,
         ) {
             Err(e @ (Errno::ACCESS | Errno::ROFS)) => Err(e),
-            // A sandbox can forbid the question itself.
+            // The directory is immutable, unless a sandbox forbids the question itself.
+            Err(e @ Errno::PERM)
+                if rustix::fs::accessat(dir, name, rustix::fs::Access::EXISTS, AtFlags::EACCESS).is_ok() =>
+            {
+                Err(e)
+            }
             _ => Ok(()),
         };
         if path.as_os_str().is_empty() {

@@ -46,11 +46,16 @@ impl Destination {
         let options = &self.rules.options;
         let state = &mut *self.state.lock();
         self.check_requested(&entry)?;
+        let key = if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
+        // A name that the options skip must keep its content too.
+        let scans_names = state.pass != Pass::Copy && options.inplace && entry.class == Class::File;
+        if scans_names && let Some(found) = entry.occupant_of_its_class() {
+            state.shared_files.note(&found, key.clone());
+        }
         if let Some(reason) = should_skip(&self.rules, &entry) {
             let notice = if state.pass == Pass::Copy { reason.notice(options, &entry) } else { None };
             return Ok(self.conclude(state, &entry, Action::Skip, notice.map(Change::Notice)));
         }
-        let key = if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
         let is_existing_directory = entry.is_directory() && entry.occupant_of_its_class().is_some();
         if state.pass != Pass::Copy && !is_existing_directory {
             let action = self.scan(state, &entry, key)?;
@@ -81,16 +86,27 @@ impl Destination {
             Name::Only => None,
         };
         let in_place = self.in_place(state, &entry);
-        Ok(Decided::Tentative(Box::new(ContentDecision { survey, key, refused: 0, in_place })))
+        let decision = ContentDecision { survey, key, refused: 0, in_place };
+        if decision.in_place.is_none() && decision.choice() == Choice::Store {
+            let checked = self.keep.lock().check_creatable(entry.path);
+            checked.map_err(|e| EntryFailure::of_disk("creating it", e))?;
+        }
+        Ok(Decided::Tentative(Box::new(decision)))
     }
 
-    /// A write reaches all names of a file. One of them can be in a snapshot or a release, still need its backup, or be the only copy of a moved source.
+    /// A write reaches all names of a file. One of them can be in a snapshot or a release, still need its backup, be the only copy of a moved source,
+    /// or have another source by now.
     fn in_place(&self, state: &State, entry: &Entry<'_>) -> Option<Arc<InPlace>> {
         let options = &self.rules.options;
         let keep = self.keep.lock();
         let layer = keep.in_place.clone().filter(|_| entry.class == Class::File)?;
-        if entry.occupant_of_its_class()?.links <= 1 {
+        let found = entry.occupant_of_its_class()?;
+        if found.links <= 1 {
             return Some(layer);
+        }
+        // A single file has no scan.
+        if options.hard_links && !self.scope.is_renamed && !state.shared_files.has_one_source(&found) {
+            return None;
         }
         if !options.link_dest.is_empty() || options.remove_source_files || options.backup {
             return None;

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::backups::Backups;
-use super::changed_pieces::{ChangedPieces, PIECE};
+use super::changed_pieces::{ChangedPieces, Key, PIECE};
+use super::running_writes::WRITES;
 use super::sparse::write_with_holes;
 
 #[derive(Debug)]
@@ -37,12 +38,10 @@ struct Expected {
 pub(in crate::rsync) struct Rewrite {
     dir: DirHandle,
     path: PathBuf,
-    key: [u8; 8],
+    key: Key,
     setter: Arc<dyn SetMetadata>,
     /// The metadata of the version that has arrived.
     source: Mutex<Option<Inode>>,
-    /// One for each offer of a large file.
-    offers: Mutex<Vec<Arc<ChangedPieces>>>,
 }
 
 impl InPlace {
@@ -63,7 +62,6 @@ impl InPlace {
             key: RandomState::new().hash_one(entry).to_le_bytes(),
             setter,
             source: Mutex::default(),
-            offers: Mutex::default(),
         });
         let mut expected = self.expected.lock();
         expected.paths.insert(entry, path.to_owned());
@@ -80,11 +78,11 @@ impl InPlace {
 
     fn write(&self, hidden: &Path, rewrite: &Rewrite) -> io::Result<()> {
         let source = rewrite.source.lock().take().ok_or(io::ErrorKind::InvalidData)?;
-        let new = self.dir.open(hidden, OpenMode::ReadWrite)?;
-        let pieces = rewrite.pieces_in(&*new)?;
+        let arrived = self.dir.open(hidden, OpenMode::ReadWrite)?;
         let old = self.open_writable(&rewrite.path)?;
+        let pieces = ChangedPieces::open(&arrived, &old, rewrite.key)?;
         if let Some(pieces) = &pieces
-            && !pieces.fits(&*old)?
+            && !pieces.fits()?
         {
             // Another program has written to the file.
             return Err(Errno::BUSY.into());
@@ -92,25 +90,40 @@ impl InPlace {
         if let Some(backups) = &self.backups {
             backups.copy_before_write(&rewrite.path)?;
         }
+
+        let running = WRITES.begin(&rewrite.path)?;
+        let new: &dyn VfsFile = pieces.as_ref().map_or(&*arrived, |pieces| pieces);
+        self.overwrite(new, pieces.as_ref(), &*old)?;
+        drop(running);
+
+        // The time tells the next run that the file is complete.
+        rewrite.setter.set(old.inode(), &source);
+        // The file can be mounted from another file system, which no sync of the receiver covers.
+        old.sync_all()?;
+        self.dir.remove_file(hidden)
+    }
+
+    /// Gives `old` the content of `new`. Durable when this returns.
+    fn overwrite(
+        &self,
+        new: &dyn VfsFile,
+        pieces: Option<&ChangedPieces>,
+        old: &dyn VfsFile,
+    ) -> io::Result<()> {
         let before = old.version()?;
         let len = new.len()?;
 
         // The new end comes first, so that a full disk leaves the old version whole.
         if len > before.len
-            && let Err(e) = self.append(&*new, &*old, before.len..len)
+            && let Err(e) = self.append(new, old, before.len..len)
         {
             old.set_len(before.len)?;
             old.inode()?.set_modified(Timestamp::from_nanos(before.modified_ns))?;
             return Err(e);
         }
-        self.copy_differences(&*new, pieces.as_deref(), &*old, 0..len.min(before.len))?;
+        self.copy_differences(new, pieces, old, 0..len.min(before.len))?;
         old.set_len(len)?;
-        // The time tells the next run that the file is complete.
-        old.sync_data()?;
-        rewrite.setter.set(old.inode(), &source);
-        // The file can be mounted from another file system, which no sync of the receiver covers.
-        old.sync_all()?;
-        self.dir.remove_file(hidden)
+        old.sync_data()
     }
 
     /// The owner of a read-only file can replace it without the option, so that must work here too.
@@ -137,11 +150,12 @@ impl InPlace {
     ) -> io::Result<()> {
         let mut wanted = vec![0; PIECE];
         let mut found = vec![0; PIECE];
-        for offset in range
-            .clone()
-            .step_by(PIECE)
-            .filter(|offset| !pieces.is_some_and(|pieces| pieces.is_kept(*offset)))
-        {
+        for offset in range.clone().step_by(PIECE) {
+            if let Some(pieces) = pieces
+                && pieces.is_kept(offset)?
+            {
+                continue;
+            }
             let len = (range.end - offset).min(PIECE as u64) as usize;
             new.read_exact_at(&mut wanted[..len], offset)?;
             if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len] {
@@ -195,34 +209,15 @@ impl vfs::DirLayer for InPlace {
     }
 }
 
-impl Rewrite {
-    /// Returns `None` if the hidden file has the whole content.
-    fn pieces_in(&self, hidden: &dyn VfsFile) -> io::Result<Option<Arc<ChangedPieces>>> {
-        let offers = std::mem::take(&mut *self.offers.lock());
-        if offers.is_empty() {
-            return Ok(None);
-        }
-        let inode = hidden.version()?.inode;
-        let own =
-            offers.into_iter().find(|pieces| pieces.version().is_ok_and(|version| version.inode == inode));
-        own.map(Some).ok_or(Errno::STALE.into())
-    }
-}
-
 impl Overlay for Rewrite {
     fn key(&self) -> &[u8] {
         &self.key
     }
 
-    fn cover(&self, hidden: FileHandle) -> FileHandle {
-        // The later opening of a read-only file would look like a change. Such a file gets a whole hidden copy.
-        let old = self.dir.open(&self.path, OpenMode::ReadWrite);
-        let Ok(pieces) = old.and_then(|old| ChangedPieces::new(Arc::clone(&hidden), old)).map(Arc::new)
-        else {
-            return hidden;
-        };
-        self.offers.lock().push(Arc::clone(&pieces));
-        pieces
+    fn cover(&self, hidden: FileHandle) -> io::Result<FileHandle> {
+        // An unreadable file gets a whole hidden copy.
+        let old = self.dir.open(&self.path, OpenMode::Read).ok();
+        Ok(Arc::new(ChangedPieces::begin(hidden, old, self.key)?))
     }
 }
 

@@ -17,7 +17,7 @@ impl Scene {
     }
 
     /// Lets permissions apply to the login at `web1`, also if the test runs as root.
-    fn drop_privileges(&self) {
+    pub(super) fn drop_privileges(&self) {
         if rustix::process::geteuid().is_root() {
             self.put("hosts/web1/profile", r#"exec setpriv --bounding-set=-all --inh-caps=-all sh -c "$2""#);
         }

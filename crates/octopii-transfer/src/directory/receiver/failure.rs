@@ -41,6 +41,11 @@ impl EntryFailure {
         Self { error: EntryError::new(reason, message), is_refused: false }
     }
 
+    /// Converts an error of the receiver's disk.
+    pub fn of_disk(doing: &'static str, error: io::Error) -> Self {
+        failed(doing)(error)
+    }
+
     /// Converts the reason for which the sender has given a file up.
     pub(crate) fn of_sender(error: EntryError) -> Self {
         Self { is_refused: is_refused_by_disk(&error.message), error }

@@ -98,9 +98,14 @@ impl PartialFile {
         }
     }
 
-    pub(crate) fn behind(mut self, cover: impl FnOnce(FileHandle) -> FileHandle) -> Self {
-        self.file = cover(Arc::clone(&self.file));
-        self
+    /// Replaces the handle with the one that `cover` returns for it.
+    pub(crate) fn behind(
+        mut self,
+        cover: impl FnOnce(FileHandle) -> io::Result<FileHandle>,
+    ) -> Result<Self, TransferError> {
+        self.file =
+            cover(Arc::clone(&self.file)).map_err(|e| TransferError::store("writing", &self.path, e))?;
+        Ok(self)
     }
 
     /// Opens the partial file of resumable content with its journal, or creates both.
@@ -112,13 +117,14 @@ impl PartialFile {
         dir: &Path,
         about: JournalHeader,
         name_in_directory: Option<&PartialName>,
+        cover: impl FnOnce(FileHandle) -> io::Result<FileHandle>,
     ) -> Result<Option<(Self, Journal, ResumedContent)>, TransferError> {
         create_missing_dir(&**vfs, dir)?;
         let name = name_in_directory.cloned().unwrap_or_else(|| PartialName::of_key(about.key));
         let path = name.file_in(dir);
         let journal = name.journal_in(dir);
         let failed = |e| TransferError::store("creating a file in", dir, e);
-        let mut temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
+        let temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
             // Another transfer has the lock, or has just removed the file.
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
                 return Ok(None);
@@ -129,6 +135,8 @@ impl PartialFile {
             }
             other => other.map_err(failed)?,
         };
+        let is_new = temporary.file.is_empty().map_err(failed)?;
+        let mut temporary = temporary.behind(cover)?;
         temporary.leaves_journal = name_in_directory.is_some();
         let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => vfs.open(&journal, OpenMode::CreateNew),
@@ -142,7 +150,7 @@ impl PartialFile {
             temporary.fate.keep();
             return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
         }
-        if stored > 0 {
+        if !is_new {
             // The content is useless, and the file can have the metadata of another version. The drop removes it.
             return Ok(None);
         }

@@ -74,14 +74,18 @@ impl OpenDestination {
         let mut have = ResumePoint::nothing();
         let target = match to {
             Destination::File { dir, name, existing } => {
-                let mut temporary = match (&with.layout, resume) {
-                    (Layout::Behind(overlay), _) => {
-                        PartialFile::create(&with.vfs, dir)?.behind(|file| overlay.cover(file))
-                    }
-                    (_, None) => PartialFile::create(&with.vfs, dir)?,
-                    (_, Some(about)) => {
-                        let Some((temporary, its_journal, content)) =
-                            PartialFile::open_resumable(&with.vfs, dir, about, with.partial_name.as_ref())?
+                let cover = |file| with.layout.cover(file);
+                let mut temporary = match resume {
+                    None => PartialFile::create(&with.vfs, dir)?.behind(cover)?,
+                    Some(about) => {
+                        let about = JournalHeader { key: with.layout.resume_key(about.key), ..about };
+                        let Some((temporary, its_journal, content)) = PartialFile::open_resumable(
+                            &with.vfs,
+                            dir,
+                            about,
+                            with.partial_name.as_ref(),
+                            cover,
+                        )?
                         else {
                             return Ok(Opened::InUse);
                         };

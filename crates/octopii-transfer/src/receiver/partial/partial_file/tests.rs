@@ -70,8 +70,8 @@ fn a_sweep_takes_what_the_dead_left_and_nothing_else() {
 
 fn abandon(vfs: &Arc<dyn Vfs>, dir: &Path, n: u8) {
     let about = JournalHeader { key: ResumeKey([n; 16]), size: None, block_size: 4096 };
-    let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, about, None).unwrap().unwrap();
-    assert!(PartialFile::open_resumable(vfs, dir, about, None).unwrap().is_none(), "it is in use");
+    let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().unwrap();
+    assert!(PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().is_none(), "it is in use");
     file.file().write_all_at(&[n; 1000], 0).unwrap();
     file.set_keep(true);
 }
@@ -136,7 +136,7 @@ fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let (dir, vfs) = (dir.path(), RealVfs::shared());
     let about = JournalHeader { key: ResumeKey([1; 16]), size: None, block_size: 4096 };
-    let open = || PartialFile::open_resumable(&vfs, dir, about, None).unwrap().unwrap().0;
+    let open = || PartialFile::open_resumable(&vfs, dir, about, None, Ok).unwrap().unwrap().0;
     let mut file = open();
     file.file().allocate(64 << 20).unwrap();
     file.file().write_all_at(&[1; 1000], 0).unwrap();
