@@ -242,7 +242,8 @@ impl Destination {
         if let Err(e) = self.keep.lock().finish(&|| true) {
             (self.report)(Change::Warning(format!("a hidden file of --delay-updates stays: {e}")));
         }
-        if !self.rules.options.dry_run {
+        // Until then, this run can still continue an expired file.
+        if is_complete && self.requests_files() && !self.rules.options.dry_run {
             self.keep.lock().sweep();
         }
         let state = &mut *self.state.lock();

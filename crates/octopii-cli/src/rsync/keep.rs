@@ -91,7 +91,7 @@ impl Keep {
         }
     }
 
-    /// Removes the expired hidden files outside the destination. Call it after an attempt, which could continue them.
+    /// Removes the expired hidden files outside the destination. Call it after the copy, which could continue them.
     pub(super) fn sweep(&self) {
         self.elsewhere.iter().for_each(|elsewhere| elsewhere.release());
         private_dir::sweep();
