@@ -69,6 +69,8 @@ pub(crate) struct Counters {
     pub(crate) elected: Mutex<Option<(u64, Instant)>>,
     pub(crate) proposals: Requests,
     pub(crate) queries: Requests,
+    /// Whether the latest attempt of this full leader to hand over has failed.
+    pub(crate) has_failed_hand_over: std::sync::atomic::AtomicBool,
 }
 
 impl Counters {

@@ -30,6 +30,17 @@ impl Network {
         }
     }
 
+    /// Returns how long to wait for an answer of a member, or `None` if it is down.
+    ///
+    /// After a failover, the old leader is unknown. All requests together wait for it only for the [`patience`](Self::patience).
+    pub(crate) fn time_to_answer(&self, member: NodeId, limit: Duration) -> Option<Duration> {
+        match self.presence(member, limit) {
+            Presence::Running => Some(limit),
+            Presence::Unknown => self.patience().min(limit).checked_sub(self.time_since_election()),
+            Presence::Down => None,
+        }
+    }
+
     /// Returns `None` if the member has not answered in this term.
     fn time_since_answer(&self, member: NodeId) -> Option<Duration> {
         let metrics = self.data_metrics.get()?.borrow_watched();

@@ -6,6 +6,7 @@
 //! Only the leader knows whether commits need the member.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -28,7 +29,10 @@ impl Network {
         let Some(metrics) = self.metrics.get() else { return false };
         let membership = metrics.borrow_watched().membership_config.clone();
         let awaits_voter = membership.voter_ids().any(|id| self.voter_presence(id) == Presence::Unknown);
-        awaits_voter || !self.successors_with_room().is_empty()
+        // Deletions wait with the growth in their batch, so nothing waits for a hand-over that has failed before.
+        let hands_over = !self.counters.has_failed_hand_over.load(Ordering::Relaxed)
+            && !self.successors_with_room().is_empty();
+        awaits_voter || hands_over
     }
 
     /// Returns the voters to which this leader should hand over. There are none unless it is almost full, and they are

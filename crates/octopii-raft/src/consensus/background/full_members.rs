@@ -1,6 +1,7 @@
 //! Keeps one full disk from stopping the cluster, and lets deletions reach a follower that is behind for lack of room.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_transport::NodeId;
@@ -29,7 +30,8 @@ pub(crate) async fn run(leader: LeaderOperations) {
     loop {
         local.wait_while(|| !local.is_leader() || local.membership().nodes().count() == 1).await;
         sleep(PAUSE).await;
-        hand_over(&leader).await;
+        let has_failed = !hand_over(&leader).await;
+        leader.network.counters.has_failed_hand_over.store(has_failed, Ordering::Relaxed);
         let deleted = machine.applied().borrow().deleted_bytes;
         // An installed snapshot starts to count again.
         checked = deleted.min(checked);
@@ -47,13 +49,16 @@ pub(crate) async fn run(leader: LeaderOperations) {
     }
 }
 
-/// Passes the leadership on, if this node would refuse growth that a majority can take.
-async fn hand_over(leader: &LeaderOperations) {
-    for to in leader.network.successors_with_room() {
+/// Passes the leadership on, if this node would refuse growth that a majority can take. Returns false if no successor has taken it.
+async fn hand_over(leader: &LeaderOperations) -> bool {
+    let successors = leader.network.successors_with_room();
+    for &to in &successors {
         if leader.transfer(to, Instant::now() + PAUSE).await == Attempt::Done(()) {
-            return tracing::warn!("the disk is almost full, so node {to} takes over as the leader");
+            tracing::warn!("the disk is almost full, so node {to} takes over as the leader");
+            return true;
         }
     }
+    successors.is_empty()
 }
 
 /// Returns the member with the most room among those that are full and behind, with that room and the entry that it needs next.

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use crate::config::COMMAND_LIMIT;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::network::message;
-use crate::network::presence::Presence;
 use crate::protocol::proposal::{Command, Commands, Outcome};
 use crate::protocol::version::{self, ClusterVersion};
 use crate::state_machine::typed::TypedMachine;
@@ -132,19 +131,14 @@ impl LeaderOperations {
     async fn ask_members(&self, prepared: &mut [Checked]) {
         let membership = self.local.membership();
         let recently = self.config.election_timeout_max;
-        let may_run = |id| self.network.presence(id, 2 * recently) != Presence::Down;
         let payloads: Vec<_> =
             prepared.iter().flatten().map(|command| ByteBuf::from(command.payload.to_vec())).collect();
-        let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id && may_run(**id));
-        let asking = others.map(|(&id, member)| {
-            let reasons = self.network.call::<_, Vec<Option<String>>>(
-                id,
-                member,
-                message::CHECK,
-                &payloads,
-                2 * recently,
-            );
-            async move { (id, reasons.await) }
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id);
+        let asking = others.filter_map(|(&id, member)| {
+            let limit = self.network.time_to_answer(id, 2 * recently)?;
+            let reasons =
+                self.network.call::<_, Vec<Option<String>>>(id, member, message::CHECK, &payloads, limit);
+            Some(async move { (id, reasons.await) })
         });
         let mut asked: Vec<_> = prepared.iter_mut().filter(|prepared| prepared.is_ok()).collect();
         for (id, reasons) in join_all(asking).await {
