@@ -19,3 +19,9 @@ pub(crate) fn is_staged(path: &Path) -> bool {
     let dir = path.parent().and_then(Path::file_name);
     dir.is_some_and(|name| name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()))
 }
+
+/// Returns whether `path` has the hidden name of a partial file.
+pub(crate) fn is_partial(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    name.starts_with(b".octopii-") && name.ends_with(b".part")
+}

@@ -15,7 +15,7 @@ use super::errno::common_code;
 use super::file::{RealFile, write_uncached};
 use super::no_links::{CAUTIOUS, open_without_links};
 use super::system::system;
-use crate::staging::is_staged;
+use crate::staging::{is_partial, is_staged};
 use crate::{FileHandle, FileLayer, LockGuard, VfsFile};
 
 /// Implements [`Vfs::lock`](crate::Vfs::lock).
@@ -77,6 +77,11 @@ pub(super) fn lock_dir(dir: RealFile) -> io::Result<Box<dyn LockGuard>> {
 fn open(path: &Path) -> io::Result<Arc<RealFile>> {
     if is_staged(path) {
         return Ok(Arc::new(RealFile(open_without_links(path, OFlags::RDWR | OFlags::CREATE)?)));
+    }
+    // Another user can put a link in the place of a partial file, and the open would create its target.
+    if is_partial(path) {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        return Ok(Arc::new(RealFile(rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?.into())));
     }
     let file =
         OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
