@@ -175,7 +175,10 @@ class _Transfer:
     def receipts(self) -> list[Receipt]:
         receipts, status = self._results.receipts, self.command.status
         if self._is_late or status is None:
-            message = f"the transfer has not finished within {self._timeout} s: repeat it to resume"
+            message = (
+                f"the transfer has not finished within {self._timeout} s: repeat it to resume. "
+                "Some of it can have taken effect, such as the switch of a release: see `receipts`"
+            )
             raise TransferTimeout(message, receipts=receipts)
         if status != 0:
             raise _failure(self.command.last_errors, status, receipts)
