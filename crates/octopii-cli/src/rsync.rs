@@ -34,6 +34,7 @@ use parking_lot::Mutex;
 
 use self::error::{Error, ExitCode};
 pub(crate) use self::host::serve;
+use self::keep::in_place::mixed;
 use self::keep::running_writes::WRITES;
 use self::options::Options;
 use self::output::Printer;
@@ -121,9 +122,8 @@ async fn finish_own_writes(printer: &Mutex<Printer>) {
     }
 
     if stop.guard("", pin!(WRITES.finish())).await.is_err() {
-        for path in WRITES.close().iter().map(|path| display_path(path)) {
-            let why = format!("{path} is a mix of two versions: repeat the command to repair it");
-            printer.lock().fail(ExitCode::INTERRUPTED, &why);
+        for path in WRITES.close() {
+            printer.lock().fail(ExitCode::INTERRUPTED, &mixed(&path));
         }
     }
 }

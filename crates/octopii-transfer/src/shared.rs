@@ -6,7 +6,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
@@ -15,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::protocol::abort::AbortFlag;
 use crate::tracker::Tracker;
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
@@ -106,20 +106,6 @@ pub(crate) struct Shared {
     /// One permit for each MiB of [`SEARCH_MEMORY`].
     pub(crate) search_memory: Arc<Semaphore>,
     pub(crate) abort: AbortFlag,
-}
-
-/// Set when the user has stopped the work. From then on, no file is removed or gets its final name.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct AbortFlag(Arc<AtomicBool>);
-
-impl AbortFlag {
-    pub(crate) fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
 }
 
 impl fmt::Debug for Shared {

@@ -306,7 +306,9 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         }
         fetched => fetched?,
     };
-    bars.finish(fetched.peer, fetched.bytes);
+    if fetched.tree.as_ref().is_none_or(|tree| tree.failed == tree.omitted) {
+        bars.finish(fetched.peer, fetched.bytes);
+    }
     if *is_piped {
         fetched.path = "-".into();
     }

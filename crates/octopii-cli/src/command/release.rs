@@ -15,6 +15,7 @@ use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, Targete
 use crate::context::{self, Context};
 use crate::exit::{Failure, Kind, one_line};
 use crate::identity;
+use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
 use crate::output::progress::Bars;
 use crate::output::{Output, WithName, bytes, counted};
@@ -104,6 +105,7 @@ async fn execute(
             releases.list().await.map_err(failure)?.iter().for_each(|it| status::list(output, it));
         }
         ReleaseCommand::Get { name, dir, version } => {
+            warn_of_foreign_links([&dir]);
             let version =
                 with_bar(&releases, output, &name, async |it| it.get(&name, version, &dir).await).await?;
             let object = json!({ "name": name, "version": version }).with_name("path", &dir);
@@ -129,6 +131,7 @@ async fn execute(
 
 async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<(), Failure> {
     let ReleasePut { name, source, switch, .. } = &args;
+    warn_of_foreign_links([source]);
     let mut plan = TransferPlan::push();
     plan.set_compress(Some(TransferPlan::COMPRESS_AUTO)).set_rate_limit(args.limit_rate);
     plan.set_exclude(excluded_inside(&args.patterns.0, source)?);
@@ -229,6 +232,7 @@ async fn wait(
 
 async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: Stop) -> Result<(), Failure> {
     let ReleaseFollow { name, dir, check, exec, hook_timeout, keep, label, once } = args;
+    warn_of_foreign_links([&dir]);
     let check = Hook(check, hook_timeout);
     let exec = Hook(exec, hook_timeout);
     let label = label.unwrap_or_else(|| {

@@ -286,7 +286,7 @@ impl SharedRoot for Destination {
         if !self.rules.options.dry_run {
             links::check_dir(&self.rules.options, &self.dir, &*base)?;
         }
-        let (keep, view) = Keep::open(&self.rules.options, base, dir)?;
+        let (keep, view) = Keep::open(&self.rules.options, base, dir, &self.report)?;
         *self.keep.lock() = keep;
         Ok(view)
     }
@@ -308,6 +308,7 @@ impl Rules for Destination {
             predicts_space: false,
             finds_moved_by_size: false,
             links_moved: self.rules.options.delete && !self.rules.options.inplace,
+            updates_together: self.rules.options.delay_updates,
             restored_times: if keeps_times { RestoredTimes::Listed } else { RestoredTimes::None },
             not_empty: "a directory with this name is not empty: add `--force` to replace it",
         }
@@ -349,7 +350,13 @@ impl Rules for Destination {
         if self.rules.options.delete_after {
             self.scope.forget_rules();
         }
-        self.keep.lock().finish(is_stopped)
+        let finished = self.keep.lock().finish(is_stopped);
+        if self.rules.options.delay_updates && is_stopped() {
+            let warning =
+                "only some files of --delay-updates may have their new versions: repeat the command";
+            (self.report)(Change::Warning(warning.to_owned()));
+        }
+        finished
     }
 
     fn settle(&self, entry: u64, has_failed: bool) {

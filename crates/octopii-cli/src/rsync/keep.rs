@@ -22,9 +22,10 @@ use octopii_vfs::{DirHandle, VfsDir};
 use self::backups::Backups;
 use self::delayed::Delayed;
 use self::elsewhere::Elsewhere;
-use self::in_place::InPlace;
+use self::in_place::{InPlace, Reporter};
 use self::place::Place;
 use self::sparse::Sparse;
+use super::change::Report;
 use super::options::Options;
 
 /// Start of the names that are neither sent, backed up nor removed.
@@ -42,7 +43,12 @@ pub(super) struct Keep {
 
 impl Keep {
     /// Also returns the view of `base`, which has the real path `dir`.
-    pub(super) fn open(options: &Options, base: DirHandle, dir: &Path) -> io::Result<(Self, DirHandle)> {
+    pub(super) fn open(
+        options: &Options,
+        base: DirHandle,
+        dir: &Path,
+        report: &Report,
+    ) -> io::Result<(Self, DirHandle)> {
         let mut keep = Self::default();
         let mut view = base;
         if options.backup || options.keep_dirlinks || !options.implied_dirs {
@@ -58,7 +64,8 @@ impl Keep {
         }
         if options.inplace && !options.dry_run {
             view = Arc::clone(keep.elsewhere.insert(Arc::new(Elsewhere::new(view, dir)))) as _;
-            let layer = InPlace::new(view, keep.backups.clone(), options.sparse);
+            let layer =
+                InPlace::new(view, keep.backups.clone(), options.sparse, Reporter(Arc::clone(report)));
             view = Arc::clone(keep.in_place.insert(Arc::new(layer))) as _;
         }
         if options.sparse {
@@ -131,7 +138,8 @@ mod tests {
         let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (path, mut options) = (dir.path().canonicalize().unwrap(), Options::default());
         options.keep_dirlinks = true;
-        let open = || Keep::open(&options, RealVfs.open_dir(&path).unwrap(), &path).unwrap();
+        let report: Report = Arc::new(drop);
+        let open = || Keep::open(&options, RealVfs.open_dir(&path).unwrap(), &path, &report).unwrap();
         symlink(outside.path(), path.join("old")).unwrap();
         symlink("new", path.join("indirect")).unwrap();
         let (_, view) = open();

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use futures_util::FutureExt;
 use octopii::Code;
 use octopii::rpc::{Bincode, Codec};
 use serde::Serialize;
@@ -19,6 +20,7 @@ use super::destination;
 use super::ends::{Event, Events, LONGEST_WAIT, RETRIES, Receiver, Sender};
 use super::error::{Error, ExitCode};
 use super::host::{Answer, END, EVENTS, Job, WAIT};
+use super::keep::running_writes::WRITES;
 use super::options::Options;
 use super::paths::{self, Paths};
 use super::scope::Scope;
@@ -65,7 +67,9 @@ pub(super) async fn run(
     let receiver =
         (is_pull || host.is_none()).then(|| Receiver::new(&options, &sources, destination.as_ref(), &events));
     let receiver = receiver.transpose()?;
-    let mut stop = Stop::listen().and_then(Stop::or_hangup).map_err(refusal)?;
+    let signal = Stop::listen().and_then(Stop::or_hangup).map_err(refusal)?;
+    // A file can be past the last check of its transfer, and still wait for its backup.
+    let mut stop = Stop(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
     let permit = |builder| Ok(receiver.iter().fold(builder, |builder, receiver| receiver.install(builder)));
     let file_name = receiver.as_ref().and_then(|receiver| receiver.file_name.clone());
     let retries = if may_continue(&options, is_pull) { RETRIES } else { 0 };

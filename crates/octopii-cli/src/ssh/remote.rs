@@ -79,6 +79,8 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
     let silence = request.silence();
     // An older command does not say how much it sends.
     let items = request.items.max(1);
+    // `octopii rsync` cleans up in each directory that it has finished.
+    let sweeps = !matches!(request.task, Task::Rsync);
     let (node, started) = match start(cx, request, &tunnels, serve).await {
         Ok(started) => started,
         Err(failure) => {
@@ -110,7 +112,7 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
         () = stop.0 => Ok(()),
     };
     node.abort_transfers();
-    if ended.is_ok() {
+    if sweeps && ended.is_ok() {
         sweep_after_success(&node, items).await;
     }
     ended.map_err(Failure::failed)

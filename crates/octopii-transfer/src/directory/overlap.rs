@@ -123,7 +123,7 @@ pub(crate) fn greet(
 }
 
 /// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic links.
-fn marks(vfs: &dyn Vfs, path: &Path) -> Vec<u64> {
+pub(crate) fn marks(vfs: &dyn Vfs, path: &Path) -> Vec<u64> {
     path.ancestors().take(MAX_MARKS).map(|dir| mark_at(vfs, dir).unwrap_or(UNKNOWN)).collect()
 }
 
@@ -148,6 +148,13 @@ pub(crate) fn lies_inside(path: &Path) -> TransferError {
     let path = display_path(path);
     refusal(&format!(
         "the destination is {path} inside the source: exclude it, or choose another destination"
+    ))
+}
+
+pub(crate) fn leads_into_destination(link: &Path) -> TransferError {
+    let link = display_path(link);
+    refusal(&format!(
+        "the symlink {link} leads into the destination: exclude it, or choose another destination"
     ))
 }
 

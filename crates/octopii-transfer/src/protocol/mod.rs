@@ -6,6 +6,7 @@
 //! length of the body (`u32`, little-endian), and the body. Each tag limits the length. A reader checks it
 //! before it reads the body.
 
+pub(crate) mod abort;
 pub(crate) mod blocks;
 pub(crate) mod display;
 pub(crate) mod framing;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::TransferError;
-use crate::shared::AbortFlag;
+use crate::protocol::abort::AbortFlag;
 
 /// Time limit for a side that is alive but does not work, in idle timeouts.
 const PATIENCE: u32 = 10;
@@ -45,6 +45,11 @@ impl TransferActivity {
     /// Returns whether the transfer has failed or was stopped. Work on blocking threads must then change nothing more.
     pub(crate) fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed) || self.abort.is_set()
+    }
+
+    /// Fails if the transfer [has ended](Self::has_ended).
+    pub(crate) fn check_running(&self) -> Result<(), TransferError> {
+        if self.has_ended() { Err(TransferError::Cancelled) } else { Ok(()) }
     }
 
     /// Records that the other side sent or received something, and that the transfer made progress.

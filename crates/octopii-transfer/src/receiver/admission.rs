@@ -205,6 +205,9 @@ async fn prepare(
     let mut older = None;
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
+        if let Some(JournalHeader { key, .. }) = about {
+            shared.sweeper.note_wanted(PartialName::of_key(key));
+        }
         if let Some(parents) = shared.parents(offer) {
             let resources = Arc::make_mut(&mut resources);
             resources.layout = parents.layout(offer, name);
@@ -212,6 +215,9 @@ async fn prepare(
                 let offer = Arc::clone(offer);
                 resources.partial_name =
                     shared.executor.blocking(move || parents.begin_partial(&offer, key)).await;
+            }
+            if let Some(name) = resources.partial_name.clone() {
+                shared.sweeper.note_wanted(name);
             }
         }
         let name = decode_name(name);

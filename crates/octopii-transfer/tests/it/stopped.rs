@@ -1,15 +1,14 @@
 //! A receiver that its command stops or restarts: what it no longer changes, and which partial files it keeps.
 
-use std::fs;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
 
 use octopii_transfer::{
     ChunkSource, Existing, InboxPolicy, SendOptions, TransferOptions, TreeInbox, TreeOptions,
 };
-use octopii_vfs::RealVfs;
+use octopii_vfs::{RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, send_and_cut};
+use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
 use crate::resume::Scene;
 use crate::tree::put;
@@ -17,6 +16,14 @@ use crate::tree::put;
 /// The limits admit no partial file.
 fn strict() -> TransferOptions {
     TransferOptions { max_partial_bytes: 1, ..quick() }
+}
+
+/// Starts a later command that receives into the inbox of the scene.
+fn command(scene: &Scene, vfs: Arc<dyn Vfs>) -> Node {
+    let node = Node::with(2, vfs, strict());
+    node.transfer.defer_sweeps();
+    node.transfer.receive("file", InboxPolicy::new(scene.b.inbox()));
+    node
 }
 
 async fn interrupt(scene: &Scene) {
@@ -41,40 +48,32 @@ async fn first_sweep_spares_the_offered_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn command_keeps_a_partial_file_of_any_size_until_it_sweeps() {
+async fn command_keeps_a_partial_file_of_any_size_and_sweeps_only_those_of_others() {
     let b = Node::with(2, RealVfs::shared(), strict());
     b.transfer.defer_sweeps();
     let scene = Scene::at(b, content(24 * BLOCK));
     interrupt(&scene).await;
-    send(&scene, &scene.b.source("other", b"other"), &scene.b).await;
-    assert!(send(&scene, &scene.path, &scene.b).await >= 4 << 20);
-
-    let abandoned = scene.b.source("abandoned", &content(23 * BLOCK));
-    let options =
-        SendOptions { rate_limit: std::num::NonZeroU64::new(20 * BLOCK as u64), ..SendOptions::new("file") };
-    let sender = scene.sender(1);
-    send_and_cut(&sender, &abandoned, &scene.b, 8 * BLOCK, options).await;
-    eventually("the end of the transfer", || scene.b.transfer.stats().running.is_empty()).await;
-    assert_eq!(names(&scene.b.inbox()).len(), 4);
     scene.b.transfer.sweep().await;
-    assert_eq!(names(&scene.b.inbox()), ["other", "source"]);
+    assert_eq!(names(&scene.b.inbox()).len(), 2);
+
+    let next = command(&scene, RealVfs::shared());
+    send(&scene, &scene.b.source("other", b"other"), &next).await;
+    assert_eq!(names(&scene.b.inbox()).len(), 3);
+    next.transfer.sweep().await;
+    assert_eq!(names(&scene.b.inbox()), ["other"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_disk_sweeps_expired_files_but_not_the_offered_one() {
-    let disk = RecordingVfs::default();
-    let b = Node::with(2, disk.shared(), quick());
-    b.transfer.defer_sweeps();
-    let scene = Scene::at(b, content(24 * BLOCK));
+async fn full_disk_sweeps_other_files_but_not_the_offered_one() {
+    let scene = Scene::of(content(24 * BLOCK));
     interrupt(&scene).await;
-    let last_week = SystemTime::now() - Duration::from_secs(7 * 24 * 3600);
-    fs::File::open(scene.left(".journal")).unwrap().set_modified(last_week).unwrap();
+    let disk = RecordingVfs::default();
     disk.set_free(0);
-    let (sender, inbox) = (scene.sender(1), scene.b.inbox());
     for (path, left) in [(scene.path.clone(), 2), (scene.b.source("other", &content(2 * BLOCK)), 0)] {
+        let (sender, receiver) = (scene.sender(1), command(&scene, disk.shared()));
         let source = ChunkSource::File(path);
-        sender.transfer.send(scene.b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
-        assert_eq!(names(&inbox).len(), left);
+        sender.transfer.send(receiver.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+        assert_eq!(names(&scene.b.inbox()).len(), left);
     }
 }
 
@@ -109,6 +108,15 @@ async fn complete_file_replaces_nothing_after_an_abort() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn complete_file_of_a_directory_replaces_nothing_after_an_abort_and_resumes() {
+    stop_before_the_rename(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn complete_file_of_a_directory_resumes_after_a_kill() {
+    stop_before_the_rename(true).await;
+}
+
+async fn stop_before_the_rename(is_killed: bool) {
     let (disk, state) = (RecordingVfs::default(), tempfile::tempdir().unwrap());
     let a =
         Node::with(1, RealVfs::shared(), TransferOptions { state_dir: Some(state.path().into()), ..quick() });
@@ -119,7 +127,15 @@ async fn complete_file_of_a_directory_replaces_nothing_after_an_abort_and_resume
     abort_during(&disk, Op::TreeSync, &b, a.send_tree(&b)).await.unwrap_err();
     assert_eq!(read(&b.inbox().join("tree/f")), b"old");
 
+    if is_killed {
+        // A killed process leaves the file under its name for complete content.
+        let staging = b.staging();
+        let partial = names(&staging).into_iter().find(|name| name.ends_with(".part")).unwrap();
+        let start = &octopii_transfer::Digest::of(b"tree/f").to_string()[..16];
+        std::fs::rename(staging.join(partial), staging.join(format!("l{start}{:016x}", 7))).unwrap();
+    }
     let restarted = Node::new(2);
+    restarted.transfer.defer_sweeps();
     restarted.transfer.receive_trees("tree", TreeInbox::new(b.inbox()).existing(Existing::Replace));
     assert!(a.send_tree(&restarted).await.unwrap().resumed_bytes >= 4 << 20);
     assert!(read(&b.inbox().join("tree/f")) == content(42 * BLOCK));

@@ -156,7 +156,9 @@ pub(super) async fn repeat_unknown(
 /// Ends the progress of each peer that has the item.
 pub(super) fn finish_progress(bars: &TransferBars, peers: &Resolution, results: &Outcomes<'_, Receipt>) {
     for (addr, (_, result)) in peers.addresses().zip(results) {
-        if let Ok(receipt) = result {
+        if let Ok(receipt) = result
+            && receipt.tree.as_ref().is_none_or(|tree| tree.failed == tree.omitted)
+        {
             bars.finish(addr, receipt.bytes);
         }
     }

@@ -106,7 +106,11 @@ impl Backups {
         let top = &self.place.top;
         let real = self.place.real(path);
         let found = match top.status(&real) {
-            Ok(found) if found.attributes.kind != EntryKind::Directory && !is_hidden(path) => found,
+            Ok(found)
+                if found.attributes.kind != EntryKind::Directory && !path.ancestors().any(is_hidden) =>
+            {
+                found
+            }
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => return change(false),
         };

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii::internal::rules::{Inode, Overlay, SetMetadata};
+use octopii::transfer::display_path;
 use octopii_vfs::Timestamp;
 use octopii_vfs::{self as vfs, DirHandle, FileHandle, OpenMode, VfsDir, VfsFile, VfsInode};
 use parking_lot::Mutex;
@@ -17,13 +18,29 @@ use super::backups::Backups;
 use super::changed_pieces::{ChangedPieces, Key, PIECE};
 use super::running_writes::WRITES;
 use super::sparse::write_with_holes;
+use crate::rsync::change::{Change, Report};
 
 #[derive(Debug)]
 pub(in crate::rsync) struct InPlace {
     dir: DirHandle,
     backups: Option<Arc<Backups>>,
     is_sparse: bool,
+    report: Reporter,
     expected: Mutex<Expected>,
+}
+
+/// Tells the user about a file that a failed write has left mixed.
+pub(super) struct Reporter(pub(super) Report);
+
+impl std::fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Reporter")
+    }
+}
+
+/// Returns the message for a file whose write has begun, but not finished.
+pub(in crate::rsync) fn mixed(path: &Path) -> String {
+    format!("{} is a mix of two versions: repeat the command to repair it", display_path(path))
 }
 
 /// The updates of the entries without an outcome.
@@ -45,8 +62,13 @@ pub(in crate::rsync) struct Rewrite {
 }
 
 impl InPlace {
-    pub(super) fn new(dir: DirHandle, backups: Option<Arc<Backups>>, is_sparse: bool) -> Self {
-        Self { dir, backups, is_sparse, expected: Mutex::default() }
+    pub(super) fn new(
+        dir: DirHandle,
+        backups: Option<Arc<Backups>>,
+        is_sparse: bool,
+        report: Reporter,
+    ) -> Self {
+        Self { dir, backups, is_sparse, report, expected: Mutex::default() }
     }
 
     /// Lets the file at `path` keep its inode. The result must take the place of `setter` in the request.
@@ -93,7 +115,7 @@ impl InPlace {
 
         let running = WRITES.begin(&rewrite.path)?;
         let new: &dyn VfsFile = pieces.as_ref().map_or(&*arrived, |pieces| pieces);
-        self.overwrite(new, pieces.as_ref(), &*old)?;
+        self.overwrite(new, pieces.as_ref(), &*old, &rewrite.path)?;
         drop(running);
 
         // The time tells the next run that the file is complete.
@@ -109,6 +131,7 @@ impl InPlace {
         new: &dyn VfsFile,
         pieces: Option<&ChangedPieces>,
         old: &dyn VfsFile,
+        path: &Path,
     ) -> io::Result<()> {
         let before = old.version()?;
         let len = new.len()?;
@@ -121,9 +144,13 @@ impl InPlace {
             old.inode()?.set_modified(Timestamp::from_nanos(before.modified_ns))?;
             return Err(e);
         }
-        self.copy_differences(new, pieces, old, 0..len.min(before.len))?;
-        old.set_len(len)?;
-        old.sync_data()
+
+        let written = self.copy_differences(new, pieces, old, 0..len.min(before.len));
+        let written = written.and_then(|()| old.set_len(len)).and_then(|()| old.sync_data());
+        if written.is_err() {
+            (self.report.0)(Change::Error(mixed(path)));
+        }
+        written
     }
 
     /// The owner of a read-only file can replace it without the option, so that must work here too.

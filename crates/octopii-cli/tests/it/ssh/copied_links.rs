@@ -162,8 +162,40 @@ fn a_link_to_the_destination_is_not_copied_into_it() {
     succeeded(&cache.run("-L"));
     cache.link("model/zero", cache.scene.path(cache.direction.copy));
     assert!(stdout(&cache.run("-L")).contains("left out of its own copy"));
-    failed(&cache.run("-L --delete"), 1, "inside the source");
+    failed(&cache.run("-L --delete"), 1, "leads into the destination");
     assert!(!cache.copy().contains("zero(alias"), "{}", cache.copy());
+}
+
+#[test]
+fn delete_removes_no_target_of_a_followed_link() {
+    for direction in DIRECTIONS {
+        for target in ["media", "media/photo"] {
+            let cache = Cache::new(direction);
+            succeeded(&cache.run("-L"));
+            let copy = cache.scene.path(direction.copy);
+            cache.scene.put(copy.join("media/photo"), "precious");
+            cache.link("model/pictures", copy.join(target));
+            failed(&cache.run("-L --delete"), 1, "leads into the destination");
+            assert_eq!(cache.scene.text(copy.join("media/photo")), "precious");
+        }
+    }
+}
+
+#[test]
+fn pattern_for_directories_excludes_a_loop() {
+    let cache = Cache::new(DIRECTIONS[0]);
+    cache.link("model/up", "..");
+    succeeded(&cache.run("-L --delete --exclude up/"));
+    succeeded(&cache.run("--copy-unsafe-links --exclude up/ --release"));
+}
+
+#[test]
+fn link_that_leaves_a_followed_directory_keeps_its_meaning() {
+    let cache = Cache::new(DIRECTIONS[0]);
+    cache.put("config", "of the cache");
+    cache.link("shared/settings", "../config");
+    succeeded(&cache.run("-l --copy-unsafe-links"));
+    assert_eq!(cache.scene.text(Path::new(cache.direction.copy).join("tokenizer/settings")), "of the cache");
 }
 
 #[test]

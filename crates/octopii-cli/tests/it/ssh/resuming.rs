@@ -142,6 +142,8 @@ fn abandoned_partial_file_is_removed_after_its_time_to_live() {
         ("rsync -a dumps/b dst/", "rsync -a dumps/a dst/"),
         ("send dumps/b web1:../../dst/", "send dumps/a web1:../../dst/"),
         ("get web1:../../dumps/b dst/", "get web1:../../dumps/a dst/"),
+        ("send dumps/b web1:../../dst/", "rsync -a --delete site/ dst/"),
+        ("rsync -a dumps/b dst/site/", "send --delete site web1:../../dst/"),
     ] {
         let scene = scene();
         let partial = interrupt(&scene, interrupted);
@@ -168,6 +170,17 @@ fn partial_file_of_a_running_copy_is_neither_taken_nor_removed() {
     signal("-CONT", running.id());
     assert!(running.wait().unwrap().success());
     assert_continued(&scene, &partial, "dst/dumps/b", "the first run");
+}
+
+#[test]
+fn run_into_the_parent_directory_disturbs_no_running_copy() {
+    let scene = scene();
+    let (mut running, partial) = start(&scene, "rsync -a dumps/ dst/css/");
+    signal("-STOP", running.id());
+    succeeded(&rsync(&scene, "-a site/ dst/"));
+    signal("-CONT", running.id());
+    assert!(running.wait().unwrap().success());
+    assert_continued(&scene, &partial, "dst/css/b", "the first run");
 }
 
 /// Suspends one side for longer than the default limit of 30 s.

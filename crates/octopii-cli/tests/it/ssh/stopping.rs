@@ -43,6 +43,24 @@ fn send_and_its_watch_change_nothing_after_a_signal() {
 }
 
 #[test]
+fn each_file_that_was_replaced_before_a_signal_has_its_line() {
+    let scene = Scene::new(&[]);
+    for n in 0..1000 {
+        scene.put(format!("src/{n:03}"), "newer");
+        scene.put(format!("dst/{n:03}"), "old");
+    }
+    let mut command = scene.command(&["rsync", "-r", "--out-format=%n", "src/", "dst"]);
+    let running = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let is_replaced = |name: &str| scene.text(format!("dst/{name}")) == "newer";
+    until("the first replacement", || is_replaced("000"));
+    signal("-INT", running.id());
+
+    let printed = stdout(&running.wait_with_output().unwrap());
+    let replaced: Vec<_> = (0..1000).map(|n| format!("{n:03}")).filter(|name| is_replaced(name)).collect();
+    assert_eq!(printed.lines().collect::<Vec<_>>(), replaced);
+}
+
+#[test]
 fn sources_stay_after_a_signal() {
     let scene = Scene::new(&[]);
     scene.put("site/z", noise(3 << 20));

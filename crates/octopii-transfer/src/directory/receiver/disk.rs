@@ -309,6 +309,17 @@ impl ReceiverDisk {
         }
     }
 
+    /// Fails if a file has not fitted on the disk, and the rules let the new versions take effect only together.
+    pub(super) fn check_all_have_fitted(&self) -> Result<(), TransferError> {
+        if self.checker.applier.conventions.updates_together
+            && self.disk_failure == Some(FailureReason::StorageFull)
+        {
+            let message = "no file was updated, because some do not fit on the disk: free some space there";
+            return Err(TransferError::unacceptable(FailureCode::StorageFull, message));
+        }
+        Ok(())
+    }
+
     /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether all entries have
     /// an outcome.
     pub(super) fn abandon(&mut self, is_settled: bool) {

@@ -36,6 +36,8 @@ pub(crate) struct Session {
     /// Directory that contains the received one.
     pub(crate) base: DirHandle,
     pub(crate) staging: Arc<Staging>,
+    /// Whether the transfer removes what the source lacks.
+    pub(crate) is_mirror: bool,
     /// Whether each file needs a sync of its own.
     pub(crate) syncs_each: Arc<AtomicBool>,
     /// Receives each large file that has arrived.
@@ -209,8 +211,15 @@ impl Parents for Sessions {
 
     fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName> {
         let Some((session, wanted)) = self.find_large(offer) else { return Vec::new() };
-        session.staging.dirs_beside(&wanted).iter().for_each(|dir| sweeper.schedule(dir));
-        session.awaited.large_paths().iter().map(|path| session.staging.partial_name(path)).collect()
+        let paths = session.awaited.large_paths();
+        let spared: Vec<_> = paths.iter().map(|path| session.staging.partial_name(path)).collect();
+        for dir in session.staging.dirs_beside(&wanted) {
+            if session.is_mirror {
+                sweeper.keep_only(&dir, &spared);
+            }
+            sweeper.schedule(&dir);
+        }
+        spared
     }
 
     fn may_free_space(&self, offer: &Offer) -> bool {

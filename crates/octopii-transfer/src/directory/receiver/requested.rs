@@ -15,6 +15,9 @@ use crate::Digest;
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
 use crate::receiver::write::layout::Layout;
 
+/// Length of the part of a [hidden name](RequestedFile::hidden_name) that all versions of a file share.
+pub(crate) const HIDDEN_NAME_START: usize = 17;
+
 /// A requested file.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestedFile {
@@ -70,11 +73,11 @@ impl RequestedFile {
             &seconds.to_le_bytes(),
             &nanoseconds.to_le_bytes(),
             &self.digest.map_or([0; 32], |digest| digest.0),
-            self.path.as_os_str().as_bytes(),
             self.layout.key(),
         ]
         .concat();
-        format!("l{}", &Digest::of(&version).to_string()[..32])
+        let path = Digest::of(self.path.as_os_str().as_bytes()).to_string();
+        format!("l{}{}", &path[..HIDDEN_NAME_START - 1], &Digest::of(&version).to_string()[..16])
     }
 }
 

@@ -100,6 +100,8 @@ pub struct Conventions {
     pub finds_moved_by_size: bool,
     /// Whether a transfer that removes entries can link a moved file, if its copy does not fit.
     pub links_moved: bool,
+    /// Whether the new versions get their names only in [`Rules::finish`]. A full disk then fails the whole transfer.
+    pub updates_together: bool,
     /// The directories that get their time back after a removal from them.
     pub restored_times: RestoredTimes,
     /// Message for an entry that has the name of a directory with content.
@@ -240,6 +242,7 @@ impl Default for Conventions {
             predicts_space: true,
             finds_moved_by_size: false,
             links_moved: true,
+            updates_together: false,
             restored_times: RestoredTimes::All,
             not_empty: "a directory with this name exists and is not empty: only the option `--delete` replaces it",
         }

@@ -184,12 +184,15 @@ impl TreeReceiver<'_> {
     ) -> Result<Digest, TransferError> {
         enqueue(self.out, ready).await?;
         loop {
+            self.pulse.check_running()?;
             if let Some(manifest) = self.settled() {
+                self.work.lock().check_all_have_fitted()?;
                 let pulse = Arc::clone(&self.pulse);
                 let finish = move |work: &mut ReceiverDisk| work.checker.rules.finish(&|| pulse.has_ended());
                 self.with_disk(finish)
                     .await
                     .map_err(|e| TransferError::store("renaming a file in", ".", e))?;
+                self.pulse.check_running()?;
                 // Still inside this future, so that the transfer fails if the sender stops reading.
                 self.remove_unlisted(&mut incoming).await?;
                 self.tell_warnings().await?;
@@ -369,7 +372,7 @@ impl TreeReceiver<'_> {
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let commit = Commit::new(&work.root, Arc::clone(&self.pulse));
+        let commit = Commit::new(&work.root, self.request.delete, Arc::clone(&self.pulse));
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
@@ -450,12 +453,16 @@ impl TreeReceiver<'_> {
     /// Ends a failed transfer: removes its hidden files, and informs the policy.
     async fn abandon(&mut self, error: TransferError) {
         // Wait for files that are being renamed, before another transfer can open the directory.
-        let _ = timeout(self.shared.options.idle_timeout, finished(&mut self.committing)).await;
+        let committed = timeout(self.shared.options.idle_timeout, finished(&mut self.committing)).await;
         let failed = Arc::clone(&self.work);
         let is_settled = self.settled().is_some();
         let ending = self.shared.executor.blocking(move || {
             let mut work = failed.lock();
             tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
+            // The next transfer finds these entries unchanged, so only this one can report them.
+            if let Ok(Ok(settled)) = committed {
+                work.settle(settled);
+            }
             let Some(policy) = work.policy.clone() else { return };
             if !work.offer.dry_run {
                 work.abandon(is_settled);

@@ -28,9 +28,7 @@ pub struct FollowedLinks {
 /// A symbolic link that a view can follow.
 #[derive(Debug)]
 pub struct Link<'a> {
-    /// Path in the view.
-    pub path: &'a Path,
-    /// The rest of `path` after the nearest followed link above it, or all of it.
+    /// Its path after the nearest followed link above it, or else in the view.
     pub below_followed: &'a Path,
     /// The target as it is written.
     pub target: &'a Path,
@@ -45,6 +43,8 @@ pub struct BrokenLink {
     /// Path in the view.
     pub path: PathBuf,
     defect: &'static str,
+    /// Whether it leads to a directory.
+    is_directory: bool,
 }
 
 /// The real entry behind a path of the view.
@@ -73,8 +73,10 @@ impl FollowedLinks {
         real: &Path,
         links: CopyLinks,
     ) -> io::Result<DirHandle> {
-        let is_unsafe =
-            |link: &Link<'_>| CopyLinks::Unsafe.follows(link.target.as_os_str().as_bytes(), link.path);
+        // A link that leaves a followed directory would lead to another file in the copy.
+        let is_unsafe = |link: &Link<'_>| {
+            CopyLinks::Unsafe.follows(link.target.as_os_str().as_bytes(), link.below_followed)
+        };
         match links {
             CopyLinks::Off | CopyLinks::Forbidden => Ok(dir),
             CopyLinks::Unsafe => Self::open(vfs, dir, real, is_unsafe),
@@ -108,7 +110,7 @@ impl FollowedLinks {
                 continue;
             }
             let target = PathBuf::from(self.top.read_link(below_top(&real))?);
-            if (self.follows)(&Link { path: &in_view, below_followed: &below_followed, target: &target }) {
+            if (self.follows)(&Link { below_followed: &below_followed, target: &target }) {
                 followed.push(real.clone());
                 real = self.follow(&real, &in_view, &followed)?;
                 below_followed.clear();
@@ -125,13 +127,15 @@ impl FollowedLinks {
 
     /// Returns the real path of the target of `link`. `followed` has this link, and those on the way to it.
     fn follow(&self, link: &Path, in_view: &Path, followed: &[PathBuf]) -> io::Result<PathBuf> {
-        let broken = |defect| io::Error::other(BrokenLink { path: in_view.to_owned(), defect });
+        let broken = |defect, is_directory| {
+            io::Error::other(BrokenLink { path: in_view.to_owned(), defect, is_directory })
+        };
         let target = self.vfs.canonicalize(link).map_err(|error| match error.kind() {
-            ErrorKind::NotFound | ErrorKind::NotADirectory => broken("has no target"),
+            ErrorKind::NotFound | ErrorKind::NotADirectory => broken("has no target", false),
             _ => error,
         })?;
         if followed.iter().any(|link| link.starts_with(&target)) {
-            return Err(broken("leads to a directory above it"));
+            return Err(broken("leads to a directory above it", true));
         }
         Ok(target)
     }
@@ -163,6 +167,11 @@ impl BrokenLink {
     /// Returns the link that has caused `error`.
     pub fn of(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
+    }
+
+    /// Returns whether the link behind `error` leads to a directory. Patterns must match it as one, although it has no status.
+    pub fn is_directory(error: &io::Error) -> bool {
+        Self::of(error).is_some_and(|link| link.is_directory)
     }
 }
 

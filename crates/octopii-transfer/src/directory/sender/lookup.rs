@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind};
 
+use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::Visited;
 use super::walk::unreadable;
@@ -87,6 +88,7 @@ fn find(
         _ if is_own(path) => Ok(None),
         Err(e) if matches!(e.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => Ok(None),
         Err(e) if ViewError::Hidden.is_cause_of(&e) => Ok(None),
+        Err(e) if BrokenLink::is_directory(&e) && exclude.matches(path, true) => Ok(None),
         Err(_) if exclude.matches(path, false) && exclude.matches(path, true) => Ok(None),
         found => Ok(Some(found?).filter(|found| !is_left_out(found))),
     }

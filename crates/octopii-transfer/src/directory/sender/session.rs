@@ -288,7 +288,7 @@ impl TreeSender {
 
     /// Tells the walk which directory is the destination. A receiver before version 0.1.2 never says that.
     async fn update_own_copy(&self, walk: &mut Walk) {
-        if self.plan.delete {
+        if self.plan.delete && !self.plan.copy_links.is_on() {
             return;
         }
         // The receiver cannot find itself in a view of several directories, or behind a link.

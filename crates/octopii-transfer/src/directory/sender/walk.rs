@@ -17,11 +17,12 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, Status, Timestamp, Vfs};
 
 use self::hard_links::FirstNames;
+use super::followed_links::BrokenLink;
 use super::view_error::ViewError;
 use super::visited::Visited;
 use crate::directory::hash::hash_file;
 use crate::directory::overlap::OwnCopy;
-use crate::directory::overlap::{UNKNOWN, mark};
+use crate::directory::overlap::{UNKNOWN, leads_into_destination, mark};
 use crate::directory::path::{
     EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
 };
@@ -195,6 +196,7 @@ impl Walk {
                     return Ok(Some(left_out(name, path, vanished())));
                 }
                 Err(WalkError::Excluded) => {}
+                Err(WalkError::InDestination) => return Err(leads_into_destination(&path)),
                 Err(WalkError::Paused(name)) => {
                     self.paused_at = Some(OsString::from_vec(name));
                     return Ok(None);
@@ -312,6 +314,7 @@ impl Walk {
         let matches = |is_directory| self.plan.exclude.matches(path, is_directory);
         let is_excluded = match &status {
             Ok(found) => matches(found.attributes.kind == EntryKind::Directory),
+            Err(e) if BrokenLink::is_directory(e) => matches(true),
             // The receiver would remove an included directory that the listing lacks.
             Err(e) => ViewError::Hidden.is_cause_of(e) || matches(false) && matches(true),
         };
@@ -319,7 +322,9 @@ impl Walk {
             return Err(WalkError::Excluded);
         }
         let is_directory = status.as_ref().is_ok_and(|found| found.attributes.kind == EntryKind::Directory);
-        if is_directory && let Ok(found) = &status {
+        if self.plan.delete {
+            self.check_link_target(path)?;
+        } else if is_directory && let Ok(found) = &status {
             match &self.own_copy {
                 OwnCopy::Named(copy) if *copy == name => return Err(WalkError::Paused(name)),
                 OwnCopy::Marked(copy) if *copy != UNKNOWN && *copy == mark(&found.attributes) => {
@@ -454,6 +459,8 @@ enum WalkError {
     /// Removed after its directory was listed.
     Vanished(Vec<u8>),
     Excluded,
+    /// A followed link leads into the destination, from which the transfer would remove its target.
+    InDestination,
     Paused(Vec<u8>),
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
-use octopii_vfs::{LockGuard, Vfs};
+use octopii_vfs::{FileKind, LockGuard, Vfs};
 
 use crate::Digest;
 use crate::protocol::ResumeKey;
@@ -62,7 +62,9 @@ impl PartialName {
     pub(crate) fn lock_in(&self, vfs: &dyn Vfs, dir: &Path) -> io::Result<Box<dyn LockGuard>> {
         let path = self.file_in(dir);
         // The lock would create a missing file.
-        vfs.metadata(&path)?;
+        if vfs.metadata(&path)?.kind != FileKind::File {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
         let (_, lock) = vfs.open_locked(&path)?;
         Ok(lock)
     }

@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
 
+use crate::protocol::abort::AbortFlag;
 use crate::protocol::name::check_file_name;
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::shared_syncs::SyncGroup;
 use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
-use crate::shared::AbortFlag;
 use crate::{Existing, FailureCode, TransferError};
 
 /// Maximum number of numbered names that other transfers can take first.

@@ -43,6 +43,8 @@ pub(crate) struct Sweeper {
     is_deferring: AtomicBool,
     /// Searches for partial files that wait for the next sweep.
     deferred: Mutex<Vec<Search>>,
+    /// The partial files that transfers have asked for since sweeps were deferred, or since the last regular sweep.
+    wanted: Mutex<BTreeSet<PartialName>>,
 }
 
 impl Sweeper {
@@ -54,6 +56,7 @@ impl Sweeper {
             scheduled: Mutex::default(),
             is_deferring: AtomicBool::default(),
             deferred: Mutex::default(),
+            wanted: Mutex::default(),
         })
     }
 
@@ -70,6 +73,7 @@ impl Sweeper {
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.until_due().await;
+            self.wanted.lock().clear();
             let sweeper = Arc::clone(&self);
             self.service.executor.blocking(move || sweeper.sweep_scheduled(&[])).await;
         }
@@ -87,13 +91,21 @@ impl Sweeper {
         }
     }
 
+    /// Keeps a partial file from the deferred sweeps. If its transfer fails, the next run should continue it.
+    pub(crate) fn note_wanted(&self, name: PartialName) {
+        if self.is_deferring() {
+            self.wanted.lock().insert(name);
+        }
+    }
+
     /// Sweeps all directories that can contain partial files, also if sweeps are deferred. The `spared` files stay.
     pub(crate) fn sweep_scheduled(&self, spared: &[PartialName]) {
+        let spared = [spared, &Vec::from_iter(self.wanted.lock().iter().cloned())].concat();
         let searches = std::mem::take(&mut *self.deferred.lock());
         searches.into_iter().for_each(|search| search(self));
 
         let dirs = std::mem::take(&mut *self.scheduled.lock());
-        dirs.iter().for_each(|dir| self.sweep_now(dir, spared));
+        dirs.iter().for_each(|dir| self.sweep_now(dir, &spared));
     }
 
     /// Runs a search now, or before the next sweep if sweeps are deferred.
@@ -134,12 +146,20 @@ impl Sweeper {
         }
     }
 
+    /// Removes all abandoned partial files in `dir`, except the `spared` ones.
+    pub(crate) fn keep_only(&self, dir: &Path, spared: &[PartialName]) {
+        self.sweep_within(RetentionLimits { time: Duration::ZERO, count: 0, bytes: 0 }, dir, spared);
+    }
+
     fn sweep_now(&self, dir: &Path, spared: &[PartialName]) {
-        let Shared { vfs, options, .. } = &*self.service;
+        let options = &self.service.options;
         let count = options.max_partial_files;
         let bytes = options.max_partial_bytes;
-        let keeping = RetentionLimits { time: options.partial_file_ttl, count, bytes };
-        let swept = sweep(&**vfs, dir, keeping, SystemTime::now(), spared);
+        self.sweep_within(RetentionLimits { time: options.partial_file_ttl, count, bytes }, dir, spared);
+    }
+
+    fn sweep_within(&self, keeping: RetentionLimits, dir: &Path, spared: &[PartialName]) {
+        let swept = sweep(&*self.service.vfs, dir, keeping, SystemTime::now(), spared);
         // Directories leave the schedule only before their sweep. New partial files are therefore not missed.
         if swept.as_ref().map_or(true, |swept| swept.left > 0) {
             self.schedule(dir);

@@ -11,6 +11,7 @@ use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
 use crate::error::lack_of_space;
 use crate::protocol::Span;
+use crate::protocol::abort::AbortFlag;
 use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
@@ -22,7 +23,6 @@ use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
 use crate::receiver::write::layout::Layout;
 use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
-use crate::shared::AbortFlag;
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
 /// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a large

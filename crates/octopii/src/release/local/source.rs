@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_raft::internal::releases::Content;
-use octopii_transfer::internal::{CopyLinks, FollowedLinks, Link};
+use octopii_transfer::internal::{BrokenLink, CopyLinks, FollowedLinks, Link};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, OpenMode, Vfs, VfsDir};
 
@@ -131,14 +131,17 @@ impl Selection {
         Ok(())
     }
 
-    fn kind(&self, path: &Path) -> Result<EntryKind, DiskError> {
-        Ok(VfsDir::attributes(self, path).map_err(failed(&self.typed.join(path)))?.kind)
+    fn is_directory(&self, path: &Path) -> bool {
+        match VfsDir::attributes(self, path) {
+            Ok(found) => found.kind == EntryKind::Directory,
+            Err(error) => BrokenLink::is_directory(&error),
+        }
     }
 
     fn is_excluded(&self, path: &Path) -> bool {
         match [true, false].map(|kind| self.exclude.matches(path, kind)) {
             [as_directory, as_file] if as_directory == as_file => as_file,
-            _ => self.exclude.matches(path, self.kind(path) == Ok(EntryKind::Directory)),
+            _ => self.exclude.matches(path, self.is_directory(path)),
         }
     }
 

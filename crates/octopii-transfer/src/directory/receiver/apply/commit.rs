@@ -160,6 +160,8 @@ pub(crate) struct Commit {
     base: DirHandle,
     base_path: PathBuf,
     syncs_each: bool,
+    /// Whether the transfer removes what the source lacks.
+    is_mirror: bool,
     staging: Arc<Staging>,
     warnings: Arc<Warnings>,
     pulse: Arc<TransferActivity>,
@@ -167,13 +169,14 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
-    pub(crate) fn new(root: &Root, pulse: Arc<TransferActivity>) -> Self {
+    pub(crate) fn new(root: &Root, is_mirror: bool, pulse: Arc<TransferActivity>) -> Self {
         Self {
             base: Arc::clone(&root.base),
             base_path: root.base_path.clone(),
             syncs_each: root.syncs_each(),
             staging: Arc::clone(&root.staging),
             warnings: Arc::clone(&root.warnings),
+            is_mirror,
             pulse,
             settled: Vec::new(),
         }
@@ -182,16 +185,13 @@ impl Commit {
     /// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns. Blocks.
     ///
     /// After an error, the state of all these entries is unknown, and the caller must not write to the directory again.
-    /// If the transfer ends meanwhile, no further entry is replaced.
+    /// If the transfer ends meanwhile, no further entry is replaced, and only the others have an outcome.
     pub(crate) fn run(
         mut self,
         staged: Vec<Staged>,
         deferred: Vec<Deferred>,
     ) -> Result<Vec<Settled>, TransferError> {
         self.steps(staged, deferred).map_err(|e| TransferError::store("syncing", &self.base_path, e))?;
-        if self.pulse.has_ended() {
-            return Err(TransferError::Cancelled);
-        }
         Ok(self.settled)
     }
 
@@ -237,8 +237,11 @@ impl Commit {
     }
 
     fn rename(&mut self, file: Staged) {
-        if let Err(e) = self.base.rename(&file.at, &file.path, true) {
-            return self.fail(file, failed("renaming")(e));
+        match self.base.rename(&file.at, &file.path, true) {
+            // The stop can be the cause, and the next transfer can still use the file.
+            Err(_) if self.pulse.has_ended() => return file.give_up(&self.base),
+            Err(e) => return self.fail(file, failed("renaming")(e)),
+            Ok(()) => {}
         }
         self.staging.finish_file(&file.at);
         let outcome = Ok(EntryOutcome::Stored { bytes: file.bytes });
@@ -249,7 +252,7 @@ impl Commit {
     fn close_directories(&mut self, closing: Vec<Closing>) -> io::Result<BTreeSet<PathBuf>> {
         let mut synced = BTreeSet::new();
         for Closing { entry, path, metadata, is_existing } in closing {
-            self.staging.release(&path);
+            self.staging.release(&path, self.is_mirror);
             let set = metadata.set_in_place(&*self.base, &path, is_existing, &self.warnings);
             // At once, because the mode of the directory above can forbid access later.
             if self.syncs_each && set.is_ok() {

@@ -114,7 +114,7 @@ impl Removal {
                 return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
             }
         }
-        self.check_running()?;
+        self.pulse.check_running()?;
         view.check()?;
         Ok(Self { allowed: most.saturating_sub(removed), ..self })
     }
@@ -124,13 +124,9 @@ impl Removal {
     pub(crate) fn step(&mut self, most: usize) -> Result<Vec<(PathBuf, Outcome)>, TransferError> {
         let outcomes: Vec<_> = std::iter::from_fn(|| self.next()).take(most).collect();
         if outcomes.is_empty() {
-            self.check_running()?;
+            self.pulse.check_running()?;
         }
         Ok(outcomes)
-    }
-
-    fn check_running(&self) -> Result<(), TransferError> {
-        if self.pulse.has_ended() { Err(TransferError::Cancelled) } else { Ok(()) }
     }
 
     /// Returns `None` at the end, and as soon as the transfer has ended.

@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs, staging_name};
 use parking_lot::Mutex;
 
+use crate::directory::receiver::requested::HIDDEN_NAME_START;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::sweep::if_present;
 
@@ -25,13 +26,23 @@ pub(super) struct StagingDir {
     pub(super) absolute: PathBuf,
 }
 
+/// Which hidden files of earlier transfers stay.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Retention {
+    /// All of them.
+    Everything,
+    /// The partial files for this time, because other jobs write to the directory too.
+    Partials(Duration),
+    /// Those of other staging directories for this time. Nothing else continues the own ones of a complete directory.
+    Foreign(Duration),
+}
+
 /// Continues, keeps and removes partial files for one transfer.
 #[derive(Debug)]
 pub(super) struct Partials {
     vfs: Arc<dyn Vfs>,
     base: DirHandle,
-    /// Time for which the leftovers of other transfers stay.
-    retention: Duration,
+    retention: Retention,
     /// The large files that were offered and are not at their destination yet, by their hidden path when complete.
     unfinished: Mutex<BTreeMap<PathBuf, Unfinished>>,
     /// For each own staging directory, the names of the others beside it that this user owns.
@@ -45,7 +56,7 @@ struct Unfinished {
 }
 
 impl Partials {
-    pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: Duration) -> Self {
+    pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: Retention) -> Self {
         Self { vfs, base, retention, unfinished: Mutex::default(), neighbours: Mutex::default() }
     }
 
@@ -60,6 +71,9 @@ impl Partials {
         by_key: &PartialName,
         complete: PathBuf,
     ) {
+        if !self.is_unfinished(own, name) {
+            self.reopen_complete(own, name, &complete);
+        }
         self.unfinished.lock().insert(complete, Unfinished { dir: own.clone(), name: name.clone() });
         if self.vfs.metadata(&name.file_in(&own.absolute)).is_ok() {
             return;
@@ -78,6 +92,26 @@ impl Partials {
                 }
             }
         }
+    }
+
+    /// Turns the complete file that a killed process has left beside its journal into the partial file again. Its name begins
+    /// like that of `complete`.
+    fn reopen_complete(&self, own: &StagingDir, name: &PartialName, complete: &Path) {
+        if !self.has_only_journal(own, name) {
+            return;
+        }
+        let start = &complete.file_name().unwrap_or_default().as_bytes()[..HIDDEN_NAME_START];
+        let mut names = self.base.list(&own.path).unwrap_or_default();
+        if let Some(found) = names.find(|found| found.as_bytes().starts_with(start))
+            && let Err(e) = self.vfs.rename(&own.absolute.join(found), &name.file_in(&own.absolute))
+        {
+            tracing::debug!(dir = %own.absolute.display(), "cannot continue a complete file: {e}");
+        }
+    }
+
+    fn has_only_journal(&self, dir: &StagingDir, name: &PartialName) -> bool {
+        let exists = |path: PathBuf| self.vfs.metadata(&path).is_ok();
+        exists(name.journal_in(&dir.absolute)) && !exists(name.file_in(&dir.absolute))
     }
 
     /// Returns the absolute paths of `own`, and of the other staging directories of this user beside it.
@@ -123,11 +157,11 @@ impl Partials {
     /// sends only what their journals lack.
     pub(super) fn keep_unfinished(&self) {
         for (complete, Unfinished { dir, name }) in std::mem::take(&mut *self.unfinished.lock()) {
-            let file = name.file_in(&dir.absolute);
-            let journal = name.journal_in(&dir.absolute);
-            if self.vfs.metadata(&journal).is_err() || self.vfs.metadata(&file).is_ok() {
+            if !self.has_only_journal(&dir, &name) {
                 continue;
             }
+            let file = name.file_in(&dir.absolute);
+            let journal = name.journal_in(&dir.absolute);
             let complete = dir.absolute.join(complete.file_name().unwrap_or_default());
             let kept = self.vfs.rename(&complete, &file);
             if let Err(e) = kept.or_else(|_| if_present(self.vfs.remove_file(&journal))) {
@@ -152,7 +186,10 @@ impl Partials {
             lock => if_present(lock)?,
         };
 
-        let is_abandoned = is_own || self.has_expired(&dir.path);
+        let is_abandoned = match self.retention {
+            Retention::Everything => false,
+            Retention::Partials(_) | Retention::Foreign(_) => is_own || self.has_expired(&dir.path),
+        };
         let mut partials = BTreeSet::new();
         for name in if_present(self.base.list(&dir.path))? {
             match PartialName::parse(&name) {
@@ -171,6 +208,12 @@ impl Partials {
         }
     }
 
+    /// Removes the expired partial file of a single file, which is in `dir` itself.
+    pub(super) fn clear_single(&self, dir: &StagingDir, name: &PartialName) -> io::Result<()> {
+        let is_abandoned = self.has_expired(&name.journal_in(&dir.path));
+        self.clear_partial(dir, name, false, is_abandoned)
+    }
+
     fn clear_partial(
         &self,
         dir: &StagingDir,
@@ -181,7 +224,9 @@ impl Partials {
         let journal = name.journal_in(&dir.path);
         let lock = name.lock_in(&*self.vfs, &dir.absolute);
         let stays = match &lock {
-            Ok(_) => self.is_unfinished(dir, name) || !self.has_expired(&journal),
+            Ok(_) if self.is_unfinished(dir, name) => true,
+            Ok(_) if is_own && matches!(self.retention, Retention::Foreign(_)) => false,
+            Ok(_) => !self.has_expired(&journal),
             // The journal of a complete file.
             Err(e) if e.kind() == io::ErrorKind::NotFound => !is_abandoned,
             // A lock in an own directory belongs to a file that the sender has given up.
@@ -213,8 +258,9 @@ impl Partials {
     }
 
     fn is_past_retention(&self, unix_seconds: i128) -> bool {
+        let (Retention::Partials(limit) | Retention::Foreign(limit)) = self.retention else { return false };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let age = i128::from(now.as_secs()) - unix_seconds;
-        age.max(0) >= i128::from(self.retention.as_secs())
+        age >= i128::from(limit.as_secs())
     }
 }

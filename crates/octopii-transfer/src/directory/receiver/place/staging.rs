@@ -13,15 +13,15 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
-use std::time::Duration;
 
 use octopii_vfs::{DirHandle, EntryKind, LockGuard, STAGING_PREFIX, staging_name};
 use parking_lot::Mutex;
 
 use super::kind::RootKind;
 use super::leftovers::{TEMPORARY_SUFFIX, remove_complete_files, remove_files, search, with_write_access};
-use super::partials::{Partials, StagingDir};
-use crate::directory::path::MAX_DIRECTORY_PATH;
+use super::partials::{Partials, Retention, StagingDir};
+use crate::Digest;
+use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name};
 use crate::directory::receiver::requested::RequestedFile;
 use crate::protocol::ResumeKey;
 use crate::protocol::name::TEMPORARY_PREFIX;
@@ -87,15 +87,18 @@ impl Staging {
         let exists = |name: &String| base.attributes(&root.join(name)).is_ok();
         let mut shared_names = Vec::new();
         if let RootKind::Shared(shared) = &kind {
-            let start = format!("{}-{:x}-", staging_name(), shared.key());
+            // A transfer with another root does not see the lock, but can write to the same subdirectory.
+            let (device, inode) = base.attributes(root).map_or((0, 0), |found| found.id);
+            let key = [u64::from(shared.key()), device, inode].map(u64::to_le_bytes);
+            let start = format!("{}-{}-", staging_name(), &Digest::of(key.as_flattened()).to_string()[..8]);
             shared_names.extend((0..SHARED_NAMES).map(|number| format!("{start}{number}")));
         }
         shared_names.sort_by_cached_key(|name| !exists(name));
+        let ttl = service.options.partial_file_ttl;
         let retention = match &kind {
-            // Other jobs write to a shared root too, and can still continue their files.
-            RootKind::Shared(shared) if shared.requests_files() => service.options.partial_file_ttl,
-            RootKind::Shared(_) => Duration::MAX,
-            RootKind::Recorded | RootKind::Unrecorded => Duration::ZERO,
+            RootKind::Shared(shared) if shared.requests_files() => Retention::Partials(ttl),
+            RootKind::Shared(_) => Retention::Everything,
+            RootKind::Recorded | RootKind::Unrecorded => Retention::Foreign(ttl),
         };
         Self {
             partials: Partials::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
@@ -120,29 +123,40 @@ impl Staging {
     /// running transfer has locked.
     fn name(&self) -> &str {
         self.name.get_or_init(|| {
-            let claim = |name: &&String| {
-                let base = &*self.base;
-                let dir = self.root.join(name);
-                let id = || base.attributes(&dir).ok().map(|found| found.id);
-                match with_write_access(base, &self.root, || base.create_dir(&dir)) {
-                    // `create` tries again, and reports the error.
-                    Err(e) if e.kind() != io::ErrorKind::AlreadyExists && id().is_none() => return true,
-                    _ => {}
-                }
-                // The previous holder removes the directory before it lets go.
-                let before = id();
-                let lock = base.lock_dir(&dir);
-                let is_taken = lock.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
-                let is_claimed = !is_taken && before.is_some() && id() == before;
-                *self.lock.lock() = lock.ok().flatten().filter(|_| is_claimed);
-                is_claimed
-            };
-            match self.shared_names.iter().find(claim) {
-                Some(free) => free.clone(),
-                None if self.kind.is_shared() => format!("{}-r{:x}", staging_name(), self.random),
-                None => staging_name(),
+            if !self.kind.is_shared() {
+                return staging_name();
             }
+            for name in &self.shared_names {
+                match self.claim(name) {
+                    Ok(true) => return name.clone(),
+                    Ok(false) => {}
+                    // The root is not writable. `create` tries again, and reports the error.
+                    Err(_) => break,
+                }
+            }
+            format!("{}-r{:x}", staging_name(), self.random)
         })
+    }
+
+    /// Creates and locks a staging directory in the root. Returns false if a running transfer has it.
+    fn claim(&self, name: &str) -> io::Result<bool> {
+        let base = &*self.base;
+        let dir = self.root.join(name);
+        let id = || base.attributes(&dir).ok().map(|found| found.id);
+        match with_write_access(base, &self.root, || base.create_dir(&dir)) {
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists && id().is_none() => return Err(e),
+            _ => {}
+        }
+
+        // The previous holder removes the directory before it lets go.
+        let before = id();
+        let lock = base.lock_dir(&dir);
+        let is_taken = lock.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
+        if is_taken || before.is_none() || id() != before {
+            return Ok(false);
+        }
+        *self.lock.lock() = lock.ok().flatten();
+        Ok(true)
     }
 
     /// Enters the mount of an existing directory. Returns whether it begins another file system.
@@ -291,11 +305,13 @@ impl Staging {
     }
 
     /// Cleans up `dir`, after all its entries have an outcome. The own staging directory of the root stays.
-    pub(crate) fn release(&self, dir: &Path) {
+    ///
+    /// A transfer that `is_mirror` also removes what other commands have abandoned there.
+    pub(crate) fn release(&self, dir: &Path, is_mirror: bool) {
         // A shared root can be `/`, so nothing searches it. Leftovers go from the directories of the manifest.
-        if self.kind.is_shared() {
+        if self.kind.is_shared() || is_mirror {
             for name in self.base.list(dir).unwrap_or_default() {
-                if name.as_bytes().starts_with(STAGING_PREFIX.as_bytes())
+                if is_own_name(name.as_bytes())
                     && let Err(e) = self.clear_leftover(dir, &name)
                 {
                     tracing::debug!(dir = %dir.display(), "cannot remove a hidden file: {e}");
@@ -310,8 +326,17 @@ impl Staging {
         }
     }
 
-    /// Removes a hidden entry of a shared root, if it belongs to an earlier run of this transfer or has expired.
+    /// Removes a hidden entry, if it belongs to an earlier run of this transfer into a shared root, or has expired.
     fn clear_leftover(&self, dir: &Path, name: &OsStr) -> io::Result<()> {
+        if let Some(partial) = PartialName::parse(name) {
+            return self.partials.clear_single(&self.locate(dir.to_owned()), &partial);
+        }
+        // `finish` searches for the own directories of another root. It passes over those of a transfer into a subdirectory.
+        let is_searched = !self.kind.is_shared() && *name == *staging_name();
+        if is_searched || !name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) {
+            return Ok(());
+        }
+
         let path = dir.join(name);
         let mut own_suffix = None;
         if self.was_interrupted || self.name.get().is_some() {

@@ -4,9 +4,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use octopii_vfs::{EntryKind, Status};
+use octopii_vfs::{EntryKind, FileKind, Status};
 
 use super::{Walk, WalkError, failed};
+use crate::directory::overlap::{OwnCopy, UNKNOWN, marks};
 use crate::directory::path::{direct_target, stays_inside};
 use crate::directory::protocol::{Entry, MAX_TARGET, encode_special};
 use crate::directory::sender::followed_links::FollowedLinks;
@@ -26,6 +27,26 @@ impl Remedy {
 }
 
 impl Walk {
+    /// Fails if the entry at `path` is a followed link whose target lies in the destination.
+    pub(super) fn check_link_target(&self, path: &Path) -> Result<(), WalkError> {
+        let OwnCopy::Marked(destination) = self.own_copy else { return Ok(()) };
+        // In a dry run, the mark can be that of a directory above a missing destination.
+        if destination == UNKNOWN || self.plan.dry_run {
+            return Ok(());
+        }
+        let link = self.at.join(path);
+        let is_link = self.vfs.metadata(&link).is_ok_and(|found| found.kind == FileKind::Other);
+        let is_followed =
+            is_link && self.root.attributes(path).is_ok_and(|found| found.kind != EntryKind::Link);
+        if is_followed
+            && let Ok(target) = self.vfs.canonicalize(&link)
+            && marks(&*self.vfs, &target).contains(&destination)
+        {
+            return Err(WalkError::InDestination);
+        }
+        Ok(())
+    }
+
     pub(super) fn link(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {
         let target = self.root.read_link(path).map_err(|e| failed(&name, e))?.into_vec();
         let omit = |name, what: &str, remedy| {
