@@ -62,8 +62,8 @@ pub(crate) trait Parents: Send + Sync {
     /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there. Blocks.
     fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName>;
 
-    /// Lets the next sweep find the partial files beside the chunk, and returns those that its transfer can still continue. A
-    /// mirror removes the others at once. Blocks.
+    /// Lets the next sweep find the partial files beside the chunk, and returns those that its transfer can still continue.
+    /// Blocks.
     fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName>;
 
     /// Returns whether other files of the same transfer take disk space that can become free soon.

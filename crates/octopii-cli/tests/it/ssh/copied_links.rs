@@ -183,10 +183,11 @@ fn delete_removes_no_target_of_a_followed_link() {
 
 #[test]
 fn pattern_for_directories_excludes_a_loop() {
-    let cache = Cache::new(DIRECTIONS[0]);
-    cache.link("model/up", "..");
-    succeeded(&cache.run("-L --delete --exclude up/"));
-    succeeded(&cache.run("--copy-unsafe-links --exclude up/ --release"));
+    for options in ["-L --delete --exclude up/", "--copy-unsafe-links --exclude up/ --release"] {
+        let cache = Cache::new(DIRECTIONS[0]);
+        cache.link("model/up", "..");
+        succeeded(&cache.run(options));
+    }
 }
 
 #[test]

@@ -185,7 +185,6 @@ fn register(
         awaited: Arc::clone(&work.checker.applier.requests.awaited),
         base: Arc::clone(&work.root.base),
         staging: Arc::clone(&work.root.staging),
-        is_mirror: work.offer.delete,
         syncs_each: Arc::clone(&work.root.syncs_each),
         arrived,
         superseded: Notify::new(),

@@ -44,6 +44,8 @@ pub(super) struct ReceiverDisk {
     /// Set once an entry has failed for lack of space or an I/O error. It can be the new name of something that the
     /// receiver would remove.
     pub(super) disk_failure: Option<FailureReason>,
+    /// The first entry that has not fitted on the disk, and the message about it.
+    first_without_space: Option<String>,
     pub(super) staged: Vec<Staged>,
     pub(super) staged_bytes: u64,
     /// Files of the last pack that wait for disk space. No further message is read meanwhile.
@@ -75,6 +77,7 @@ impl ReceiverDisk {
             decompressor: None,
             ledger: OutcomeLog::default(),
             disk_failure: None,
+            first_without_space: None,
             staged: Vec::new(),
             staged_bytes: 0,
             postponed: Vec::new(),
@@ -312,9 +315,9 @@ impl ReceiverDisk {
     /// Fails if a file has not fitted on the disk, and the rules let the new versions take effect only together.
     pub(super) fn check_all_have_fitted(&self) -> Result<(), TransferError> {
         if self.checker.applier.conventions.updates_together
-            && self.disk_failure == Some(FailureReason::StorageFull)
+            && let Some(cause) = &self.first_without_space
         {
-            let message = "no file was updated, because some do not fit on the disk: free some space there";
+            let message = format!("no file was updated; free some space for {cause}");
             return Err(TransferError::unacceptable(FailureCode::StorageFull, message));
         }
         Ok(())
@@ -368,12 +371,16 @@ impl ReceiverDisk {
 
     /// Counts the outcome of the entry at `path`, below the base, and reports it to the policy.
     fn record(&mut self, path: &Path, outcome: Outcome) -> EntryOutcome {
+        let path = self.root.within(path);
         if let Err(why) = &outcome
             && why.stops_removals()
         {
             self.disk_failure.get_or_insert(why.error.reason);
+            if why.error.reason == FailureReason::StorageFull {
+                let describe = || format!("{}: {}", path.display(), why.error.message);
+                self.first_without_space.get_or_insert_with(describe);
+            }
         }
-        let path = self.root.within(path);
         let outcome = outcome.unwrap_or_else(|why| EntryOutcome::Failed(why.error));
         if let Some(policy) = &self.policy {
             notify(|| policy.entry(&self.offer, path, &outcome));

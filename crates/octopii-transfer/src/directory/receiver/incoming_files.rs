@@ -36,8 +36,6 @@ pub(crate) struct Session {
     /// Directory that contains the received one.
     pub(crate) base: DirHandle,
     pub(crate) staging: Arc<Staging>,
-    /// Whether the transfer removes what the source lacks.
-    pub(crate) is_mirror: bool,
     /// Whether each file needs a sync of its own.
     pub(crate) syncs_each: Arc<AtomicBool>,
     /// Receives each large file that has arrived.
@@ -214,9 +212,6 @@ impl Parents for Sessions {
         let paths = session.awaited.large_paths();
         let spared: Vec<_> = paths.iter().map(|path| session.staging.partial_name(path)).collect();
         for dir in session.staging.dirs_beside(&wanted) {
-            if session.is_mirror {
-                sweeper.keep_only(&dir, &spared);
-            }
             sweeper.schedule(&dir);
         }
         spared

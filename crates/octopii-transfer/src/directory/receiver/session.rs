@@ -372,7 +372,7 @@ impl TreeReceiver<'_> {
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let commit = Commit::new(&work.root, self.request.delete, Arc::clone(&self.pulse));
+        let commit = Commit::new(&work.root, Arc::clone(&self.pulse));
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();

@@ -342,8 +342,8 @@ impl Opening<'_> {
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
         let kind = self.kind.clone();
-        let staging =
-            Arc::new(Staging::new(shared, base, &self.real_path, path, is_incomplete, earlier, kind));
+        let staging = Staging::new(shared, base, &self.real_path, path, is_incomplete, kind, claim.delete);
+        let staging = Arc::new(staging.continuing_in(earlier));
         Root {
             base: Arc::clone(base),
             base_path: self.to.dir.clone(),

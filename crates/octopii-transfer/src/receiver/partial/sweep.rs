@@ -146,19 +146,11 @@ impl Sweeper {
         }
     }
 
-    /// Removes all abandoned partial files in `dir`, except the `spared` ones.
-    pub(crate) fn keep_only(&self, dir: &Path, spared: &[PartialName]) {
-        self.sweep_within(RetentionLimits { time: Duration::ZERO, count: 0, bytes: 0 }, dir, spared);
-    }
-
     fn sweep_now(&self, dir: &Path, spared: &[PartialName]) {
         let options = &self.service.options;
         let count = options.max_partial_files;
         let bytes = options.max_partial_bytes;
-        self.sweep_within(RetentionLimits { time: options.partial_file_ttl, count, bytes }, dir, spared);
-    }
-
-    fn sweep_within(&self, keeping: RetentionLimits, dir: &Path, spared: &[PartialName]) {
+        let keeping = RetentionLimits { time: options.partial_file_ttl, count, bytes };
         let swept = sweep(&*self.service.vfs, dir, keeping, SystemTime::now(), spared);
         // Directories leave the schedule only before their sweep. New partial files are therefore not missed.
         if swept.as_ref().map_or(true, |swept| swept.left > 0) {

@@ -160,8 +160,6 @@ pub(crate) struct Commit {
     base: DirHandle,
     base_path: PathBuf,
     syncs_each: bool,
-    /// Whether the transfer removes what the source lacks.
-    is_mirror: bool,
     staging: Arc<Staging>,
     warnings: Arc<Warnings>,
     pulse: Arc<TransferActivity>,
@@ -169,14 +167,13 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
-    pub(crate) fn new(root: &Root, is_mirror: bool, pulse: Arc<TransferActivity>) -> Self {
+    pub(crate) fn new(root: &Root, pulse: Arc<TransferActivity>) -> Self {
         Self {
             base: Arc::clone(&root.base),
             base_path: root.base_path.clone(),
             syncs_each: root.syncs_each(),
             staging: Arc::clone(&root.staging),
             warnings: Arc::clone(&root.warnings),
-            is_mirror,
             pulse,
             settled: Vec::new(),
         }
@@ -252,7 +249,7 @@ impl Commit {
     fn close_directories(&mut self, closing: Vec<Closing>) -> io::Result<BTreeSet<PathBuf>> {
         let mut synced = BTreeSet::new();
         for Closing { entry, path, metadata, is_existing } in closing {
-            self.staging.release(&path, self.is_mirror);
+            self.staging.release(&path);
             let set = metadata.set_in_place(&*self.base, &path, is_existing, &self.warnings);
             // At once, because the mode of the directory above can forbid access later.
             if self.syncs_each && set.is_ok() {

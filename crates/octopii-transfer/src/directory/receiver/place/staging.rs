@@ -47,6 +47,8 @@ pub(crate) struct Staging {
     /// If other transfers can use the root at the same time: the names to try, those in use or left over first.
     shared_names: Vec<String>,
     pub(crate) kind: RootKind,
+    /// Whether the transfer removes what the source lacks.
+    is_mirror: bool,
     /// Lock on the staging directory of such a root.
     lock: Mutex<Option<Box<dyn LockGuard>>>,
     /// Keeps the names apart from those of other machines, which a lock does not reach.
@@ -81,8 +83,8 @@ impl Staging {
         base_path: &Path,
         root: &Path,
         is_incomplete: Option<bool>,
-        earlier: Option<PathBuf>,
         kind: RootKind,
+        is_mirror: bool,
     ) -> Self {
         let exists = |name: &String| base.attributes(&root.join(name)).is_ok();
         let mut shared_names = Vec::new();
@@ -96,9 +98,9 @@ impl Staging {
         shared_names.sort_by_cached_key(|name| !exists(name));
         let ttl = service.options.partial_file_ttl;
         let retention = match &kind {
-            RootKind::Shared(shared) if shared.requests_files() => Retention::Partials(ttl),
-            RootKind::Shared(_) => Retention::Everything,
-            RootKind::Recorded | RootKind::Unrecorded => Retention::Foreign(ttl),
+            RootKind::Shared(shared) if !shared.requests_files() => Retention::Everything,
+            RootKind::Shared(_) if !is_mirror => Retention::Partials(ttl),
+            _ => Retention::Foreign(ttl),
         };
         Self {
             partials: Partials::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
@@ -111,12 +113,18 @@ impl Staging {
             name: OnceLock::new(),
             shared_names,
             kind,
+            is_mirror,
             lock: Mutex::default(),
             random: rand::random(),
-            earlier,
+            earlier: None,
             begun: Once::new(),
             state: Mutex::default(),
         }
+    }
+
+    /// Lets the large files continue in the directory that version 0.1.0 has left, if there is one.
+    pub(crate) fn continuing_in(self, earlier: Option<PathBuf>) -> Self {
+        Self { earlier, ..self }
     }
 
     /// Returns the name of the staging directories. In a shared root, the first call claims the first name that no
@@ -306,10 +314,10 @@ impl Staging {
 
     /// Cleans up `dir`, after all its entries have an outcome. The own staging directory of the root stays.
     ///
-    /// A transfer that `is_mirror` also removes what other commands have abandoned there.
-    pub(crate) fn release(&self, dir: &Path, is_mirror: bool) {
+    /// A mirror also removes what other commands have abandoned there.
+    pub(crate) fn release(&self, dir: &Path) {
         // A shared root can be `/`, so nothing searches it. Leftovers go from the directories of the manifest.
-        if self.kind.is_shared() || is_mirror {
+        if self.kind.is_shared() || self.is_mirror {
             for name in self.base.list(dir).unwrap_or_default() {
                 if is_own_name(name.as_bytes())
                     && let Err(e) = self.clear_leftover(dir, &name)
