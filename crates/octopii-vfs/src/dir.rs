@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::{
@@ -34,6 +34,12 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// Like [`attributes`](Self::attributes), with the owner and the number of links, at the same cost.
     fn status(&self, path: &Path) -> io::Result<Status> {
         self.attributes(path).map(Status::from)
+    }
+
+    /// Returns the absolute path that `path` stands for, if this directory composes its entries from others.
+    #[doc(hidden)]
+    fn origin(&self, _path: &Path) -> Option<PathBuf> {
+        None
     }
 
     /// Returns the extended attributes of `path` that this process can read, without following a symbolic link.

@@ -168,6 +168,11 @@ layer! {
     }
 
     impl VfsDir {
+        fn origin(&self, path: &Path) -> Option<PathBuf> {
+            let (dir, path) = self.locate(path);
+            dir.origin(&path)
+        }
+
         fn check_writable(&self, path: &Path) -> io::Result<()> {
             let (dir, path) = self.locate(path);
             dir.check_writable(&path)

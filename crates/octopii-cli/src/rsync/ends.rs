@@ -276,13 +276,13 @@ impl Sender {
                 sent_before += sent_bytes(&outcome);
                 outcome = copy().await;
             }
-            // rsync removes as it goes, and so needs less space.
-            if lacks_space(&outcome) && options.may_remove_first() && !options.delete_before {
-                removals = first_pass(true).await?;
-                if removals.as_ref().is_some_and(|it| it.removed > 0) {
-                    sent_before = sent_bytes(&outcome);
-                    return copy().await;
+            // rsync removes as it goes, and so needs less space. The failed attempt has also removed unused partial files.
+            if lacks_space(&outcome) && options.may_remove_first() && options.can_repeat() {
+                if !options.delete_before {
+                    removals = first_pass(true).await?;
                 }
+                sent_before = sent_bytes(&outcome);
+                return copy().await;
             }
             outcome
         };

@@ -243,13 +243,15 @@ impl Options {
         if self.quiet { 0 } else { self.info.get(name).copied().unwrap_or(implied) }
     }
 
-    /// Returns whether entries can go before the new ones have arrived. A backup frees no space, and a file that is
-    /// sent again would replace it. A second attempt must also recognize the files of the first one by their times, and
-    /// would show half of the delayed updates.
+    /// Returns whether entries can go before the new ones have arrived.
     pub(super) fn may_remove_first(&self) -> bool {
-        let can_repeat = self.times && !self.ignore_times && !self.delay_updates;
-        self.delete_before
-            || self.delete && can_repeat && !(self.delete_delay || self.delete_after || self.backup)
+        self.delete_before || self.delete && self.can_repeat() && !(self.delete_delay || self.delete_after)
+    }
+
+    /// Returns whether a second attempt is harmless. It must recognize the files of the first one by their times. A file that
+    /// is sent again would replace its backup, and half of the delayed updates would show.
+    pub(super) fn can_repeat(&self) -> bool {
+        self.times && !(self.ignore_times || self.delay_updates || self.backup)
     }
 
     pub(super) fn time_limit(&self) -> Option<Duration> {

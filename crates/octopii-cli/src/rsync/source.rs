@@ -5,7 +5,7 @@ mod removal;
 mod tree;
 
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
@@ -196,6 +196,10 @@ impl VfsDir for Source {
         }
         super::names::describe(options, &found.status, &mut attributes);
         Ok(attributes)
+    }
+
+    fn origin(&self, path: &Path) -> Option<PathBuf> {
+        Some(self.find(path).ok()?.canonical_base()?.join(path))
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {

@@ -216,7 +216,11 @@ impl OpenSource {
         }
         let size = if source.is_listed { source.len } else { version.len };
         let stored = stored(&*file, size).map_err(unreadable)?;
-        let content = SourceContent::File { target: path.clone(), path, file, version, stored };
+        // The checkpoints of a file must not depend on the other sources of a view.
+        let is_composed = source.root_path.as_os_str().is_empty();
+        let origin = if is_composed { source.root.origin(&source.path) } else { None };
+        let target = origin.unwrap_or_else(|| path.clone());
+        let content = SourceContent::File { target, path, file, version, stored };
         let fails_early = source.on_change == OnChange::FailEarly;
         let mut opened = Self { sample: source.sample, fails_early, ..Self::new(content, size) };
         if !source.is_listed {

@@ -80,6 +80,11 @@ impl Found {
     pub(super) fn real(&self, path: &Path) -> PathBuf {
         self.place.base.join(path)
     }
+
+    /// Returns the root of the transfer for the argument of this entry, without links.
+    pub(super) fn canonical_base(&self) -> Option<PathBuf> {
+        self.place.base.canonicalize().ok()
+    }
 }
 
 impl Tree {

@@ -317,7 +317,7 @@ impl ReceiverDisk {
         if self.checker.applier.conventions.updates_together
             && let Some(cause) = &self.first_without_space
         {
-            let message = format!("no file was updated; free some space for {cause}");
+            let message = format!("no file was updated, because of {cause}");
             return Err(TransferError::unacceptable(FailureCode::StorageFull, message));
         }
         Ok(())
@@ -379,6 +379,7 @@ impl ReceiverDisk {
             if why.error.reason == FailureReason::StorageFull {
                 let describe = || format!("{}: {}", path.display(), why.error.message);
                 self.first_without_space.get_or_insert_with(describe);
+                self.root.staging.note_full_disk();
             }
         }
         let outcome = outcome.unwrap_or_else(|why| EntryOutcome::Failed(why.error));

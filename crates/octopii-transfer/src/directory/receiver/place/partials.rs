@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs, staging_name};
@@ -43,6 +44,8 @@ pub(super) struct Partials {
     vfs: Arc<dyn Vfs>,
     base: DirHandle,
     retention: Retention,
+    /// Whether the partial files in the own staging directories stay for a later transfer, if this one has not offered them.
+    keeps_own: AtomicBool,
     /// The large files that were offered and are not at their destination yet, by their hidden path when complete.
     unfinished: Mutex<BTreeMap<PathBuf, Unfinished>>,
     /// For each own staging directory, the names of the others beside it that this user owns.
@@ -57,7 +60,13 @@ struct Unfinished {
 
 impl Partials {
     pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: Retention) -> Self {
-        Self { vfs, base, retention, unfinished: Mutex::default(), neighbours: Mutex::default() }
+        let keeps_own = AtomicBool::new(!matches!(retention, Retention::Foreign(_)));
+        Self { vfs, base, retention, keeps_own, unfinished: Mutex::default(), neighbours: Mutex::default() }
+    }
+
+    /// Lets [`clear`](Self::clear) remove the own partial files at any age, except those of unfinished files.
+    pub(super) fn give_up_own(&self) {
+        self.keeps_own.store(false, Ordering::Relaxed);
     }
 
     /// Prepares the partial file `name` in `own`, which is renamed to `complete` when all content has arrived.
@@ -225,7 +234,7 @@ impl Partials {
         let lock = name.lock_in(&*self.vfs, &dir.absolute);
         let stays = match &lock {
             Ok(_) if self.is_unfinished(dir, name) => true,
-            Ok(_) if is_own && matches!(self.retention, Retention::Foreign(_)) => false,
+            Ok(_) if is_own && !self.keeps_own.load(Ordering::Relaxed) => false,
             Ok(_) => !self.has_expired(&journal),
             // The journal of a complete file.
             Err(e) if e.kind() == io::ErrorKind::NotFound => !is_abandoned,

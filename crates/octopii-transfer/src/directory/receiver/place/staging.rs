@@ -98,9 +98,9 @@ impl Staging {
         shared_names.sort_by_cached_key(|name| !exists(name));
         let ttl = service.options.partial_file_ttl;
         let retention = match &kind {
-            RootKind::Shared(shared) if !shared.requests_files() => Retention::Everything,
-            RootKind::Shared(_) if !is_mirror => Retention::Partials(ttl),
-            _ => Retention::Foreign(ttl),
+            RootKind::Shared(shared) if shared.requests_files() => Retention::Partials(ttl),
+            RootKind::Shared(_) => Retention::Everything,
+            RootKind::Recorded | RootKind::Unrecorded => Retention::Foreign(ttl),
         };
         Self {
             partials: Partials::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
@@ -237,6 +237,13 @@ impl Staging {
     /// Notes that the file at the hidden path `at` is at its destination, or has been discarded.
     pub(crate) fn finish_file(&self, at: &Path) {
         self.partials.finish(at);
+    }
+
+    /// Notes that a file has not fitted on the disk. A mirror then gives up the partial files that it does not continue.
+    pub(crate) fn note_full_disk(&self) {
+        if self.is_mirror {
+            self.partials.give_up_own();
+        }
     }
 
     /// Returns the absolute paths of this user's staging directories beside a large file.
