@@ -36,7 +36,8 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
         self.attributes(path).map(Status::from)
     }
 
-    /// Returns the absolute path that `path` stands for, if this directory composes its entries from others.
+    /// Returns the absolute path that `path` stands for, if this directory composes its entries from others. No two
+    /// paths get the same result.
     #[doc(hidden)]
     fn origin(&self, _path: &Path) -> Option<PathBuf> {
         None

@@ -4,6 +4,7 @@ mod errors;
 mod removal;
 mod tree;
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,6 +34,8 @@ pub(super) struct Source {
     latest: Mutex<Option<(OsString, Found)>>,
     removal: Removal,
     shows_only_hard_links: AtomicBool,
+    /// The real paths of large files, and the path in the list that has asked for each of them first.
+    origins: Mutex<BTreeMap<PathBuf, PathBuf>>,
 }
 
 impl Source {
@@ -45,6 +48,7 @@ impl Source {
             latest: Mutex::default(),
             removal: Removal::default(),
             shows_only_hard_links: AtomicBool::default(),
+            origins: Mutex::default(),
         }))
     }
 
@@ -199,7 +203,10 @@ impl VfsDir for Source {
     }
 
     fn origin(&self, path: &Path) -> Option<PathBuf> {
-        Some(self.find(path).ok()?.canonical_base()?.join(path))
+        let origin = self.find(path).ok()?.canonical_base()?.join(path);
+        // Overlapping arguments list a file twice. With one origin, each copy would count as a restart of the other.
+        let is_first = self.origins.lock().entry(origin.clone()).or_insert_with(|| path.to_owned()) == path;
+        is_first.then_some(origin)
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {

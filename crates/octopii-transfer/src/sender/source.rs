@@ -218,7 +218,7 @@ impl OpenSource {
         let stored = stored(&*file, size).map_err(unreadable)?;
         // The checkpoints of a file must not depend on the other sources of a view.
         let is_composed = source.root_path.as_os_str().is_empty();
-        let origin = if is_composed { source.root.origin(&source.path) } else { None };
+        let origin = if is_composed && size > CHECKPOINT { source.root.origin(&source.path) } else { None };
         let target = origin.unwrap_or_else(|| path.clone());
         let content = SourceContent::File { target, path, file, version, stored };
         let fails_early = source.on_change == OnChange::FailEarly;
