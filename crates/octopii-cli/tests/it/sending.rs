@@ -268,7 +268,7 @@ fn both_sides_show_progress_on_a_terminal() {
     until("[=");
     // Ctrl-C.
     receiver.stdin.as_mut().unwrap().write_all(b"\x03").unwrap();
-    until("unfinished transfers: 1. Their parts stay for a day");
+    until("unfinished transfers: 1. Their partial files stay");
     assert!(receiver.wait().unwrap().success());
     sender.kill().unwrap();
     sender.wait().unwrap();
