@@ -1,11 +1,16 @@
-//! Compares a generated page of `docs/reference/` with the code. The tests of several crates include this file.
+//! Compares a generated page of `docs/reference/` with the code. The tests of several crates
+//! include this file.
 
 #![allow(clippy::disallowed_methods, reason = "the pages are files of the repository")]
 
-/// Fails if the page `name` differs from `body`. With `OCTOPII_WRITE_REFERENCE` set, writes the page instead.
+/// Fails if the page `name` differs from `body`. With `OCTOPII_WRITE_REFERENCE` set, writes the
+/// page instead.
 pub(super) fn check(name: &str, source: &str, body: &str) {
     let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
-    let page = format!("*This page is generated from {source}, by `just reference`.*\n\n{}\n", body.trim());
+    let page = format!(
+        "*This page is generated from {source}, by `just reference`.*\n\n{}\n",
+        body.trim()
+    );
     if std::env::var_os("OCTOPII_WRITE_REFERENCE").is_some() {
         std::fs::write(&path, &page).unwrap();
     }
@@ -18,7 +23,8 @@ pub(super) fn check(name: &str, source: &str, body: &str) {
 pub(super) fn table<const N: usize>(titles: [&str; N], rows: &[[String; N]]) -> String {
     let line = |cells: [&str; N]| {
         let used = (0..N).filter(|column| rows.iter().any(|row| !row[*column].is_empty()));
-        let cells: Vec<_> = used.map(|column| cells[column].replace('|', "\\|").replace('\n', " ")).collect();
+        let cells: Vec<_> =
+            used.map(|column| cells[column].replace('|', "\\|").replace('\n', " ")).collect();
         format!("| {} |\n", cells.join(" | "))
     };
     let body: String = rows.iter().map(|row| line(row.each_ref().map(String::as_str))).collect();

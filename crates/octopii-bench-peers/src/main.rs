@@ -1,8 +1,8 @@
-//! Compares Octopii's log with other logs: the same appends with the same durability, on the same disk,
-//! alternately in the same run.
+//! Compares Octopii's log with other logs: the same appends with the same durability, on the same
+//! disk, alternately in the same run.
 //!
-//! Every sample runs in a new process. Some of these logs keep threads, files and settings until the process
-//! ends. For example, walrus-rust decides once per process whether it syncs.
+//! Every sample runs in a new process. Some of these logs keep threads, files and settings until
+//! the process ends. For example, walrus-rust decides once per process whether it syncs.
 #![expect(clippy::disallowed_methods, reason = "measures real time on real files")]
 
 mod octopii;

@@ -1,8 +1,8 @@
 //! okaywal: one sequence of entries, without topics.
 //!
-//! okaywal is designed for checkpoints: it passes the entries of each full segment to the application and
-//! then reuses the file. Here the checkpoint does nothing. This takes no time, and lets okaywal overwrite
-//! existing files. The other logs keep all entries and cannot do so.
+//! okaywal is designed for checkpoints: it passes the entries of each full segment to the
+//! application and then reuses the file. Here the checkpoint does nothing. This takes no time, and
+//! lets okaywal overwrite existing files. The other logs keep all entries and cannot do so.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use octopii_bench::Outcome;
 use octopii_bench::load::{Load, drive};
 use okaywal::{
-    Configuration, Entry, EntryId, LogManager, LogVoid, ReadChunkResult, SegmentReader, WriteAheadLog,
+    Configuration, Entry, EntryId, LogManager, LogVoid, ReadChunkResult, SegmentReader,
+    WriteAheadLog,
 };
 
 use crate::workload::{ENTRIES, ENTRY, Workload};
@@ -37,7 +38,9 @@ pub(crate) fn append(dir: &Path, workload: &Workload) -> Outcome<Load> {
 
 /// Returns a configuration with a single segment that is never checkpointed.
 fn kept(dir: &Path) -> Configuration {
-    Configuration::default_for(dir.join("log")).checkpoint_after_bytes(u64::MAX).buffer_bytes(128 << 10)
+    Configuration::default_for(dir.join("log"))
+        .checkpoint_after_bytes(u64::MAX)
+        .buffer_bytes(128 << 10)
 }
 
 pub(crate) fn fill(dir: &Path) -> Outcome<()> {
@@ -78,7 +81,12 @@ impl LogManager for Reader {
         Ok(())
     }
 
-    fn checkpoint_to(&mut self, _: EntryId, _: &mut SegmentReader, _: &WriteAheadLog) -> io::Result<()> {
+    fn checkpoint_to(
+        &mut self,
+        _: EntryId,
+        _: &mut SegmentReader,
+        _: &WriteAheadLog,
+    ) -> io::Result<()> {
         Ok(())
     }
 }

@@ -12,7 +12,8 @@ use crate::{octopii, okaywal, raft_engine, raft_log, raw, sqlite, walrus};
 /// A log to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Peer {
-    /// A loop of `pwrite` and `fdatasync`. It always has one writer, while the other logs have several.
+    /// A loop of `pwrite` and `fdatasync`. It always has one writer, while the other logs have
+    /// several.
     Raw,
     OctopiiWal,
     RaftEngine,
@@ -104,9 +105,10 @@ impl Peer {
     }
 }
 
-/// Returns the selected logs, and always the raw loop and octopii-wal, because all others are compared with
-/// them.
+/// Returns the selected logs, and always the raw loop and octopii-wal, because all others are
+/// compared with them.
 pub(crate) fn select(only: &[Peer]) -> Vec<Peer> {
-    let is_selected = |peer: &Peer| matches!(peer, Peer::Raw | Peer::OctopiiWal) || only.contains(peer);
+    let is_selected =
+        |peer: &Peer| matches!(peer, Peer::Raw | Peer::OctopiiWal) || only.contains(peer);
     Peer::ALL.into_iter().filter(is_selected).collect()
 }

@@ -9,8 +9,9 @@ use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 
 use crate::workload::{ENTRIES, ENTRY, Workload};
 
-/// Entry type for raft-engine, which requires protobuf messages with an index. `UninterpretedOption` comes
-/// with the protobuf crate and has a number and bytes, so the benchmark needs no generated code.
+/// Entry type for raft-engine, which requires protobuf messages with an index.
+/// `UninterpretedOption` comes with the protobuf crate and has a number and bytes, so the benchmark
+/// needs no generated code.
 #[derive(Clone)]
 struct Entry;
 
@@ -31,7 +32,8 @@ fn entry(size: usize) -> UninterpretedOption {
 fn open(dir: &Path) -> Outcome<Engine> {
     let config = Config {
         dir: dir.join("engine").to_string_lossy().into_owned(),
-        // Disables compression. The entries here would shrink to almost nothing, and no other log compresses.
+        // Disables compression. The entries here would shrink to almost nothing, and no other log
+        // compresses.
         batch_compression_threshold: ReadableSize(0),
         ..Config::default()
     };

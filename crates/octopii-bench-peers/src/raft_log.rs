@@ -1,8 +1,9 @@
-//! raft-log: a log for one Raft group, used by one thread at a time. A worker thread writes and syncs.
+//! raft-log: a log for one Raft group, used by one thread at a time. A worker thread writes and
+//! syncs.
 //!
-//! In the durable benchmark all writers share one log behind a lock. They hold the lock while they append an
-//! entry, but not while the worker syncs it. In the benchmark without durability each writer has its own log,
-//! and flushes it every 1024 entries.
+//! In the durable benchmark all writers share one log behind a lock. They hold the lock while they
+//! append an entry, but not while the worker syncs it. In the benchmark without durability each
+//! writer has its own log, and flushes it every 1024 entries.
 
 use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -39,8 +40,8 @@ impl Types for Kinds {
 
 /// Returns how long raft-log waits for more entries before it syncs.
 ///
-/// The default of 1 ms limits a single writer to less than 1000 appends per second. Without any wait,
-/// raft-log syncs separately for each writer.
+/// The default of 1 ms limits a single writer to less than 1000 appends per second. Without any
+/// wait, raft-log syncs separately for each writer.
 fn batch_wait(writers: usize) -> Duration {
     Duration::from_micros(if writers == 1 { 0 } else { 100 })
 }

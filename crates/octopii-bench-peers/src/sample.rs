@@ -65,13 +65,21 @@ impl Sample {
     }
 }
 
-/// Measures appends in a new process, with a new directory that is removed afterwards. With `strace` set, the
-/// process runs under `strace`, which writes its counts to that file.
-pub(crate) fn append(dir: &Path, peer: Peer, workload: &Workload, strace: Option<&Path>) -> Outcome<Load> {
+/// Measures appends in a new process, with a new directory that is removed afterwards. With
+/// `strace` set, the process runs under `strace`, which writes its counts to that file.
+pub(crate) fn append(
+    dir: &Path,
+    peer: Peer,
+    workload: &Workload,
+    strace: Option<&Path>,
+) -> Outcome<Load> {
     let home = tempfile::tempdir_in(dir)?;
-    let mut command = Command::new(if strace.is_some() { "strace".into() } else { std::env::current_exe()? });
+    let mut command =
+        Command::new(if strace.is_some() { "strace".into() } else { std::env::current_exe()? });
     if let Some(output) = strace {
-        command.args(["-f", "-c", "-e", "trace=fsync,fdatasync,sync_file_range,msync", "-o"]).arg(output);
+        command
+            .args(["-f", "-c", "-e", "trace=fsync,fdatasync,sync_file_range,msync", "-o"])
+            .arg(output);
         command.arg(std::env::current_exe()?);
     }
     command.arg("sample").arg(peer.name()).arg("append").arg("--dir").arg(home.path());
@@ -82,12 +90,14 @@ pub(crate) fn append(dir: &Path, peer: Peer, workload: &Workload, strace: Option
         command.arg("--unsynced");
     }
     let output = run(command, home.path())?;
-    let [rate, p50, p99] = numbers(&output)?[..] else { return Err(format!("unexpected: {output}").into()) };
+    let [rate, p50, p99] = numbers(&output)?[..] else {
+        return Err(format!("unexpected: {output}").into());
+    };
     Ok(Load { rate, p50: Duration::from_nanos(p50 as u64), p99: Duration::from_nanos(p99 as u64) })
 }
 
-/// Creates a log in one process, and opens and reads it in another. Returns the seconds that the second
-/// process needs for this.
+/// Creates a log in one process, and opens and reads it in another. Returns the seconds that the
+/// second process needs for this.
 pub(crate) fn read(dir: &Path, peer: Peer) -> Outcome<f64> {
     let home = tempfile::tempdir_in(dir)?;
     let command = |what| -> Outcome<Command> {
@@ -101,7 +111,8 @@ pub(crate) fn read(dir: &Path, peer: Peer) -> Outcome<f64> {
 }
 
 fn run(mut command: Command, home: &Path) -> Outcome<String> {
-    // Without `WALRUS_QUIET`, walrus-rust prints every step to the standard output, among the results.
+    // Without `WALRUS_QUIET`, walrus-rust prints every step to the standard output, among the
+    // results.
     command.env("WALRUS_DATA_DIR", home).env("WALRUS_QUIET", "1");
     let output = command.output()?;
     if !output.status.success() {

@@ -18,11 +18,14 @@ fn open(dir: &Path, durable: bool) -> Outcome<Connection> {
 }
 
 fn create(connection: &Connection, topic: usize) -> rusqlite::Result<()> {
-    connection.execute_batch(&format!("CREATE TABLE t{topic} (id INTEGER PRIMARY KEY, entry BLOB NOT NULL)"))
+    connection.execute_batch(&format!(
+        "CREATE TABLE t{topic} (id INTEGER PRIMARY KEY, entry BLOB NOT NULL)"
+    ))
 }
 
 fn insert(connection: &Connection, topic: usize, entry: &[u8]) -> rusqlite::Result<()> {
-    let mut insert = connection.prepare_cached(&format!("INSERT INTO t{topic} (entry) VALUES (?1)"))?;
+    let mut insert =
+        connection.prepare_cached(&format!("INSERT INTO t{topic} (entry) VALUES (?1)"))?;
     insert.execute(params![entry]).map(drop)
 }
 
@@ -42,7 +45,8 @@ pub(crate) fn append(dir: &Path, workload: &Workload) -> Outcome<Load> {
         // A single writer is faster without a committing thread.
         let connection = std::sync::Mutex::new(Some(connection));
         return drive(1, workload.time, workload.sampling_interval(), |_| {
-            let connection = connection.lock().ok().and_then(|mut c| c.take()).ok_or("one writer only")?;
+            let connection =
+                connection.lock().ok().and_then(|mut c| c.take()).ok_or("one writer only")?;
             let entry = &entry;
             Ok(move || Ok(insert(&connection, 0, entry)?))
         });
@@ -63,7 +67,9 @@ fn writers(queue: Sender<Request>, workload: &Workload) -> Outcome<Load> {
         let queue = queue.clone();
         let (done, wait) = sync_channel(1);
         Ok(move || {
-            queue.send(Request { topic, done: done.clone() }).map_err(|_| "the committing thread ended")?;
+            queue
+                .send(Request { topic, done: done.clone() })
+                .map_err(|_| "the committing thread ended")?;
             Ok(wait.recv()?)
         })
     })

@@ -44,14 +44,18 @@ impl Run<'_> {
     fn appends(&self, workload: &Workload) -> Outcome<()> {
         let Workload { size, writers, durable, .. } = workload;
         let kind = if *durable { "Durable" } else { "Not durable" };
-        let peers: Vec<_> = self.peers.iter().filter(|p| *durable || p.supports_unsynced()).collect();
+        let peers: Vec<_> =
+            self.peers.iter().filter(|p| *durable || p.supports_unsynced()).collect();
         let mut subjects: Vec<Subject<'_, Load>> = Vec::new();
         for peer in &peers {
             subjects.push(Box::new(|| sample::append(self.dir, **peer, workload, None)));
         }
         let taken = in_turn(self.rounds, &mut subjects)?;
-        let rates: Vec<Vec<f64>> = taken.iter().map(|loads| loads.iter().map(|l| l.rate).collect()).collect();
-        println!("\n### {kind} appends of {size} B, {writers} writers (the raw loop: one writer)\n");
+        let rates: Vec<Vec<f64>> =
+            taken.iter().map(|loads| loads.iter().map(|l| l.rate).collect()).collect();
+        println!(
+            "\n### {kind} appends of {size} B, {writers} writers (the raw loop: one writer)\n"
+        );
         println!(
             "| log | appends/s (lowest to highest) | p50, µs | p99, µs | of octopii-wal | of the raw loop |"
         );
@@ -90,8 +94,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs each log once under `strace` and prints the number of syncing system calls per append. The counts
-    /// include opening and closing the log.
+    /// Runs each log once under `strace` and prints the number of syncing system calls per append.
+    /// The counts include opening and closing the log.
     pub(crate) fn count_syncs(&self) -> Outcome<()> {
         println!(
             "| log | writers | appends | fsync | fdatasync | msync | sync_file_range | syncs per append |"
@@ -103,8 +107,8 @@ impl Run<'_> {
                 let load = sample::append(self.dir, *peer, &workload, Some(&file))?;
                 let appends = load.rate * self.seconds;
                 let counted = std::fs::read_to_string(&file)?;
-                let calls =
-                    ["fsync", "fdatasync", "msync", "sync_file_range"].map(|name| calls(&counted, name));
+                let calls = ["fsync", "fdatasync", "msync", "sync_file_range"]
+                    .map(|name| calls(&counted, name));
                 let [fsync, fdatasync, msync, range] = calls;
                 let each = calls.iter().sum::<u64>() as f64 / appends;
                 println!(

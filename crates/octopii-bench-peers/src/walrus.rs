@@ -1,5 +1,5 @@
-//! walrus-rust. It reads its directory from the environment variable `WALRUS_DATA_DIR`, which the parent
-//! process sets.
+//! walrus-rust. It reads its directory from the environment variable `WALRUS_DATA_DIR`, which the
+//! parent process sets.
 
 use octopii_bench::Outcome;
 use octopii_bench::load::{Load, drive};
@@ -14,8 +14,8 @@ fn open(schedule: FsyncSchedule) -> Outcome<Walrus> {
 
 pub(crate) fn append(workload: &Workload) -> Outcome<Load> {
     let schedule = if workload.durable { FsyncSchedule::SyncEach } else { FsyncSchedule::NoFsync };
-    // The file backend syncs every append twice, with `O_SYNC` and with `fsync`. The memory-mapped backend
-    // syncs once. This is faster, except with very many writers.
+    // The file backend syncs every append twice, with `O_SYNC` and with `fsync`. The memory-mapped
+    // backend syncs once. This is faster, except with very many writers.
     if workload.durable && workload.writers <= 8 {
         walrus_rust::disable_fd_backend();
     }

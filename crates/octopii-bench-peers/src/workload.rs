@@ -11,7 +11,8 @@ pub(crate) const ENTRY: usize = 100;
 pub(crate) struct Workload {
     /// Size of an entry in bytes.
     pub(crate) size: usize,
-    /// Number of threads. Each has its own topic, or the equivalent of a topic (group, region, table).
+    /// Number of threads. Each has its own topic, or the equivalent of a topic (group, region,
+    /// table).
     pub(crate) writers: usize,
     /// Whether an append returns only after the entry is durable.
     pub(crate) durable: bool,

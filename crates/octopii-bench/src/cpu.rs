@@ -7,8 +7,8 @@ use octopii_bench::Outcome;
 /// Unit of the times in `/proc/self/stat`, on every Linux system.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Returns the processor time of this process in seconds: user and kernel mode, all threads, including
-/// finished ones.
+/// Returns the processor time of this process in seconds: user and kernel mode, all threads,
+/// including finished ones.
 pub(crate) fn seconds() -> Outcome<f64> {
     seconds_of("self")
 }
@@ -16,8 +16,8 @@ pub(crate) fn seconds() -> Outcome<f64> {
 /// Like [`seconds`], for the process with this id.
 pub(crate) fn seconds_of(process: &str) -> Outcome<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
-    // The second field is the program's name in parentheses, which may contain spaces. User and system time
-    // are the fields 14 and 15.
+    // The second field is the program's name in parentheses, which may contain spaces. User and
+    // system time are the fields 14 and 15.
     let (_, fields) = stat.rsplit_once(')').ok_or("/proc/self/stat has no program name")?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let ticks = |at: usize| -> Outcome<f64> {
@@ -40,7 +40,9 @@ pub(crate) fn machine_seconds() -> Outcome<f64> {
 /// Returns the processor time of each living thread of a process, by the id of the thread.
 pub(crate) fn seconds_by_thread(process: &str) -> BTreeMap<String, f64> {
     // A thread or the process can end at any time.
-    let threads = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let threads =
+        std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
     let ids = threads.map(|thread| thread.file_name().to_string_lossy().into_owned());
-    ids.filter_map(|id| Some((id.clone(), seconds_of(&format!("{process}/task/{id}")).ok()?))).collect()
+    ids.filter_map(|id| Some((id.clone(), seconds_of(&format!("{process}/task/{id}")).ok()?)))
+        .collect()
 }

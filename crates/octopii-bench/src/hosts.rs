@@ -11,7 +11,9 @@ use octopii_bench::Outcome;
 pub(crate) fn output(command: &mut Command) -> Outcome<String> {
     let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
     if !output.status.success() {
-        return Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim()).into());
+        return Err(
+            format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim()).into()
+        );
     }
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -82,8 +84,10 @@ impl Host {
 
     /// Limits the rate at which a device sends.
     pub(crate) fn limit(&self, device: &str, mbit: u32) -> Outcome<()> {
-        self.run(&format!("tc qdisc add dev {device} root tbf rate {mbit}mbit burst 256kb latency 50ms"))
-            .map(drop)
+        self.run(&format!(
+            "tc qdisc add dev {device} root tbf rate {mbit}mbit burst 256kb latency 50ms"
+        ))
+        .map(drop)
     }
 }
 
@@ -109,7 +113,8 @@ impl Link {
         Ok(Self { _emulators: Vec::new(), hosts: vec![Host::new("both")?], server_ip: "127.0.0.1" })
     }
 
-    /// Connects two hosts with a cable that has an MTU of 1,500 bytes, and perhaps a rate in Mbit/s.
+    /// Connects two hosts with a cable that has an MTU of 1,500 bytes, and perhaps a rate in
+    /// Mbit/s.
     pub(crate) fn two_hosts(mbit: Option<u32>) -> Outcome<Self> {
         let (client, server) = (Host::new("client")?, Host::new("server")?);
         client.connect(&server, "eth0", "10.77.0.1")?;
@@ -118,8 +123,8 @@ impl Link {
         Ok(Self { _emulators: Vec::new(), hosts: vec![client, server], server_ip: "10.77.0.2" })
     }
 
-    /// Emulates a long link that loses `loss` percent of the packets in each direction. Needs `vde_switch` and
-    /// `wirefilter`.
+    /// Emulates a long link that loses `loss` percent of the packets in each direction. Needs
+    /// `vde_switch` and `wirefilter`.
     pub(crate) fn distant(dir: &Path, mbit: u32, round_trip: Duration, loss: f64) -> Outcome<Self> {
         let (client, hub, server) = (Host::new("client")?, Host::new("hub")?, Host::new("server")?);
         for (host, n) in [(&client, 1), (&server, 2)] {
@@ -131,22 +136,28 @@ impl Link {
             hub.limit(&format!("tap{n}"), mbit)?;
         }
         let (switch, delay) = (dir.join("switch"), round_trip.as_millis() / 2);
-        let first =
-            Daemon::start(hub.command("vde_switch").args(["--hub", "--tap", "tap1", "--sock"]).arg(&switch))?;
+        let first = Daemon::start(
+            hub.command("vde_switch").args(["--hub", "--tap", "tap1", "--sock"]).arg(&switch),
+        )?;
         std::thread::sleep(Duration::from_millis(300));
         let ends = format!("{}:tap://tap2", switch.display());
         let mut filter = hub.command("wirefilter");
-        filter.args(["-v", &ends, "-d", &delay.to_string(), "-l", &loss.to_string()]).stderr(Stdio::null());
+        filter
+            .args(["-v", &ends, "-d", &delay.to_string(), "-l", &loss.to_string()])
+            .stderr(Stdio::null());
         let emulators = vec![Daemon::start(&mut filter)?, first];
         Ok(Self { _emulators: emulators, hosts: vec![client, hub, server], server_ip: "10.77.0.2" })
     }
 
-    /// Emulates a long link with a queue of `queue` bytes towards the server, which drops packets when it is full.
+    /// Emulates a long link with a queue of `queue` bytes towards the server, which drops packets
+    /// when it is full.
     pub(crate) fn busy(dir: &Path, mbit: u32, round_trip: Duration, queue: u64) -> Outcome<Self> {
         let link = Self::distant(dir, mbit * 3 / 2, round_trip, 0.0)?;
-        // The queue follows the emulator. Before it, packets still belong to their socket, which limits their number.
-        link.hosts[1]
-            .run(&format!("tc qdisc add dev port2 root tbf rate {mbit}mbit burst 16kb limit {queue}"))?;
+        // The queue follows the emulator. Before it, packets still belong to their socket, which
+        // limits their number.
+        link.hosts[1].run(&format!(
+            "tc qdisc add dev port2 root tbf rate {mbit}mbit burst 16kb limit {queue}"
+        ))?;
         Ok(link)
     }
 
@@ -161,8 +172,8 @@ impl Link {
     /// Returns the bytes that client and server have sent, with their packet headers.
     pub(crate) fn sent_bytes(&self) -> Outcome<u64> {
         let read = |host: &Host| host.run("cat /sys/class/net/*/statistics/tx_bytes");
-        let counters =
-            read(self.client())? + &if self.hosts.len() > 1 { read(self.server())? } else { String::new() };
+        let counters = read(self.client())?
+            + &if self.hosts.len() > 1 { read(self.server())? } else { String::new() };
         Ok(counters.lines().map(str::parse::<u64>).sum::<Result<_, _>>()?)
     }
 }

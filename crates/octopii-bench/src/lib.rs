@@ -1,5 +1,5 @@
-//! Shared parts of all log benchmarks: concurrent writers, a raw file as the reference, an Octopii log, and
-//! result tables.
+//! Shared parts of all log benchmarks: concurrent writers, a raw file as the reference, an Octopii
+//! log, and result tables.
 #![expect(clippy::disallowed_methods, reason = "measures real time on real files")]
 
 pub mod load;

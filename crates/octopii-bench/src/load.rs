@@ -17,11 +17,11 @@ pub struct Load {
     pub p99: Duration,
 }
 
-/// Runs `writers` threads that append for `time`. Each thread calls `writer` once, with its number, to create
-/// its append function.
+/// Runs `writers` threads that append for `time`. Each thread calls `writer` once, with its number,
+/// to create its append function.
 ///
-/// Only one append in `every` is timed. Pass 1 for appends that include a sync. Pass more for appends that
-/// are faster than reading the clock.
+/// Only one append in `every` is timed. Pass 1 for appends that include a sync. Pass more for
+/// appends that are faster than reading the clock.
 pub fn drive<A>(
     writers: usize,
     time: Duration,

@@ -27,7 +27,8 @@ pub struct Appends {
     pub writers: usize,
     /// Whether the writers share a topic.
     pub topics: Topics,
-    /// Durability of the log. With [`Durability::Synced`], an append waits until its entry is durable.
+    /// Durability of the log. With [`Durability::Synced`], an append waits until its entry is
+    /// durable.
     pub durability: Durability,
     /// Number of bytes after which a writer purges its topic. `None` keeps all entries. Requires
     /// [`Topics::Own`].
@@ -35,13 +36,18 @@ pub struct Appends {
 }
 
 impl Appends {
-    /// Appends for `time` to a log in a new directory within `dir`, and removes the directory afterwards.
+    /// Appends for `time` to a log in a new directory within `dir`, and removes the directory
+    /// afterwards.
     pub fn run(self, dir: &Path, time: Duration) -> Outcome<Load> {
         let home = tempfile::tempdir_in(dir)?;
-        let log =
-            WriteAheadLog::open(home.path(), Options { durability: self.durability, ..Options::default() })?;
-        let name = |n| if self.topics == Topics::Own { format!("topic-{n}") } else { "topic".to_owned() };
-        let topics = (0..self.writers).map(|n| log.topic(&name(n))).collect::<Result<Vec<_>, _>>()?;
+        let log = WriteAheadLog::open(
+            home.path(),
+            Options { durability: self.durability, ..Options::default() },
+        )?;
+        let name =
+            |n| if self.topics == Topics::Own { format!("topic-{n}") } else { "topic".to_owned() };
+        let topics =
+            (0..self.writers).map(|n| log.topic(&name(n))).collect::<Result<Vec<_>, _>>()?;
         // Create the first segment before the measurement, as for the raw file.
         topics[0].append(vec![7; self.size])?.wait()?;
         let data = Bytes::from(vec![7; self.size]);
@@ -63,15 +69,16 @@ impl Appends {
             };
             if self.purge_after.is_some() {
                 // The first two segments are new files. All later ones are reused.
-                (0..2 * Options::default().segment_size / self.size as u64).try_for_each(|_| append())?;
+                (0..2 * Options::default().segment_size / self.size as u64)
+                    .try_for_each(|_| append())?;
             }
             Ok(append)
         })
     }
 }
 
-/// Creates a log in `dir` with one topic of `entries` entries of `size` bytes, and closes it. Returns the
-/// total size of its files in bytes.
+/// Creates a log in `dir` with one topic of `entries` entries of `size` bytes, and closes it.
+/// Returns the total size of its files in bytes.
 pub fn fill(dir: &Path, entries: u64, size: usize) -> Outcome<u64> {
     let options = Options { durability: Durability::None, ..Options::default() };
     let log = WriteAheadLog::open(dir, options)?;

@@ -1,7 +1,7 @@
 //! Compares each layer of Octopii with a reference that uses only the layer below it.
 //!
-//! Both are measured alternately in the same run. The speed of a machine changes within minutes, while the
-//! ratio of both results is more stable.
+//! Both are measured alternately in the same run. The speed of a machine changes within minutes,
+//! while the ratio of both results is more stable.
 #![expect(clippy::disallowed_methods, reason = "measures real time on real files")]
 
 mod cpu;
@@ -19,8 +19,8 @@ use octopii_bench::Outcome;
 
 use crate::workload::file_tools::{busy_link, many_hosts, network};
 use crate::workload::{
-    beside, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store, transfer, trees,
-    wal,
+    beside, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store, transfer,
+    trees, wal,
 };
 
 /// Compare Octopii's layers with raw references.
@@ -87,7 +87,12 @@ struct Args {
     #[arg(long, default_value = "/usr/share")]
     tree: PathBuf,
     /// Jobs of `releases`
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "file,checkout,database,large,many")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "file,checkout,database,large,many"
+    )]
     release_jobs: Vec<releases::Job>,
     /// Leave out the peer of `releases`
     #[arg(long)]
@@ -123,28 +128,37 @@ enum Layer {
     Limited,
     /// A file of `--gib` between two processes; not measured by default
     Large,
-    /// The `--jobs` between two hosts, compared with syq, rsync and scp; needs root; not measured by default
-    FileTools,
-    /// A file of `--mib` over ssh to `--receivers` behind links of `--mbit`, compared with scp; needs root; not measured
+    /// The `--jobs` between two hosts, compared with syq, rsync and scp; needs root; not measured
     /// by default
+    FileTools,
+    /// A file of `--mib` over ssh to `--receivers` behind links of `--mbit`, compared with scp;
+    /// needs root; not measured by default
     ManyHosts,
-    /// A changed file of `--mib`, or `--versions`, compared with rsync; needs root; not measured by default
+    /// A changed file of `--mib`, or `--versions`, compared with rsync; needs root; not measured by
+    /// default
     Changed,
-    /// A file of `--mib` over long links of `--mbit`, compared with rsync and scp; needs root; not measured by default
+    /// A file of `--mib` over long links of `--mbit`, compared with rsync and scp; needs root; not
+    /// measured by default
     Distant,
-    /// A transfer beside a TCP flow on a link of `--mbit`, for 45 s per row; needs root; not measured by default
+    /// A transfer beside a TCP flow on a link of `--mbit`, for 45 s per row; needs root; not
+    /// measured by default
     BusyLink,
     /// One file for many receivers; needs root; not measured by default
     Distribute,
-    /// A file of `--mib` with 1 % changed for `--receivers`, compared with rsync; needs root; not measured by default
+    /// A file of `--mib` with 1 % changed for `--receivers`, compared with rsync; needs root; not
+    /// measured by default
     Fleet,
-    /// The `--release-jobs` for `--receivers`, compared with Garage, rclone and etcd; needs root; not measured by default
+    /// The `--release-jobs` for `--receivers`, compared with Garage, rclone and etcd; needs root;
+    /// not measured by default
     Releases,
-    /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
+    /// Writes and reads of three processes, compared with etcd, which it installs; not measured by
+    /// default
     Etcd,
-    /// Puts through the JSON gateway, compared with etcd, and the memory for an upload of `--mib`; not measured by default
+    /// Puts through the JSON gateway, compared with etcd, and the memory for an upload of `--mib`;
+    /// not measured by default
     Gateway,
-    /// Idle leases and a contended lock for five times `--seconds`, compared with etcd; not measured by default
+    /// Idle leases and a contended lock for five times `--seconds`, compared with etcd; not
+    /// measured by default
     Leases,
     /// Writes, events and idle nodes with `--watches`, compared with etcd; not measured by default
     Watches,
@@ -156,7 +170,8 @@ enum Layer {
     Overwrite,
     /// Wakeups of idle nodes, and changes of the leader; not measured by default
     Failover,
-    /// Puts and a file of `--mib` over TCP, and elections on a lossy link; needs root; not measured by default
+    /// Puts and a file of `--mib` over TCP, and elections on a lossy link; needs root; not measured
+    /// by default
     WithoutUdp,
 }
 
@@ -180,7 +195,8 @@ fn main() -> Outcome<()> {
         return part.run(&args.dir, args.rounds, time);
     }
     std::fs::create_dir_all(&args.dir)?;
-    let scratch = tempfile::Builder::new().prefix("octopii-bench-").tempdir_in(args.dir.canonicalize()?)?;
+    let scratch =
+        tempfile::Builder::new().prefix("octopii-bench-").tempdir_in(args.dir.canonicalize()?)?;
     let (dir, rounds) = (scratch.path(), args.rounds);
     for layer in args.layers {
         match layer {
@@ -208,18 +224,29 @@ fn main() -> Outcome<()> {
             Layer::FileTools => {
                 network::measure(dir, rounds, (args.mib, &args.tree), &args.jobs, &args.tools)?;
             }
-            Layer::ManyHosts => many_hosts::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,
+            Layer::ManyHosts => {
+                many_hosts::measure(dir, rounds, args.mib, args.receivers, args.mbit)?
+            }
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
             Layer::BusyLink => busy_link::measure(dir, args.mbit, &args.queues, &args.first)?,
             Layer::Fleet => fleet::measure(dir, args.mib, args.receivers, args.mbit)?,
             Layer::Releases => {
                 let Args { mib, gib, receivers: followers, mbit, alone, .. } = args;
-                let options =
-                    releases::Options { rounds, mib, gib, followers, mbit, alone, tree: &args.tree };
+                let options = releases::Options {
+                    rounds,
+                    mib,
+                    gib,
+                    followers,
+                    mbit,
+                    alone,
+                    tree: &args.tree,
+                };
                 releases::measure(dir, &args.release_jobs, &options)?;
             }
-            Layer::Distribute => distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,
+            Layer::Distribute => {
+                distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?
+            }
         }
     }
     Ok(())

@@ -18,7 +18,8 @@ impl Peers {
         let executor = Executor::new(tokio::runtime::Handle::current());
         let authority = ClusterAuthority::generate()?;
         let bind = |id| -> Outcome<_> {
-            let endpoint = Endpoint::bind(&executor, &authority.issue(id)?, EndpointOptions::default())?;
+            let endpoint =
+                Endpoint::bind(&executor, &authority.issue(id)?, EndpointOptions::default())?;
             let transfer = Transfer::start(&endpoint, RealVfs::shared(), options.clone())?;
             Ok((endpoint, transfer))
         };

@@ -17,7 +17,11 @@ use crate::memory;
 /// Returns the path of the `octopii` command, beside this program.
 pub(crate) fn octopii_command() -> Outcome<PathBuf> {
     let path = std::env::current_exe()?.with_file_name("octopii");
-    if path.exists() { Ok(path) } else { Err("build the command first: cargo build --release".into()) }
+    if path.exists() {
+        Ok(path)
+    } else {
+        Err("build the command first: cargo build --release".into())
+    }
 }
 
 /// Arguments that make this process a sender or a receiver.
@@ -44,12 +48,14 @@ impl Role {
     pub(crate) fn run(&self) -> Outcome<bool> {
         let Some(identity) = &self.identity else { return Ok(false) };
         let identity = Identity::from_pem(&std::fs::read_to_string(identity)?)?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         runtime.block_on(async {
             let executor = Executor::new(tokio::runtime::Handle::current());
             let options = EndpointOptions { bind: self.bind, ..EndpointOptions::default() };
             let endpoint = Endpoint::bind(&executor, &identity, options)?;
-            let transfer = Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default())?;
+            let transfer =
+                Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default())?;
             match (&self.receive_in, &self.send_file) {
                 (Some(dir), _) => receive(&transfer, dir).await,
                 (None, Some(file)) => self.send(&endpoint, &transfer, file).await,
@@ -73,8 +79,9 @@ impl Role {
             }
         });
         let options = SendOptions { progress: Some(progress), ..SendOptions::new("bench") };
-        let results =
-            transfer.send_to_all(&ChunkSource::File(file.to_owned()), self.peers.clone(), options).await;
+        let results = transfer
+            .send_to_all(&ChunkSource::File(file.to_owned()), self.peers.clone(), options)
+            .await;
         let seconds = begun.elapsed().as_secs_f64();
         let mut uploaded = 0;
         for (&peer, result) in self.peers.iter().zip(results) {
@@ -106,7 +113,9 @@ impl Sent {
         let told = String::from_utf8(output.stdout)?;
         let fields: Vec<&str> = told.split_whitespace().collect();
         let [seconds, uploaded, first_byte, peak_kib] = fields[..] else {
-            return Err(format!("sending failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+            return Err(
+                format!("sending failed: {}", String::from_utf8_lossy(&output.stderr)).into()
+            );
         };
         Ok(Self {
             seconds: seconds.parse()?,
@@ -139,8 +148,8 @@ async fn receive(transfer: &Transfer, dir: &Path) -> Outcome<()> {
 pub(crate) struct Receiving(Child);
 
 impl Receiving {
-    /// Starts a process that receives into `dir`. `command` must start this program with an identity and an
-    /// address.
+    /// Starts a process that receives into `dir`. `command` must start this program with an
+    /// identity and an address.
     pub(crate) fn start(mut command: Command, dir: &Path) -> Outcome<Self> {
         command.arg("--receive-in").arg(dir);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
@@ -176,13 +185,17 @@ pub(crate) struct ProcessPair {
 }
 
 impl ProcessPair {
-    /// Starts the receiver. Its files go to `inbox` within `dir`; `dir` also holds the identities of both
-    /// nodes.
+    /// Starts the receiver. Its files go to `inbox` within `dir`; `dir` also holds the identities
+    /// of both nodes.
     pub(crate) fn start(dir: &Path) -> Outcome<Self> {
         let authority = ClusterAuthority::generate()?;
         let [sender, receiver] = [dir.join("1.pem"), dir.join("2.pem")];
         for (path, id) in [&sender, &receiver].into_iter().zip(1..) {
-            octopii::vfs::create_file_durable(&RealVfs, path, authority.issue(id)?.to_pem().as_bytes())?;
+            octopii::vfs::create_file_durable(
+                &RealVfs,
+                path,
+                authority.issue(id)?.to_pem().as_bytes(),
+            )?;
         }
         let address = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
         let mut command = Command::new(std::env::current_exe()?);

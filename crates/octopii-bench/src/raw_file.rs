@@ -11,11 +11,13 @@ use bytes::Bytes;
 use crate::Outcome;
 use crate::load::{Load, drive};
 
-/// Size of the file in bytes. All of it is written and synced before the measurement. At the end the writer
-/// returns to the start of the file. Thus no append extends the file, allocates a block or changes metadata.
+/// Size of the file in bytes. All of it is written and synced before the measurement. At the end
+/// the writer returns to the start of the file. Thus no append extends the file, allocates a block
+/// or changes metadata.
 const SPACE: u64 = 64 << 20;
 
-/// Appends with one writer for `time`: `pwrite` of `size` bytes, followed by `fdatasync` if `durable` is set.
+/// Appends with one writer for `time`: `pwrite` of `size` bytes, followed by `fdatasync` if
+/// `durable` is set.
 pub fn appends(dir: &Path, size: usize, durable: bool, time: Duration) -> Outcome<Load> {
     let path = dir.join("raw.log");
     let file = zeroed(&path)?;
@@ -77,7 +79,8 @@ pub fn scan(dir: &Path) -> Outcome<u64> {
     Ok(total)
 }
 
-/// Writes a file with `entries` records of `size` bytes. Each record follows its length and its CRC-32C.
+/// Writes a file with `entries` records of `size` bytes. Each record follows its length and its
+/// CRC-32C.
 pub fn write_records(path: &Path, entries: u64, size: usize) -> Outcome<()> {
     let mut record = (size as u32).to_le_bytes().to_vec();
     let data = vec![7; size];
@@ -90,8 +93,9 @@ pub fn write_records(path: &Path, entries: u64, size: usize) -> Outcome<()> {
     Ok(file.flush()?)
 }
 
-/// Reads and checks the records of [`write_records`], and returns their number. Each portion of 1 MiB becomes
-/// a list of entries that share its memory. This is the minimum of work for reading a log.
+/// Reads and checks the records of [`write_records`], and returns their number. Each portion of
+/// 1 MiB becomes a list of entries that share its memory. This is the minimum of work for reading a
+/// log.
 pub fn read_records(path: &Path) -> Outcome<u64> {
     let (file, mut at, mut count) = (File::open(path)?, 0, 0);
     loop {
@@ -101,7 +105,8 @@ pub fn read_records(path: &Path) -> Outcome<u64> {
         let portion = Bytes::from(portion);
         let (mut used, mut entries) = (0, Vec::new());
         while let Some((head, rest)) = portion[used..].split_first_chunk::<8>() {
-            let word = |i: usize| u32::from_le_bytes([head[i], head[i + 1], head[i + 2], head[i + 3]]);
+            let word =
+                |i: usize| u32::from_le_bytes([head[i], head[i + 1], head[i + 2], head[i + 3]]);
             let len = word(0) as usize;
             let Some(data) = rest.get(..len) else { break };
             if crc32c::crc32c(data) != word(4) {
@@ -130,8 +135,9 @@ pub fn disk_usage(dir: &Path) -> Outcome<u64> {
 }
 
 fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
-    let mut paths =
-        std::fs::read_dir(dir)?.map(|entry| entry.map(|e| e.path())).collect::<Result<Vec<_>, _>>()?;
+    let mut paths = std::fs::read_dir(dir)?
+        .map(|entry| entry.map(|e| e.path()))
+        .collect::<Result<Vec<_>, _>>()?;
     paths.retain(|path| path.is_file());
     paths.sort();
     Ok(paths)

@@ -1,5 +1,5 @@
-//! Plain quinn with mutual TLS and the settings of Octopii's transport: the reference for everything above
-//! it.
+//! Plain quinn with mutual TLS and the settings of Octopii's transport: the reference for
+//! everything above it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ pub(crate) struct QuicPair {
 /// Maximum size of a UDP payload in bytes. Octopii's transport uses the same value on loopback.
 const MTU: u16 = 6500;
 
-/// Connects two endpoints. The server runs on the runtime `server_side`, the client on the current one.
+/// Connects two endpoints. The server runs on the runtime `server_side`, the client on the current
+/// one.
 pub(crate) async fn pair(server_side: &tokio::runtime::Handle) -> Outcome<QuicPair> {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
@@ -55,7 +56,8 @@ pub(crate) async fn pair(server_side: &tokio::runtime::Handle) -> Outcome<QuicPa
     congestion.initial_window(10 * u64::from(MTU));
     transport
         .max_concurrent_bidi_streams(1024u32.into())
-        // Octopii's congestion controller has the same limit on loopback. With more in flight, quinn loses packets.
+        // Octopii's congestion controller has the same limit on loopback. With more in flight,
+        // quinn loses packets.
         .stream_receive_window((768u32 << 10).into())
         .receive_window(limits.connection_window.into())
         .send_window(limits.send_window)
@@ -65,7 +67,8 @@ pub(crate) async fn pair(server_side: &tokio::runtime::Handle) -> Outcome<QuicPa
         .congestion_controller_factory(Arc::new(congestion))
         .initial_rtt(Duration::from_millis(100));
     let transport = Arc::new(transport);
-    let mut server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
+    let mut server =
+        quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
     server.transport_config(Arc::clone(&transport));
     let mut client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?));
     client.transport_config(transport);

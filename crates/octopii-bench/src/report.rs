@@ -16,8 +16,8 @@ pub fn head(title: &str, unit: &str) {
 /// A function that takes one measurement.
 pub type Subject<'a, T> = Box<dyn FnMut() -> Outcome<T> + 'a>;
 
-/// Measures all `subjects` in turn, `rounds` times after a warm-up round. Returns the results of each
-/// subject.
+/// Measures all `subjects` in turn, `rounds` times after a warm-up round. Returns the results of
+/// each subject.
 ///
 /// Measuring in turn distributes the influence of other processes evenly.
 pub fn in_turn<T>(rounds: usize, subjects: &mut [Subject<'_, T>]) -> Outcome<Vec<Vec<T>>> {
@@ -33,8 +33,8 @@ pub fn in_turn<T>(rounds: usize, subjects: &mut [Subject<'_, T>]) -> Outcome<Vec
     Ok(taken)
 }
 
-/// Measures `reference` and `subject` in turn and prints a table row with their medians and ratio. Both must
-/// return a rate, where more is better.
+/// Measures `reference` and `subject` in turn and prints a table row with their medians and ratio.
+/// Both must return a rate, where more is better.
 pub fn compare<'a>(
     workload: impl Display,
     rounds: usize,
@@ -43,7 +43,8 @@ pub fn compare<'a>(
 ) -> Outcome<()> {
     let mut taken = in_turn(rounds, &mut [Box::new(reference), Box::new(subject)])?;
     let mut ratios = ratios(&taken[1], &taken[0]);
-    let (reference, subject, ratio) = (median(&mut taken[0]), median(&mut taken[1]), median(&mut ratios));
+    let (reference, subject, ratio) =
+        (median(&mut taken[0]), median(&mut taken[1]), median(&mut ratios));
     println!(
         "| {workload} | {reference:.0} | {subject:.0} | {ratio:.2} | {:.2} to {:.2} |",
         ratios.first().copied().unwrap_or(f64::NAN),

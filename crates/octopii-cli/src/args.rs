@@ -1,5 +1,5 @@
-//! Command-line arguments. The doc comments are the text of `--help`, and of the manual: run `just reference`
-//! after a change.
+//! Command-line arguments. The doc comments are the text of `--help`, and of the manual: run
+//! `just reference` after a change.
 
 mod client;
 mod cluster;
@@ -114,9 +114,8 @@ impl Command {
     pub(crate) fn network(&self) -> (bool, network::Transport) {
         let (listens, transport) = match self {
             Self::Send(send) => (send.issued.tcp, Some(send.transfer.ssh.transport)),
-            Self::Get(Get { transfer: TransferArgs { ssh, .. }, .. }) | Self::Ls(Ls { ssh, .. }) => {
-                (false, Some(ssh.transport))
-            }
+            Self::Get(Get { transfer: TransferArgs { ssh, .. }, .. })
+            | Self::Ls(Ls { ssh, .. }) => (false, Some(ssh.transport)),
             Self::Recv(recv) => (recv.issued.tcp, recv.dial.transport),
             Self::Share(share) => (share.tcp, None),
             Self::Call(call) => (false, call.dial.transport),
@@ -141,7 +140,8 @@ impl Command {
         parse::peers(LOCAL_NODES).is_ok_and(|local| local == target.nodes.concat())
     }
 
-    /// Returns whether the command opens a port for a bulk connection. A service opens no port unasked.
+    /// Returns whether the command opens a port for a bulk connection. A service opens no port
+    /// unasked.
     pub(crate) fn listens_for_bulk(&self) -> bool {
         match self {
             Self::Send(_) | Self::Get(_) => true,
@@ -178,7 +178,8 @@ pub(crate) struct Targeted<C: Subcommand> {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct Target {
-    /// Nodes to ask, by default those of `octopii up`; the next one is tried if a node does not answer
+    /// Nodes to ask, by default those of `octopii up`; the next one is tried if a node does not
+    /// answer
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", global = true, default_value = LOCAL_NODES)]
     pub(crate) nodes: Vec<Addresses>,
     /// Time limit; 0 for none
@@ -203,9 +204,11 @@ impl Target {
     }
 }
 
-/// Lets every option that is a path begin with `~/`. A shell leaves it as it is after `=` and in quoted variables.
+/// Lets every option that is a path begin with `~/`. A shell leaves it as it is after `=` and in
+/// quoted variables.
 fn expand_paths(command: clap::Command) -> clap::Command {
-    let expand = |arg: clap::Arg| match arg.get_value_parser().type_id() == ValueParser::path_buf().type_id()
+    let expand = |arg: clap::Arg| match arg.get_value_parser().type_id()
+        == ValueParser::path_buf().type_id()
     {
         true => arg.value_parser(PathBufValueParser::new().map(octopii::expand_home)),
         false => arg,

@@ -13,8 +13,8 @@ use octopii::transfer::{
 };
 use octopii::vfs::RealVfs;
 use octopii::{
-    Address, Client, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime,
-    Settings,
+    Address, Client, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
+    OctopiiRuntime, Settings,
 };
 use octopii_http::HttpServer;
 use serde_json::{Value, json};
@@ -27,7 +27,8 @@ use crate::{identity, revocations, setting_names};
 /// Start of the line with the URL of the HTTP port.
 pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
 
-/// Owns the nodes, clients and HTTP port of a command. `main` closes them, so a command can return at any point.
+/// Owns the nodes, clients and HTTP port of a command. `main` closes them, so a command can return
+/// at any point.
 pub(crate) struct Context {
     pub(crate) runtime: OctopiiRuntime,
     pub(crate) output: Output,
@@ -68,7 +69,8 @@ impl Context {
         Ok(client)
     }
 
-    /// Prepares a node that only dials. Without an identity `file`, it has the `id` or that of a client.
+    /// Prepares a node that only dials. Without an identity `file`, it has the `id` or that of a
+    /// client.
     pub(crate) fn temporary_node(
         &mut self,
         bind: SocketAddr,
@@ -79,7 +81,8 @@ impl Context {
         Ok(self.node_builder(bind, own, 0)?.revocations(Vec::new(), None))
     }
 
-    /// Prepares a node like [`temporary_node`](Self::temporary_node), for peers that dial it. It remembers revocations.
+    /// Prepares a node like [`temporary_node`](Self::temporary_node), for peers that dial it. It
+    /// remembers revocations.
     pub(crate) fn listening_node(
         &mut self,
         bind: SocketAddr,
@@ -100,7 +103,10 @@ impl Context {
         let mut config = temporary_config(dir.path(), bind, own);
         config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
-        Ok(OctopiiNode::builder(config).settings(self.settings.clone()).temporary_data_dir().defer_sweeps())
+        Ok(OctopiiNode::builder(config)
+            .settings(self.settings.clone())
+            .temporary_data_dir()
+            .defer_sweeps())
     }
 
     pub(crate) async fn start(&mut self, builder: NodeBuilder) -> Result<OctopiiNode, Failure> {
@@ -109,7 +115,8 @@ impl Context {
         Ok(node)
     }
 
-    /// Opens the HTTP port if `http` has an address. Then prints that the node listens, and the URL.
+    /// Opens the HTTP port if `http` has an address. Then prints that the node listens, and the
+    /// URL.
     pub(crate) async fn announce(
         &mut self,
         node: &OctopiiNode,
@@ -118,8 +125,11 @@ impl Context {
         event: &Value,
     ) -> Result<(), Failure> {
         if http.bind.is_some() {
-            self.http =
-                Some(HttpServer::start(node, http).await.map_err(|e| setting_names::of_http(&e, http))?);
+            self.http = Some(
+                HttpServer::start(node, http)
+                    .await
+                    .map_err(|e| setting_names::of_http(&e, http))?,
+            );
         }
         self.output.result(line, event);
         let Some(server) = &self.http else { return Ok(()) };
@@ -139,7 +149,8 @@ impl Context {
         if let Some(server) = self.http.take() {
             server.shutdown().await;
         }
-        // The node of a ticket starts last, and must not accept new files while a local node drains.
+        // The node of a ticket starts last, and must not accept new files while a local node
+        // drains.
         for node in self.nodes.drain(..).rev() {
             node.shutdown().await;
         }
@@ -152,18 +163,26 @@ impl Context {
 
 /// Returns the configuration of a node without consensus, whose `dir` ends with the command.
 pub(crate) fn temporary_config(dir: &Path, bind: SocketAddr, own: Identity) -> Config {
-    let mut config =
-        Config { bind, identity: IdentitySource::Identity(own), consensus: false, ..Config::new(dir) };
+    let mut config = Config {
+        bind,
+        identity: IdentitySource::Identity(own),
+        consensus: false,
+        ..Config::new(dir)
+    };
     config.transfer = transfer_options();
     config
 }
 
-/// Removes abandoned partial files, if the node has received at least `expected` transfers and no other has failed. After a
-/// failure or an early stop, the next run may still need a partial file that this one has not reached.
+/// Removes abandoned partial files, if the node has received at least `expected` transfers and no
+/// other has failed. After a failure or an early stop, the next run may still need a partial file
+/// that this one has not reached.
 pub(crate) async fn sweep_after_success(node: &OctopiiNode, expected: u64) {
     let service = node.transfer_service();
     let stats = service.stats();
-    if stats.received.completed >= expected && stats.received.failed == 0 && stats.running.is_empty() {
+    if stats.received.completed >= expected
+        && stats.received.failed == 0
+        && stats.running.is_empty()
+    {
         service.sweep().await;
     }
 }
@@ -173,7 +192,8 @@ pub(crate) fn releases(client: &Client) -> Releases {
 }
 
 fn transfer_options() -> TransferOptions {
-    // In the user's state directory, later processes can continue the transfers. Without one, they start again.
+    // In the user's state directory, later processes can continue the transfers. Without one, they
+    // start again.
     let state_dir = octopii::identity::state_dir().ok().map(|dir| dir.join("transfers"));
     // A command has no log that a full disk could stop.
     TransferOptions { state_dir, min_free_space: 0, ..TransferOptions::default() }

@@ -1,5 +1,5 @@
-//! The steps that every transfer of `send` and `get` takes: open the route, resolve the peers, wait for the end or
-//! Ctrl-C, print the results, and decide the exit code.
+//! The steps that every transfer of `send` and `get` takes: open the route, resolve the peers, wait
+//! for the end or Ctrl-C, print the results, and decide the exit code.
 
 pub(crate) mod printer;
 pub(crate) mod search;
@@ -38,7 +38,8 @@ pub(crate) enum Route {
     Ticket(Meeting),
 }
 
-/// A started node, and the peers that it sends to or fetches from. End it with [`finish`](Self::finish).
+/// A started node, and the peers that it sends to or fetches from. End it with
+/// [`finish`](Self::finish).
 pub(crate) struct Delivery {
     pub(crate) node: OctopiiNode,
     /// The peers, after their names in the output. The peer of a ticket is not known yet.
@@ -74,7 +75,8 @@ impl Route {
         Ok(match self {
             Self::Peers { peers, identity, id } => {
                 identity::require(peers, identity.as_deref())?;
-                let builder = cx.temporary_node(client_bind_address(peers), identity.as_deref(), *id)?;
+                let builder =
+                    cx.temporary_node(client_bind_address(peers), identity.as_deref(), *id)?;
                 let peers = peers.iter().map(|peer| (peer.to_string(), peer.clone())).collect();
                 Delivery::new(cx.start(builder).await?, peers, output, stop)
             }
@@ -84,8 +86,9 @@ impl Route {
                 Delivery { session: Some(session), ..delivery }
             }
             Self::Ticket(meeting) => {
-                let pairing =
-                    stop.guard("stopped before anything was sent", pin!(meeting.pair(cx))).await??;
+                let pairing = stop
+                    .guard("stopped before anything was sent", pin!(meeting.pair(cx)))
+                    .await??;
                 let delivery = Delivery::new(pairing.node().clone(), Vec::new(), output, stop);
                 Delivery { pairing: Some(pairing), ..delivery }
             }
@@ -94,12 +97,17 @@ impl Route {
 }
 
 impl Delivery {
-    pub(crate) fn new(node: OctopiiNode, peers: Vec<(String, Address)>, output: Output, stop: Stop) -> Self {
+    pub(crate) fn new(
+        node: OctopiiNode,
+        peers: Vec<(String, Address)>,
+        output: Output,
+        stop: Stop,
+    ) -> Self {
         Self { node, peers, output, stop, session: None, pairing: None }
     }
 
-    /// Resolves all names in parallel. Call it for each transfer, because addresses can change. If the user stops the
-    /// command, fails with `advice`.
+    /// Resolves all names in parallel. Call it for each transfer, because addresses can change. If
+    /// the user stops the command, fails with `advice`.
     pub(crate) async fn resolve(&mut self, advice: &str) -> Result<Resolution, Failure> {
         let resolving = join_all(self.peers.iter().map(async |(_, address)| match address.ip() {
             Some(addr) => Ok(addr),
@@ -118,9 +126,13 @@ impl Delivery {
 
     /// Lets each transfer of a watch of `source` print its progress events. A watch has no bars.
     pub(crate) fn report_watch(&self, source: &Path, options: &mut TransferPlan) {
-        let known = self.peers.iter().filter_map(|(label, address)| Some((label.clone(), address.ip()?)));
-        let bars =
-            TransferBars::new(self.output, &[]).with_events(self.output, source, &Vec::from_iter(known));
+        let known =
+            self.peers.iter().filter_map(|(label, address)| Some((label.clone(), address.ip()?)));
+        let bars = TransferBars::new(self.output, &[]).with_events(
+            self.output,
+            source,
+            &Vec::from_iter(known),
+        );
         options.on_progress(Arc::new(bars.callback()));
     }
 
@@ -163,10 +175,17 @@ impl Resolution {
         found.map_or_else(|| addr.to_string(), |found| found.0.clone())
     }
 
-    /// Returns the label and the result of each peer. `results` are those of the found ones, which come first.
-    pub(crate) fn with<T>(&self, results: Vec<(SocketAddr, Result<T, TransferError>)>) -> Outcomes<'_, T> {
-        let found = self.found.iter().zip(results).map(|((label, _), (_, result))| (&**label, result));
-        found.chain(self.missing.iter().map(|(label, e)| (&**label, Err(e.clone().into())))).collect()
+    /// Returns the label and the result of each peer. `results` are those of the found ones, which
+    /// come first.
+    pub(crate) fn with<T>(
+        &self,
+        results: Vec<(SocketAddr, Result<T, TransferError>)>,
+    ) -> Outcomes<'_, T> {
+        let found =
+            self.found.iter().zip(results).map(|((label, _), (_, result))| (&**label, result));
+        found
+            .chain(self.missing.iter().map(|(label, e)| (&**label, Err(e.clone().into()))))
+            .collect()
     }
 }
 
@@ -190,28 +209,36 @@ pub(crate) fn check_peers<T>(
         }
         _ if all == 1 => return Err(errors[0].clone().into()),
         _ if good == 0 => format!("no peer received the {noun}"),
-        Some(quorum) => format!("{good} of {all} peers received the {noun}, but the quorum is {quorum}"),
+        Some(quorum) => {
+            format!("{good} of {all} peers received the {noun}, but the quorum is {quorum}")
+        }
         None => format!("{} of {all} peers did not receive the {noun}", errors.len()),
     };
     match good == 0 && errors.iter().all(|error| matches!(error, TransferError::Connect(_))) {
         true => Err(Failure::unreachable(message)),
-        false if errors.iter().all(|error| matches!(error, TransferError::OutcomeUnknown { .. })) => {
+        false
+            if errors.iter().all(|error| matches!(error, TransferError::OutcomeUnknown { .. })) =>
+        {
             Err(Failure::new(Kind::Unknown, format!("{message}, or its acknowledgement was lost")))
         }
         false => Err(Failure::failed(message)),
     }
 }
 
-/// Fails if entries of a directory are missing. Omitted entries are no failures, except with `strict`.
+/// Fails if entries of a directory are missing. Omitted entries are no failures, except with
+/// `strict`.
 pub(crate) fn check_entries<'a>(
     reports: impl Iterator<Item = &'a TreeReport>,
     strict: bool,
 ) -> Result<(), Failure> {
-    let (failed, omitted) = reports.fold((0, 0), |sum, r| (sum.0 + r.failed - r.omitted, sum.1 + r.omitted));
+    let (failed, omitted) =
+        reports.fold((0, 0), |sum, r| (sum.0 + r.failed - r.omitted, sum.1 + r.omitted));
     Err(Failure::failed(match (failed, omitted) {
         (1, _) => "1 entry of the directory failed".to_owned(),
         (2.., _) => format!("{failed} entries of the directory failed"),
-        (0, 1..) if strict => format!("--strict allows no omitted entries, and there are {omitted}"),
+        (0, 1..) if strict => {
+            format!("--strict allows no omitted entries, and there are {omitted}")
+        }
         _ => return Ok(()),
     }))
 }

@@ -159,7 +159,8 @@ impl From<TransferError> for Failure {
     }
 }
 
-/// Formats a message as one line. Escapes control characters, which can come from peers and file names.
+/// Formats a message as one line. Escapes control characters, which can come from peers and file
+/// names.
 pub(crate) fn one_line(message: impl fmt::Display) -> String {
     display_text(message.to_string())
 }
@@ -184,7 +185,8 @@ mod tests {
             TransferError::PeerFailed { peer, refusal }.into(),
             TransferError::OutcomeUnknown { peer, error: Arc::new(unreachable.clone()) }.into(),
             unreachable.into(),
-            FetchError::Connect(ConnectError::Refused { addr: peer, reason: reason.clone() }).into(),
+            FetchError::Connect(ConnectError::Refused { addr: peer, reason: reason.clone() })
+                .into(),
             FetchError::Refused { peer, status: Status::new(Code::NotFound, "why") }.into(),
             FetchError::Interrupted { peer, reason }.into(),
         ] {

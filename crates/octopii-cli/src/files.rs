@@ -40,7 +40,8 @@ pub(crate) fn read_limited(file: Option<&Path>, limit: usize) -> io::Result<Vec<
     Ok(bytes)
 }
 
-/// Creates a directory like `mkdir -p`. Received files are durable only if the names of the directories above them are.
+/// Creates a directory like `mkdir -p`. Received files are durable only if the names of the
+/// directories above them are.
 pub(crate) fn create_dir_durable(dir: &Path) -> io::Result<()> {
     let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let new: Vec<_> = dir.ancestors().take_while(is_new).collect();
@@ -48,7 +49,8 @@ pub(crate) fn create_dir_durable(dir: &Path) -> io::Result<()> {
     new.iter().try_for_each(|dir| RealVfs.sync_dir(&dir.join("..")))
 }
 
-/// Fails if this user is known to lack the right to create `path` and the missing directories above it.
+/// Fails if this user is known to lack the right to create `path` and the missing directories above
+/// it.
 pub(crate) fn check_creatable(path: &Path) -> io::Result<()> {
     let path = Path::new(".").join(path);
     let existing = path.ancestors().skip(1).find_map(|dir| dir.canonicalize().ok());

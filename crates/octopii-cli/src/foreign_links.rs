@@ -1,7 +1,8 @@
 //! Finds the symbolic links of other users in the paths that root types. All functions block.
 //!
-//! A user who can write to a directory on the way could lead root anywhere. The link of another user is therefore safe only
-//! if that user owns its target. `octopii rsync` refuses other links, and the other commands warn of them.
+//! A user who can write to a directory on the way could lead root anywhere. The link of another
+//! user is therefore safe only if that user owns its target. `octopii rsync` refuses other links,
+//! and the other commands warn of them.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -26,7 +27,8 @@ pub(crate) enum Obstacle {
     Io(io::Error),
 }
 
-/// Returns the absolute path without links, or `None` if only the kernel can follow them. The path need not exist.
+/// Returns the absolute path without links, or `None` if only the kernel can follow them. The path
+/// need not exist.
 pub(crate) fn resolve(typed: &Path) -> Result<Option<PathBuf>, Obstacle> {
     walk(PathBuf::new(), &std::path::absolute(typed)?, &mut 0)
 }
@@ -43,7 +45,9 @@ fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> Result<Option<Path
             return Ok(None);
         }
         // The caller meets any error again.
-        let Some(link) = real.symlink_metadata().ok().filter(|found| found.is_symlink()) else { continue };
+        let Some(link) = real.symlink_metadata().ok().filter(|found| found.is_symlink()) else {
+            continue;
+        };
         *links += 1;
         if *links > MAX_LINKS {
             return Err(io::Error::from(Errno::LOOP).into());

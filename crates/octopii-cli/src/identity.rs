@@ -14,8 +14,8 @@ use octopii::{Address, NodeId};
 use crate::exit::Failure;
 use crate::output::CommandLine;
 
-/// Reads the identity in `file`. Without a file, issues a temporary identity from the authority of the user's
-/// local nodes, with `id` or that of a client.
+/// Reads the identity in `file`. Without a file, issues a temporary identity from the authority of
+/// the user's local nodes, with `id` or that of a client.
 pub(crate) fn load(file: Option<&Path>, id: Option<NodeId>) -> Result<Identity, Failure> {
     // A command can make several clients, but a pipe can be read only once.
     static READ: OnceLock<(PathBuf, Identity)> = OnceLock::new();
@@ -34,7 +34,10 @@ pub(crate) fn read(path: &Path) -> Result<Identity, Failure> {
         .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())))
 }
 
-pub(crate) fn issue_temporary(authority_dir: Option<&Path>, id: Option<NodeId>) -> Result<Identity, Failure> {
+pub(crate) fn issue_temporary(
+    authority_dir: Option<&Path>,
+    id: Option<NodeId>,
+) -> Result<Identity, Failure> {
     let dir = authority_dir
         .map_or_else(octopii::identity::state_dir, |dir| Ok(dir.to_owned()))
         .map_err(Failure::failed)?;
@@ -65,19 +68,22 @@ fn client_id() -> NodeId {
     (1 << 62) | u64::from(std::process::id())
 }
 
-/// Returns the id of a receiver, which depends only on its address. A restarted receiver can therefore
-/// continue interrupted transfers. These ids never equal those of [`client_id`]. Port 0 has none.
+/// Returns the id of a receiver, which depends only on its address. A restarted receiver can
+/// therefore continue interrupted transfers. These ids never equal those of [`client_id`]. Port 0
+/// has none.
 pub(crate) fn listener_id(bind: SocketAddr) -> Option<NodeId> {
     let ip = match bind.ip() {
         IpAddr::V4(ip) => ip.to_bits(),
         // IPv6 has only one loopback address, and 1 is not an IPv4 loopback address.
         IpAddr::V6(_) => 1,
     };
-    (bind.port() != 0).then_some((1 << 62) | (1 << 48) | (u64::from(ip) << 16) | u64::from(bind.port()))
+    (bind.port() != 0)
+        .then_some((1 << 62) | (1 << 48) | (u64::from(ip) << 16) | u64::from(bind.port()))
 }
 
-/// Returns the id of a node that fetches `content` from a peer to `destination`. It stays the same when the command
-/// is repeated, so the peer can continue an interrupted transfer. These ids never equal those above.
+/// Returns the id of a node that fetches `content` from a peer to `destination`. It stays the same
+/// when the command is repeated, so the peer can continue an interrupted transfer. These ids never
+/// equal those above.
 pub(crate) fn fetcher_id(peers: &[Address], content: &str, destination: &Path) -> NodeId {
     let mut hasher = DefaultHasher::new();
     (peers.iter().map(Address::to_string).collect::<Vec<_>>(), content).hash(&mut hasher);
@@ -85,7 +91,8 @@ pub(crate) fn fetcher_id(peers: &[Address], content: &str, destination: &Path) -
     (1 << 62) | (1 << 49) | (hasher.finish() >> 16)
 }
 
-/// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.
+/// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a
+/// command that works.
 pub(crate) fn check_bind(
     command: &'static str,
     dirs: &[PathBuf],

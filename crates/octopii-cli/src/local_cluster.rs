@@ -16,8 +16,8 @@ use crate::context::HTTP_ANNOUNCEMENT;
 use crate::exit::Failure;
 use crate::identity::issue_temporary;
 
-/// A node in its own process, started from this executable. Dropping the handle sends SIGKILL. It also stops if
-/// this process ends for any reason.
+/// A node in its own process, started from this executable. Dropping the handle sends SIGKILL. It
+/// also stops if this process ends for any reason.
 pub(crate) struct NodeProcess {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,
@@ -56,16 +56,24 @@ impl LocalCluster {
     ) -> Result<Self, Failure> {
         let identity = issue_temporary(authority_dir.as_deref(), None)?;
         let members = (1..).zip(addresses.clone()).collect();
-        let client =
-            Client::new(runtime, &identity, addresses, Duration::from_secs(5)).map_err(Failure::failed)?;
-        Ok(Self { dir, members, authority_dir, http: BTreeMap::new(), client, processes: BTreeMap::new() })
+        let client = Client::new(runtime, &identity, addresses, Duration::from_secs(5))
+            .map_err(Failure::failed)?;
+        Ok(Self {
+            dir,
+            members,
+            authority_dir,
+            http: BTreeMap::new(),
+            client,
+            processes: BTreeMap::new(),
+        })
     }
 
     pub(crate) fn data_dir(&self, id: NodeId) -> PathBuf {
         self.dir.join(format!("node{id}"))
     }
 
-    /// Starts the process of a member. Use [`wait_until_ready`](Self::wait_until_ready) to wait for it.
+    /// Starts the process of a member. Use [`wait_until_ready`](Self::wait_until_ready) to wait for
+    /// it.
     pub(crate) fn start(&mut self, id: NodeId) -> Result<(), Failure> {
         let addr = *self.members.get(&id).expect("only members are started");
         let failed = |e: std::io::Error| Failure::failed(format!("cannot start node {id}: {e}"));
@@ -85,7 +93,9 @@ impl LocalCluster {
         for (id, addr) in &self.members {
             command.arg("--member").arg(format!("{id}={addr}"));
         }
-        for name in std::env::vars_os().map(|(name, _)| name).filter(|name| is_foreign_variable(name)) {
+        for name in
+            std::env::vars_os().map(|(name, _)| name).filter(|name| is_foreign_variable(name))
+        {
             command.env_remove(name);
         }
         let process = command
@@ -94,8 +104,10 @@ impl LocalCluster {
             .stderr(out)
             .spawn()
             .map_err(failed)?;
-        self.processes
-            .insert(id, NodeProcess { id, addr, data_dir: self.data_dir(id), process, log, log_start });
+        self.processes.insert(
+            id,
+            NodeProcess { id, addr, data_dir: self.data_dir(id), process, log, log_start },
+        );
         Ok(())
     }
 
@@ -111,7 +123,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Asks the nodes to shut down by closing their standard input, all at once because each may need a few seconds.
+    /// Asks the nodes to shut down by closing their standard input, all at once because each may
+    /// need a few seconds.
     pub(crate) async fn stop(mut self) {
         self.processes.values_mut().for_each(|node| drop(node.process.stdin.take()));
         let end = Instant::now() + STOP_TIMEOUT;
@@ -134,17 +147,20 @@ impl NodeProcess {
         self.process.id()
     }
 
-    /// Waits until the node has printed `last_line` and answers. Fails with the reason if it ends or is too late.
+    /// Waits until the node has printed `last_line` and answers. Fails with the reason if it ends
+    /// or is too late.
     async fn wait_until_ready(&mut self, client: &Client, last_line: &str) -> Result<(), Failure> {
         let end = Instant::now() + START_TIMEOUT;
         loop {
             if self.has_ended() {
                 let output = self.output();
                 let reason = output.lines().next_back();
-                let reason = reason.map_or_else(|| format!("see {}", self.log.display()), str::to_owned);
+                let reason =
+                    reason.map_or_else(|| format!("see {}", self.log.display()), str::to_owned);
                 return Err(Failure::failed(format!("node {} ended: {reason}", self.id)));
             }
-            // Until the node has opened its port, a node of another program may answer at this address.
+            // Until the node has opened its port, a node of another program may answer at this
+            // address.
             if !self.output().contains(last_line) && Instant::now() < end {
                 sleep(Duration::from_millis(20)).await;
                 continue;
@@ -164,9 +180,16 @@ impl NodeProcess {
 
     /// Returns the address of the HTTP port, which the node has printed.
     fn http_addr(&self) -> Result<SocketAddr, Failure> {
-        let parse = |line: &str| line.strip_prefix(HTTP_ANNOUNCEMENT)?.strip_prefix("http://")?.parse().ok();
-        let missing =
-            || Failure::failed(format!("node {} has no HTTP port: see {}", self.id, self.log.display()));
+        let parse = |line: &str| {
+            line.strip_prefix(HTTP_ANNOUNCEMENT)?.strip_prefix("http://")?.parse().ok()
+        };
+        let missing = || {
+            Failure::failed(format!(
+                "node {} has no HTTP port: see {}",
+                self.id,
+                self.log.display()
+            ))
+        };
         self.output().lines().find_map(parse).ok_or_else(missing)
     }
 
@@ -194,7 +217,8 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Returns free UDP addresses on loopback. All of them are bound at the same time, so that they differ.
+/// Returns free UDP addresses on loopback. All of them are bound at the same time, so that they
+/// differ.
 pub(crate) fn free_addresses(n: usize) -> Result<Vec<SocketAddr>, Failure> {
     let sockets: Result<Vec<_>, _> = (0..n).map(|_| UdpSocket::bind("127.0.0.1:0")).collect();
     sockets

@@ -35,7 +35,8 @@ use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command, Get, Send, with_suggestion};
 use crate::command::{
-    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, send, share, token, up, wal,
+    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, send, share, token,
+    up, wal,
 };
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
@@ -43,22 +44,25 @@ use crate::output::{Output, log};
 use crate::plan::Plan;
 use crate::process::huge_pages;
 
-/// Returns the number of worker threads. An endpoint is a single task, so more threads would not make one node
-/// faster. With one thread, the tasks of consensus pass their messages on without waking another one. With two cores,
-/// a transfer needs the second one for hashing.
+/// Returns the number of worker threads. An endpoint is a single task, so more threads would not
+/// make one node faster. With one thread, the tasks of consensus pass their messages on without
+/// waking another one. With two cores, a transfer needs the second one for hashing.
 fn threads(command: &Command) -> usize {
     let has_few_cores = std::thread::available_parallelism().is_ok_and(|cores| cores.get() <= 2);
     if has_few_cores || matches!(command, Command::Node(_)) { 1 } else { 2 }
 }
 
-/// Returns how long freed memory stays with the process. With the default of a second, a receiver needs twice as much.
+/// Returns how long freed memory stays with the process. With the default of a second, a receiver
+/// needs twice as much.
 fn purge_delay_ms(command: &Command) -> u8 {
     let (listens_on_tcp, transport) = command.network();
     match command {
         Command::Node(_) => 1,
-        // A local copy is bound by the processor, and new pages for each pack would take a fifth of its time.
+        // A local copy is bound by the processor, and new pages for each pack would take a fifth of
+        // its time.
         Command::Rsync { .. } => 10,
-        // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would fault on each page.
+        // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would
+        // fault on each page.
         Command::Remote(_) | Command::Get(_) => 1,
         // Without an address, it can have a ticket that leads to TCP.
         Command::Recv(recv) if recv.bind.is_none() => 1,
@@ -80,12 +84,20 @@ fn main() -> ExitCode {
     let hidden = if words.is_some() { Ok(()) } else { ticket::hide() };
     huge_pages::disable();
     process::raise_open_file_limit();
-    let args = words
-        .map_or_else(args::parse_or_exit, |words| Args { json: false, command: Command::Rsync { words } });
-    if matches!(args.command, Command::Node(_) | Command::Up(_) | Command::Recv(_) | Command::Share(_)) {
+    let args = words.map_or_else(args::parse_or_exit, |words| Args {
+        json: false,
+        command: Command::Rsync { words },
+    });
+    if matches!(
+        args.command,
+        Command::Node(_) | Command::Up(_) | Command::Recv(_) | Command::Share(_)
+    ) {
         process::allow_all_open_files();
     }
-    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, purge_delay_ms(&args.command).into());
+    mimalloc::option_set(
+        mimalloc::sys::mi_option_purge_delay,
+        purge_delay_ms(&args.command).into(),
+    );
     let (is_quiet, is_strict, is_verbose) = match &args.command {
         Command::Send(Send { transfer, .. }) | Command::Get(Get { transfer, .. }) => {
             (transfer.quiet, transfer.strict, transfer.verbose > 0)
@@ -98,17 +110,23 @@ fn main() -> ExitCode {
         _ if is_quiet => log::QUIET_FILTER,
         // The demo reports elections and dead nodes itself, as its steps.
         Command::Demo(_) => log::QUIET_FILTER,
-        Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Release(_) => log::TRANSFER_FILTER,
+        Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Release(_) => {
+            log::TRANSFER_FILTER
+        }
         _ => log::DEFAULT_FILTER,
     };
-    let is_transfer =
-        matches!(args.command, Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Recv(_));
+    let is_transfer = matches!(
+        args.command,
+        Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Recv(_)
+    );
     log::init(filter, is_transfer);
     let output = Output::new(args.json).quiet(is_quiet).strict(is_strict).verbose(is_verbose);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
         Command::Send(send) => output.with_progress_events(send.transfer.progress_events),
-        Command::Get(get) => output.aside(get.is_piped()).with_progress_events(get.transfer.progress_events),
+        Command::Get(get) => {
+            output.aside(get.is_piped()).with_progress_events(get.transfer.progress_events)
+        }
         Command::Recv(recv) => output.aside(recv.stdout),
         _ => output,
     };
@@ -154,9 +172,9 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Demo(args) => Box::pin(demo::run(cx, args)),
         Command::Up(args) => Box::pin(up::run(cx, args)),
         Command::Node(args) => Box::pin(node::run(cx, args)),
-        Command::Send(args) => {
-            Box::pin(async move { send::run(cx, Plan::send(args, output).map_err(with_suggestion)?).await })
-        }
+        Command::Send(args) => Box::pin(async move {
+            send::run(cx, Plan::send(args, output).map_err(with_suggestion)?).await
+        }),
         Command::Recv(args) => Box::pin(recv::run(cx, args)),
         Command::Get(args) => {
             Box::pin(async move { get::run(cx, Plan::get(args).map_err(with_suggestion)?).await })
@@ -177,7 +195,9 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Rsync { .. } if output.is_json() => {
             Box::pin(async { Err(Failure::usage("rsync has no --json: use --out-format")) })
         }
-        Command::Rsync { words } => Box::pin(async move { Failure::reported(rsync::run(cx, &words).await) }),
+        Command::Rsync { words } => {
+            Box::pin(async move { Failure::reported(rsync::run(cx, &words).await) })
+        }
         Command::Wal(args) => Box::pin(async move { wal::run(&output, &args) }),
         Command::Completions { shell } => Box::pin(async move {
             manual::print_completions(&output, shell);

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use crate::exit::Failure;
 
-/// Once a node has answered, the others have this long before they count as unreachable. An answer needs
-/// almost no work.
+/// Once a node has answered, the others have this long before they count as unreachable. An answer
+/// needs almost no work.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Status of the given nodes and of the members that they report.
@@ -36,13 +36,16 @@ impl ClusterStatus {
         });
         let Some(members) = latest.map(|status| status.members.clone()) else {
             let reason = answers.into_values().find_map(Result::err).map(|status| status.message);
-            return Err(Failure::unreachable(format!("no node answers: {}", reason.unwrap_or_default())));
+            return Err(Failure::unreachable(format!(
+                "no node answers: {}",
+                reason.unwrap_or_default()
+            )));
         };
         Ok(Self { answers, members })
     }
 
-    /// Lets the members judge their cluster, and returns the reports of the nodes that have answered. Nodes of earlier
-    /// releases have none.
+    /// Lets the members judge their cluster, and returns the reports of the nodes that have
+    /// answered. Nodes of earlier releases have none.
     pub(crate) async fn judge(&self, client: &Client) -> (Verdict, Vec<Report>) {
         let reports = self.reports(client).await;
         // Without a survey, the verdict misses some faults. That suffices for a warning.
@@ -52,13 +55,15 @@ impl ClusterStatus {
 
     pub(crate) async fn reports(&self, client: &Client) -> Vec<Report> {
         let answering = self.answers.iter().filter(|(_, answer)| answer.is_ok());
-        let reports =
-            ask_all(answering.map(|(addr, _)| client.report_of(addr).boxed_local()).collect(), true);
+        let reports = ask_all(
+            answering.map(|(addr, _)| client.report_of(addr).boxed_local()).collect(),
+            true,
+        );
         reports.await.into_values().flatten().collect()
     }
 
-    /// Lets one member survey the others: if possible one of those that are `committing`, and the leader. Returns `None` if all
-    /// that answer run an earlier release.
+    /// Lets one member survey the others: if possible one of those that are `committing`, and the
+    /// leader. Returns `None` if all that answer run an earlier release.
     pub(crate) async fn survey(
         &self,
         client: &Client,
@@ -80,7 +85,8 @@ impl ClusterStatus {
     }
 
     pub(crate) fn verdict(&self, survey: Option<&Survey>, reports: &[Report]) -> Verdict {
-        let active: Vec<_> = self.answers.values().flatten().filter(|node| node.is_active()).collect();
+        let active: Vec<_> =
+            self.answers.values().flatten().filter(|node| node.is_active()).collect();
         let is_down = |id| active.iter().all(|node| node.node_id != id);
         match survey {
             Some(survey) => Verdict::surveyed(survey, &self.members, &active, reports),
@@ -105,20 +111,26 @@ async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, St
         for (at, addr) in asked.iter().enumerate() {
             let silent = || Err(Status::new(Code::Unavailable, format!("no answer from {addr}")));
             let answer = arrived.remove(&at).unwrap_or_else(silent);
-            waiting
-                .extend(answer.iter().flat_map(|status| &status.members).map(|member| member.addr.clone()));
+            waiting.extend(
+                answer.iter().flat_map(|status| &status.members).map(|member| member.addr.clone()),
+            );
             answers.insert(addr.clone(), answer);
         }
         waiting.retain(|addr| !answers.contains_key(addr));
         // The limit stops a faulty member that reports ever more members.
         while answers.len() + waiting.len() > MAX_ASKED && waiting.pop_last().is_some() {}
     }
-    // A node can answer at several addresses. Keep the one in the membership, or else the first one.
-    let listed =
-        |node: &NodeStatus| Some(node.members.iter().find(|member| member.id == node.node_id)?.addr.clone());
+    // A node can answer at several addresses. Keep the one in the membership, or else the first
+    // one.
+    let listed = |node: &NodeStatus| {
+        Some(node.members.iter().find(|member| member.id == node.node_id)?.addr.clone())
+    };
     let mut kept = BTreeMap::new();
-    for (addr, node) in answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?))) {
-        let best = kept.entry((node.node_id, node.addr, listed(node))).or_insert_with(|| addr.clone());
+    for (addr, node) in
+        answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
+    {
+        let best =
+            kept.entry((node.node_id, node.addr, listed(node))).or_insert_with(|| addr.clone());
         if listed(node).as_ref() == Some(addr) {
             *best = addr.clone();
         }
@@ -127,20 +139,25 @@ async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, St
     answers
 }
 
-/// Sends all requests at once. Returns the answers by the position of their request, without those of stragglers.
-/// `has_answer` is whether a node has answered before.
+/// Sends all requests at once. Returns the answers by the position of their request, without those
+/// of stragglers. `has_answer` is whether a node has answered before.
 pub(crate) async fn ask_all<T>(
     requests: Vec<LocalBoxFuture<'_, Result<T, Status>>>,
     has_answer: bool,
 ) -> BTreeMap<usize, Result<T, Status>> {
-    let numbered =
-        requests.into_iter().enumerate().map(|(at, request)| request.map(move |answer| (at, answer)));
+    let numbered = requests
+        .into_iter()
+        .enumerate()
+        .map(|(at, request)| request.map(move |answer| (at, answer)));
     let mut pending = numbered.collect::<FuturesUnordered<_>>();
     let mut answers = BTreeMap::new();
     loop {
         // Until the first answer, only the time limit of the client applies.
-        let limit =
-            if has_answer || answers.values().any(Result::is_ok) { STRAGGLER_TIMEOUT } else { Duration::MAX };
+        let limit = if has_answer || answers.values().any(Result::is_ok) {
+            STRAGGLER_TIMEOUT
+        } else {
+            Duration::MAX
+        };
         let Ok(Some((at, answer))) = timeout(limit, pending.next()).await else { return answers };
         answers.insert(at, answer);
     }

@@ -52,12 +52,14 @@ impl Output {
         }
     }
 
-    /// Returns an output that omits text and progress, or one that prints them. JSON is always printed.
+    /// Returns an output that omits text and progress, or one that prints them. JSON is always
+    /// printed.
     pub(crate) fn quiet(self, is_quiet: bool) -> Self {
         Self { is_quiet: is_quiet && !self.json, ..self }
     }
 
-    /// Returns an output for which omitted entries are failures, so that it prints them even if it is quiet.
+    /// Returns an output for which omitted entries are failures, so that it prints them even if it
+    /// is quiet.
     pub(crate) fn strict(self, is_strict: bool) -> Self {
         Self { is_strict, ..self }
     }
@@ -88,12 +90,14 @@ impl Output {
         !self.is_quiet || self.is_strict
     }
 
-    /// Returns an output for the events of a service. Like log lines, they never wait for their reader.
+    /// Returns an output for the events of a service. Like log lines, they never wait for their
+    /// reader.
     pub(crate) fn of_service(self) -> Self {
         Self { is_service: true, ..self }
     }
 
-    /// Returns an output that prints on standard error, beside data on standard output, or one that does not.
+    /// Returns an output that prints on standard error, beside data on standard output, or one that
+    /// does not.
     pub(crate) fn aside(self, is_aside: bool) -> Self {
         Self { is_aside, ..self }
     }
@@ -103,8 +107,8 @@ impl Output {
         !self.json && !self.is_quiet && io::stderr().is_terminal()
     }
 
-    /// Prints a result as a line of text or as a JSON object. Escapes control characters, which can come from
-    /// a peer.
+    /// Prints a result as a line of text or as a JSON object. Escapes control characters, which can
+    /// come from a peer.
     pub(crate) fn result(self, line: impl Display, value: &Value) {
         self.print(self.rendered(line, value));
     }
@@ -113,8 +117,8 @@ impl Output {
         if self.json { escape_json(&value.to_string()) } else { escape_lines(&line.to_string()) }
     }
 
-    /// Prints stored bytes followed by `end`. Escapes control characters only on a terminal and in JSON, so that
-    /// files and programs receive the exact bytes.
+    /// Prints stored bytes followed by `end`. Escapes control characters only on a terminal and in
+    /// JSON, so that files and programs receive the exact bytes.
     pub(crate) fn binary(self, bytes: &[u8], end: &str, value: &Value) {
         if self.json || io::stdout().is_terminal() {
             let lines: Vec<_> = bytes.split(|byte| *byte == b'\n').map(display_text).collect();
@@ -165,12 +169,16 @@ impl Output {
     /// Prints response metadata on standard error. Binary values are hexadecimal.
     pub(crate) fn metadata(self, metadata: &Metadata) {
         for (name, value) in metadata.iter() {
-            let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(char::is_control));
+            let text =
+                std::str::from_utf8(value).ok().filter(|text| !text.contains(char::is_control));
             let (field, prefix, shown) = match text {
                 Some(text) => ("value", "", text.to_owned()),
                 None => ("value_hex", "0x", HEXLOWER.encode(value)),
             };
-            self.notice(format!("{name}: {prefix}{shown}"), &json!({ "metadata": name, field: shown }));
+            self.notice(
+                format!("{name}: {prefix}{shown}"),
+                &json!({ "metadata": name, field: shown }),
+            );
         }
     }
 
@@ -189,7 +197,8 @@ impl Output {
         }
     }
 
-    /// Names a failure that has a line among the results, unless the reader of standard error sees that line.
+    /// Names a failure that has a line among the results, unless the reader of standard error sees
+    /// that line.
     pub(crate) fn repeat_failure(self, failure: impl Display) {
         if self.has_separate_errors() {
             self.name_failure(failure);
@@ -221,7 +230,8 @@ pub(crate) fn write(bytes: &[u8]) {
 }
 
 fn write_now(bytes: &[u8]) {
-    // Both streams can be the same terminal, where a progress bar must be gone before the result appears.
+    // Both streams can be the same terminal, where a progress bar must be gone before the result
+    // appears.
     STDERR.drain(Duration::from_millis(200));
     let mut out = io::stdout().lock();
     if let Err(e) = out.write_all(bytes).and_then(|()| out.flush()) {
@@ -233,7 +243,8 @@ fn write_now(bytes: &[u8]) {
     }
 }
 
-/// Asks a question on a terminal, and fails with `declined` unless the answer is yes. Scripts are not asked.
+/// Asks a question on a terminal, and fails with `declined` unless the answer is yes. Scripts are
+/// not asked.
 pub(crate) fn confirm(question: &str, declined: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(());
@@ -259,8 +270,8 @@ pub(crate) fn display_name(name: impl AsRef<[u8]>) -> String {
     display_path(Path::new(OsStr::from_bytes(name.as_ref())))
 }
 
-/// Escapes the characters that a JSON writer leaves as they are, but a terminal must not receive. They occur only in
-/// strings, so the escape preserves the value.
+/// Escapes the characters that a JSON writer leaves as they are, but a terminal must not receive.
+/// They occur only in strings, so the escape preserves the value.
 pub(crate) fn escape_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for c in json.chars() {
@@ -274,14 +285,16 @@ pub(crate) fn escape_json(json: &str) -> String {
 
 /// Adds names of files to JSON objects. `json!` panics for a path that is not UTF-8.
 pub(crate) trait WithName {
-    /// Adds the exact name. If it is not UTF-8, `field` has the escaped text, and `{field}_hex` has the bytes.
+    /// Adds the exact name. If it is not UTF-8, `field` has the escaped text, and `{field}_hex` has
+    /// the bytes.
     fn with_name(self, field: &str, name: impl AsRef<OsStr>) -> Value;
 }
 
 impl WithName for Value {
     fn with_name(mut self, field: &str, name: impl AsRef<OsStr>) -> Value {
         let name = name.as_ref();
-        self[field] = name.to_str().map_or_else(|| display_name(name.as_bytes()), str::to_owned).into();
+        self[field] =
+            name.to_str().map_or_else(|| display_name(name.as_bytes()), str::to_owned).into();
         if name.to_str().is_none() {
             self[format!("{field}_hex")] = HEXLOWER.encode(name.as_bytes()).into();
         }
@@ -340,7 +353,11 @@ pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
 pub(crate) fn relative_time(at: u64) -> String {
     let now = unix_seconds(SystemTime::now());
     let rounded = |secs: u64| indicatif::HumanDuration(Duration::from_secs(secs)).to_string();
-    if at > now { format!("in {}", rounded(at - now)) } else { format!("{} ago", rounded(now - at)) }
+    if at > now {
+        format!("in {}", rounded(at - now))
+    } else {
+        format!("{} ago", rounded(now - at))
+    }
 }
 
 #[cfg(test)]
@@ -351,7 +368,8 @@ mod tests {
     fn printed_text_is_escaped() {
         let text = "a\u{1b}]0;x\u{7}\u{9b}2J\u{7f}\r\u{8}\u{85}\u{0}\u{202e}ä\nb";
         for json in [false, true] {
-            let shown = Output::new(json).rendered(format_args!("role {text:<20}"), &json!({ "role": text }));
+            let shown = Output::new(json)
+                .rendered(format_args!("role {text:<20}"), &json!({ "role": text }));
             assert!(shown.chars().all(|c| !c.is_control() || c == '\n'), "{shown:?}");
             assert!(shown.contains('ä') && !shown.contains('\u{202e}'), "{shown}");
             assert_eq!(shown.lines().count(), if json { 1 } else { 2 });
@@ -365,7 +383,11 @@ mod tests {
         for text in [value.to_string(), format!("{value:#}")] {
             let shown = escape_json(&text);
             assert!(shown.chars().all(|c| !c.is_control() || c == '\n'), "{shown:?}");
-            assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), value, "the value has changed");
+            assert_eq!(
+                serde_json::from_str::<Value>(&shown).unwrap(),
+                value,
+                "the value has changed"
+            );
         }
     }
 }

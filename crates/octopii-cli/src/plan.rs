@@ -1,10 +1,11 @@
 //! What the flags of `send` and `get` mean.
 //!
-//! A command resolves its arguments once, into a [`Plan`]. That finds the usage errors and checks the local files, but
-//! uses no network. The code that runs a plan never sees the arguments.
+//! A command resolves its arguments once, into a [`Plan`]. That finds the usage errors and checks
+//! the local files, but uses no network. The code that runs a plan never sees the arguments.
 //!
-//! A new option is a field of `TransferArgs` and a line of this module. The library's `TransferPlan` carries it on
-//! every route. Only an option that needs the consent of an ssh host is also part of the host's task.
+//! A new option is a field of `TransferArgs` and a line of this module. The library's
+//! `TransferPlan` carries it on every route. Only an option that needs the consent of an ssh host
+//! is also part of the host's task.
 
 mod list;
 mod patterns;
@@ -68,7 +69,8 @@ pub(crate) fn excluded_inside(args: &[PatternArg], source: &Path) -> Result<Excl
 fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
     options.set_archive(args.archive);
     options.set_checksum(args.checksum);
-    options.set_compress(args.compress.or((!args.no_compress).then_some(TransferPlan::COMPRESS_AUTO)));
+    options
+        .set_compress(args.compress.or((!args.no_compress).then_some(TransferPlan::COMPRESS_AUTO)));
     options.set_delete(args.delete);
     options.set_dry_run(args.dry_run);
     options.set_link_dest(args.link_dest.clone());
@@ -89,7 +91,12 @@ fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Rou
 }
 
 /// Only a `transfer` logs in again after a lost connection.
-fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Hosts {
+fn over_ssh(
+    paths: Vec<HostPath>,
+    task: Task,
+    args: &SshArgs,
+    transfer: Option<&TransferArgs>,
+) -> Hosts {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
     let program = args.rsh.clone();
     let transport = args.transport;
@@ -122,13 +129,14 @@ fn ends_with_slash(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().ends_with(b"/")
 }
 
-/// Warns that a slash after a source does not mean its content. With `--delete`, a user of rsync expects another
-/// directory to lose files.
+/// Warns that a slash after a source does not mean its content. With `--delete`, a user of rsync
+/// expects another directory to lose files.
 fn warn_of_slash(source: &dyn Display, copy: &dyn Display) {
     tracing::warn!(target: ADVICE, "{source} arrives as {copy}, also with its slash, and --delete acts there; --as NAME selects another name");
 }
 
-/// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the `other` command.
+/// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the
+/// `other` command.
 pub(crate) fn meeting(
     args: &TicketArgs,
     ticket: Option<Ticket>,
@@ -137,16 +145,21 @@ pub(crate) fn meeting(
 ) -> Result<Meeting, Failure> {
     let TicketArgs { keep: reusable, ttl: lifetime, listen: bind, advertise, tcp } = args.clone();
     forbid(ticket.is_some() && tcp, LISTENS_ON_TCP)?;
-    forbid(ticket.is_some() && advertise.is_some(), "--advertise is for the machine that prints the ticket")?;
+    forbid(
+        ticket.is_some() && advertise.is_some(),
+        "--advertise is for the machine that prints the ticket",
+    )?;
     let options = PairingOptions { bind, lifetime, reusable, ..PairingOptions::default() };
     Ok(Meeting { ticket, permits, other, options, advertise })
 }
 
-/// Fails if two inputs would share standard input. The second one would be empty. `others` counts those beside
-/// patterns and list.
+/// Fails if two inputs would share standard input. The second one would be empty. `others` counts
+/// those beside patterns and list.
 fn check_standard_input(args: &TransferArgs, others: usize) -> Result<(), Failure> {
     let patterns = args.patterns.0.iter().filter_map(|arg| arg.file.as_ref());
-    let files = patterns.chain(&args.files_from).filter(|file| *file == "-" || *file == "/dev/stdin");
-    let message = "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket";
+    let files =
+        patterns.chain(&args.files_from).filter(|file| *file == "-" || *file == "/dev/stdin");
+    let message =
+        "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket";
     forbid(files.count() + others > 1, message)
 }

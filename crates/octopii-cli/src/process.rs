@@ -6,15 +6,16 @@ pub(crate) mod signals;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the limit of open files on macOS. Its default of 256 is too low for a store or for many connections.
+/// Raises the limit of open files on macOS. Its default of 256 is too low for a store or for many
+/// connections.
 pub(crate) fn raise_open_file_limit() {
     if cfg!(target_os = "macos") {
         allow_all_open_files();
     }
 }
 
-/// Raises the limit of open files as far as the system allows. For a server that runs no programs of the user: they would
-/// inherit the limit, and `select` fails above 1,024.
+/// Raises the limit of open files as far as the system allows. For a server that runs no programs
+/// of the user: they would inherit the limit, and `select` fails above 1,024.
 pub(crate) fn allow_all_open_files() {
     /// The highest limit that every version of the system accepts.
     const OPEN_MAX: u64 = if cfg!(target_os = "macos") { 10_240 } else { 1 << 20 };

@@ -1,5 +1,5 @@
-//! The revocations of `recv` and `share`. Their data directory ends with the command, so the user's state directory keeps
-//! them.
+//! The revocations of `recv` and `share`. Their data directory ends with the command, so the user's
+//! state directory keeps them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +29,8 @@ struct RevocationFile {
     known: Mutex<BTreeSet<Entry>>,
 }
 
-/// Lets a node with the identity `own` begin with the revocations of its earlier runs, and store further ones.
+/// Lets a node with the identity `own` begin with the revocations of its earlier runs, and store
+/// further ones.
 pub(crate) fn remember(builder: NodeBuilder, own: &Identity) -> Result<NodeBuilder, Failure> {
     let name = format!("{}-{}", own.cluster(), own.node_id());
     let path = octopii::identity::state_dir().map(|dir| dir.join("revocations").join(name));
@@ -39,14 +40,18 @@ pub(crate) fn remember(builder: NodeBuilder, own: &Identity) -> Result<NodeBuild
         Err(_) => BTreeSet::new(),
     };
     let stored = known.iter().flatten().copied().collect();
-    Ok(builder.revocations(stored, Some(Arc::new(RevocationFile { path, known: Mutex::new(known) }))))
+    Ok(builder
+        .revocations(stored, Some(Arc::new(RevocationFile { path, known: Mutex::new(known) }))))
 }
 
 fn read_at_start(path: &Path) -> Result<BTreeSet<Entry>, Failure> {
     match read(path) {
         // A service can have the home of another user, in which it has never stored anything.
         Err(e) if e.kind() != io::ErrorKind::InvalidData && !path.exists() => {
-            tracing::warn!("cannot keep revocations in {} ({e}): set OCTOPII_STATE_DIR", path.display());
+            tracing::warn!(
+                "cannot keep revocations in {} ({e}): set OCTOPII_STATE_DIR",
+                path.display()
+            );
             Ok(BTreeSet::new())
         }
         read => read.map_err(|e| {
@@ -61,7 +66,9 @@ fn read(path: &Path) -> io::Result<BTreeSet<Entry>> {
         read => read?,
     };
     let (entries, rest) = bytes.as_chunks();
-    if !rest.is_empty() || entries.iter().any(|entry: &Entry| Revocation::from_bytes(entry).is_err()) {
+    if !rest.is_empty()
+        || entries.iter().any(|entry: &Entry| Revocation::from_bytes(entry).is_err())
+    {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the revocations are damaged"));
     }
     Ok(entries.iter().copied().collect())
@@ -76,7 +83,8 @@ impl RevocationStore for RevocationFile {
 }
 
 impl RevocationFile {
-    /// Replaces the entries of this process with `own`, and keeps those that another process has added.
+    /// Replaces the entries of this process with `own`, and keeps those that another process has
+    /// added.
     fn merge_into(&self, path: &Path, own: BTreeSet<Entry>) -> io::Result<()> {
         let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
         create_dir_durable(dir)?;
@@ -84,8 +92,10 @@ impl RevocationFile {
         lock.lock()?;
         let mut known = self.known.lock();
         let current = read(path)?;
-        let foreign = current.iter().filter(|entry| !known.contains(*entry) && !own.contains(*entry));
-        let bytes: Vec<u8> = own.iter().chain(foreign).take(MAX_ENTRIES).flatten().copied().collect();
+        let foreign =
+            current.iter().filter(|entry| !known.contains(*entry) && !own.contains(*entry));
+        let bytes: Vec<u8> =
+            own.iter().chain(foreign).take(MAX_ENTRIES).flatten().copied().collect();
         write_file_durable(&RealVfs, path, &bytes)?;
         *known = own;
         Ok(())
@@ -103,8 +113,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("revocations/file");
         let authority = ClusterAuthority::generate().unwrap();
-        let [a, b, c] =
-            [1, 2, 3].map(|id| authority.revoke(RevocationSubject::Node(id), 1).unwrap().to_bytes());
+        let [a, b, c] = [1, 2, 3]
+            .map(|id| authority.revoke(RevocationSubject::Node(id), 1).unwrap().to_bytes());
         let [first, second] =
             [(); 2].map(|()| RevocationFile { path: Ok(path.clone()), known: Mutex::default() });
         first.store(&a).unwrap();

@@ -1,7 +1,8 @@
 //! `octopii rsync`: rsync's command line, on Octopii's transfers.
 //!
-//! A run is one transfer of one directory. The sender reads through a view that shows rsync's file list, and the
-//! receiver follows the rules in [`destination`]. Both ends parse the same options, and the command prints their events.
+//! A run is one transfer of one directory. The sender reads through a view that shows rsync's file
+//! list, and the receiver follows the rules in [`destination`]. Both ends parse the same options,
+//! and the command prints their events.
 
 mod change;
 mod chmod;
@@ -45,7 +46,8 @@ use crate::context::Context;
 use crate::output::write;
 use crate::process::signals::Stop;
 
-/// Tools read the version, the protocol and the capabilities of rsync from this text. An empty line must end the capabilities.
+/// Tools read the version, the protocol and the capabilities of rsync from this text. An empty line
+/// must end the capabilities.
 const VERSION: &str = concat!(
     "rsync  version 3.2.7  protocol version 31\n",
     "Capabilities:\n    64-bit files, symlinks, symtimes, hardlinks, IPv6, ACLs, xattrs, inplace, no batchfiles\n\n",
@@ -64,7 +66,8 @@ Paths, options and exit codes are those of `man rsync`. A link named rsync to th
 An option that is not listed here is refused with exit code 4.
 ";
 
-/// Returns the arguments if this process is `octopii rsync`, or was started through a link named `rsync`.
+/// Returns the arguments if this process is `octopii rsync`, or was started through a link named
+/// `rsync`.
 pub(crate) fn words() -> Option<Vec<OsString>> {
     let mut words = std::env::args_os();
     let is_link = Path::new(&words.next()?).file_name() == Some("rsync".as_ref());
@@ -95,19 +98,23 @@ async fn try_run(cx: &mut Context, words: &[OsString]) -> Result<u8, Error> {
     let printer = Arc::new(Mutex::new(Printer::new(&options, &paths)?));
     let shared = Arc::clone(&printer);
     let events = Arc::new(move |event| shared.lock().print(event));
-    let host_writes_in_place = options.inplace && !options.dry_run && paths.host.is_some() && !paths.is_pull;
+    let host_writes_in_place =
+        options.inplace && !options.dry_run && paths.host.is_some() && !paths.is_pull;
     let outcome = run::run(cx, options, paths, events).await;
     finish_own_writes(&printer).await;
 
     let mut printer = printer.lock();
-    if host_writes_in_place && outcome.as_ref().is_err_and(|error| error.code == ExitCode::INTERRUPTED) {
+    if host_writes_in_place
+        && outcome.as_ref().is_err_and(|error| error.code == ExitCode::INTERRUPTED)
+    {
         printer.warn("if the host is writing into a file, that is a mix of two versions until the host has finished it");
     }
     outcome.unwrap_or_else(|Error { code, message: why }| printer.fail(code, &why));
     Ok(printer.finish())
 }
 
-/// Lets the running writes of `--inplace` finish. If a further signal ends the wait, names their files.
+/// Lets the running writes of `--inplace` finish. If a further signal ends the wait, names their
+/// files.
 async fn finish_own_writes(printer: &Mutex<Printer>) {
     let running = WRITES.close();
     if running.is_empty() {
@@ -116,9 +123,9 @@ async fn finish_own_writes(printer: &Mutex<Printer>) {
     // Without a listener, the wait is still right.
     let mut stop = Stop::listen().unwrap_or_else(|_| Stop::never());
     for path in running.iter().map(|path| display_path(path)) {
-        printer
-            .lock()
-            .warn(&format!("finishing the write into {path}; another signal leaves a mix of two versions"));
+        printer.lock().warn(&format!(
+            "finishing the write into {path}; another signal leaves a mix of two versions"
+        ));
     }
 
     if stop.guard("", pin!(WRITES.finish())).await.is_err() {

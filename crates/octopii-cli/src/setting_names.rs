@@ -12,14 +12,20 @@ use crate::exit::Failure;
 /// Returns the failure of a node with this configuration.
 pub(crate) fn of_node(error: &StartError, config: &Config) -> Failure {
     match error {
-        StartError::DataDir(cause) | StartError::Join(JoinClusterError::DataDir(cause)) => match cause {
-            DataDirError::Io { path, .. }
-            | DataDirError::Identity { path, .. }
-            | DataDirError::WrongFile { path, .. }
-            | DataDirError::OtherAuthority { path } => of_path(error, path, &node_paths(config)),
-            _ => Failure::failed(error),
-        },
-        StartError::Share { path, .. } => of_path(error, path, &[PathSetting::new("share", Some(path))]),
+        StartError::DataDir(cause) | StartError::Join(JoinClusterError::DataDir(cause)) => {
+            match cause {
+                DataDirError::Io { path, .. }
+                | DataDirError::Identity { path, .. }
+                | DataDirError::WrongFile { path, .. }
+                | DataDirError::OtherAuthority { path } => {
+                    of_path(error, path, &node_paths(config))
+                }
+                _ => Failure::failed(error),
+            }
+        }
+        StartError::Share { path, .. } => {
+            of_path(error, path, &[PathSetting::new("share", Some(path))])
+        }
         StartError::Bind(BindError::ForeignAddress(_)) => named(error, "bind"),
         _ => Failure::failed(error),
     }
@@ -69,11 +75,15 @@ fn node_paths(config: &Config) -> Vec<PathSetting<'_>> {
 
 /// Several settings can have the same path, and most often the empty one.
 fn of_path(error: &dyn Display, path: &Path, settings: &[PathSetting<'_>]) -> Failure {
-    let names: Vec<_> = settings.iter().filter(|it| it.path == Some(path)).map(|it| it.name).collect();
+    let names: Vec<_> =
+        settings.iter().filter(|it| it.path == Some(path)).map(|it| it.name).collect();
     if names.is_empty() {
         Failure::failed(error)
     } else if path.as_os_str().is_empty() {
-        Failure::failed(format!("{} is empty: name a path, or remove the setting", names.join(" and ")))
+        Failure::failed(format!(
+            "{} is empty: name a path, or remove the setting",
+            names.join(" and ")
+        ))
     } else {
         named(error, &names.join(" or "))
     }

@@ -1,11 +1,11 @@
 //! Transfers to and from hosts that ssh reaches.
 //!
-//! The command logs in to each host and starts `octopii remote` there, after an upload if necessary. It gives that
-//! *remote side* a certificate and one task. Both sides then run an ordinary node. Their datagrams travel over UDP,
-//! or in frames on the ssh connection.
+//! The command logs in to each host and starts `octopii remote` there, after an upload if
+//! necessary. It gives that *remote side* a certificate and one task. Both sides then run an
+//! ordinary node. Their datagrams travel over UDP, or in frames on the ssh connection.
 //!
-//! The host listens and the command dials, because laptops are behind NAT. Hosts can relay to each other, but not
-//! send or read.
+//! The host listens and the command dials, because laptops are behind NAT. Hosts can relay to each
+//! other, but not send or read.
 
 mod address;
 mod bootstrap;

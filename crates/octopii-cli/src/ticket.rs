@@ -24,9 +24,11 @@ use crate::output::log::STDERR;
 /// Environment variable with a ticket.
 pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
 
-/// Moves a ticket from the arguments to the environment, and starts this program again in the same process.
+/// Moves a ticket from the arguments to the environment, and starts this program again in the same
+/// process.
 ///
-/// All users of a machine can read the arguments of a process, but only its own user can read its environment.
+/// All users of a machine can read the arguments of a process, but only its own user can read its
+/// environment.
 pub(crate) fn hide() -> Result<(), Failure> {
     let mut args: Vec<_> = std::env::args_os().collect();
     // Other commands can have arguments that look like a ticket.
@@ -34,7 +36,8 @@ pub(crate) fn hide() -> Result<(), Failure> {
     if !command.is_some_and(|command| command == "send" || command == "recv") {
         return Ok(());
     }
-    let Some(words) = (1..args.len()).find_map(|at| Some(at..at + ticket_words(&args[at..])?)) else {
+    let Some(words) = (1..args.len()).find_map(|at| Some(at..at + ticket_words(&args[at..])?))
+    else {
         return Ok(());
     };
     let ticket: OsString = args.drain(words).collect();
@@ -45,23 +48,28 @@ pub(crate) fn hide() -> Result<(), Failure> {
     Err(failed(Command::new(program).arg0(name).args(args).env(VARIABLE, ticket).exec()))
 }
 
-/// Returns the number of arguments that a ticket at the start of `args` takes. A line break in a pasted ticket can
-/// split it.
+/// Returns the number of arguments that a ticket at the start of `args` takes. A line break in a
+/// pasted ticket can split it.
 fn ticket_words(args: &[OsString]) -> Option<usize> {
-    let first = args[0].to_str().filter(|first| !first.starts_with('-') && !Path::new(first).exists())?;
-    let word = first.split_whitespace().next()?.trim_matches(|c: char| !c.is_alphanumeric() && c != '/');
-    let is_whole = |count: &usize| pasted(&args[..*count].join(OsStr::new(" ")).to_string_lossy()).is_ok();
+    let first =
+        args[0].to_str().filter(|first| !first.starts_with('-') && !Path::new(first).exists())?;
+    let word =
+        first.split_whitespace().next()?.trim_matches(|c: char| !c.is_alphanumeric() && c != '/');
+    let is_whole =
+        |count: &usize| pasted(&args[..*count].join(OsStr::new(" ")).to_string_lossy()).is_ok();
     let most = if is_start(word) { args.len().min(4) } else { 1 };
     // A mistyped ticket is almost as secret as a correct one, and no name for a directory.
     (1..=most).find(is_whole).or(Ticket::resembles(word).then_some(1))
 }
 
-/// Parses a ticket with what mail, chat programs and terminals add: quotes, punctuation, line breaks, invisible
-/// characters, and the printed command around it. The checksum confirms the result.
+/// Parses a ticket with what mail, chat programs and terminals add: quotes, punctuation, line
+/// breaks, invisible characters, and the printed command around it. The checksum confirms the
+/// result.
 fn pasted(text: &str) -> Result<Ticket, TicketError> {
     let mut joined = String::new();
     let mut parsed = Err(TicketError::NotATicket);
-    for word in text.split(|c: char| !c.is_ascii_alphanumeric()).skip_while(|word| !is_start(word)) {
+    for word in text.split(|c: char| !c.is_ascii_alphanumeric()).skip_while(|word| !is_start(word))
+    {
         joined.push_str(word);
         parsed = joined.parse();
         if matches!(parsed, Ok(_) | Err(TicketError::Version)) || joined.len() > Ticket::MAX_TEXT {
@@ -82,13 +90,15 @@ async fn resolve((host, port): &(String, u16)) -> Result<Vec<SocketAddr>, Failur
     let found: Vec<_> =
         found.filter(|addr| !addr.ip().is_unspecified() && !addr.ip().is_multicast()).collect();
     match found.is_empty() {
-        true => Err(failed(&"no machine can connect to it: name the address that is forwarded to this one")),
+        true => Err(failed(
+            &"no machine can connect to it: name the address that is forwarded to this one",
+        )),
         false => Ok(found),
     }
 }
 
-/// Returns the ticket for this command, if there is one. `typed` is the argument in its place, where `-` stands
-/// for standard input. Without it, the ticket comes from the environment.
+/// Returns the ticket for this command, if there is one. `typed` is the argument in its place,
+/// where `-` stands for standard input. Without it, the ticket comes from the environment.
 pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<Ticket>, Failure> {
     let text = match typed {
         Some(typed) if typed == "-" => {
@@ -105,9 +115,9 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
         (TicketUse::Send, TicketUse::Receive) => Err(Failure::failed(
             "this ticket is for sending: type octopii send, your files, and then the ticket",
         )),
-        (TicketUse::Receive, TicketUse::Send) => {
-            Err(Failure::failed("this ticket is for receiving: type octopii recv, and then the ticket"))
-        }
+        (TicketUse::Receive, TicketUse::Send) => Err(Failure::failed(
+            "this ticket is for receiving: type octopii recv, and then the ticket",
+        )),
         _ => Ok(Some(ticket)),
     }
 }
@@ -122,7 +132,9 @@ fn read_pasted() -> io::Result<String> {
         );
     }
     let mut input = io::stdin().lock().take(limit as u64 + 1);
-    while input.read_until(b'\n', &mut bytes)? > 0 && pasted(&String::from_utf8_lossy(&bytes)).is_err() {}
+    while input.read_until(b'\n', &mut bytes)? > 0
+        && pasted(&String::from_utf8_lossy(&bytes)).is_err()
+    {}
     decode_bounded(bytes, limit)
 }
 
@@ -151,13 +163,16 @@ impl Meeting {
             Some(address) => resolve(address).await?,
             None => Vec::new(),
         };
-        // The side that prints the ticket dials nothing, so there the choice of TCP means to listen on it.
-        cx.settings.endpoint.tcp |= self.ticket.is_none() && cx.settings.endpoint.transport == Transport::Tcp;
+        // The side that prints the ticket dials nothing, so there the choice of TCP means to listen
+        // on it.
+        cx.settings.endpoint.tcp |=
+            self.ticket.is_none() && cx.settings.endpoint.transport == Transport::Tcp;
         let pairing = match &self.ticket {
-            Some(ticket) => Pairing::join_with(runtime, ticket, options, &cx.settings).boxed_local(),
-            None => {
-                Pairing::issue_with(runtime, self.permits, options, &advertised, &cx.settings).boxed_local()
+            Some(ticket) => {
+                Pairing::join_with(runtime, ticket, options, &cx.settings).boxed_local()
             }
+            None => Pairing::issue_with(runtime, self.permits, options, &advertised, &cx.settings)
+                .boxed_local(),
         };
         let pairing = pairing.await.map_err(failure)?;
         pairing.node().transfer_service().defer_sweeps();
@@ -167,7 +182,8 @@ impl Meeting {
         }
         let text = pairing.ticket().expose();
         let port = pairing.node().local_addr().port();
-        let through = advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
+        let through =
+            advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
         let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
         let command = self.other.clone().arg(&text).to_string();
         let uses = if self.options.reusable { "until you stop this command" } else { "once" };
@@ -179,7 +195,9 @@ impl Meeting {
             &json!({ "event": "ticket", "ticket": text, "command": command, "port": port }),
         );
         if !cx.output.is_open() {
-            return Err(Failure::failed("cannot print the ticket: check where standard output goes"));
+            return Err(Failure::failed(
+                "cannot print the ticket: check where standard output goes",
+            ));
         }
         Ok(pairing)
     }
@@ -192,7 +210,8 @@ pub(crate) fn failure(error: PairingError) -> Failure {
     }
 }
 
-/// Reads a text of at most `limit` bytes, from a file or else from standard input. The error describes any other content.
+/// Reads a text of at most `limit` bytes, from a file or else from standard input. The error
+/// describes any other content.
 pub(crate) fn read_bounded(file: Option<&Path>, limit: usize) -> io::Result<String> {
     decode_bounded(read_limited(file, limit)?, limit)
 }
@@ -200,7 +219,9 @@ pub(crate) fn read_bounded(file: Option<&Path>, limit: usize) -> io::Result<Stri
 fn decode_bounded(bytes: Vec<u8>, limit: usize) -> io::Result<String> {
     if bytes.len() > limit {
         let found = describe_content(&bytes).unwrap_or("binary data");
-        return Err(io::Error::other(format!("it has more than {limit} bytes, and seems to be {found}")));
+        return Err(io::Error::other(format!(
+            "it has more than {limit} bytes, and seems to be {found}"
+        )));
     }
     decode_text(bytes)
 }

@@ -47,8 +47,7 @@ impl Remote {
     /// Counts the connection towards `http.connections`, from its first valid token to its end.
     pub(crate) fn trust(&self, slots: &Arc<Semaphore>) -> Result<(), ApiError> {
         if !self.is_trusted() {
-            let message =
-                "this node has too many HTTP connections: use another node, or raise http.connections";
+            let message = "this node has too many HTTP connections: use another node, or raise http.connections";
             let slot = Arc::clone(slots)
                 .try_acquire_owned()
                 .map_err(|_| ApiError::of(Code::Unavailable, message))?;
@@ -80,8 +79,8 @@ impl Tokens {
         Self { node, of_file, recent: Mutex::default() }
     }
 
-    /// Returns the valid token with this secret. `is_checked_again` states that the store checks the token when it applies
-    /// the request, so a recent lookup is enough.
+    /// Returns the valid token with this secret. `is_checked_again` states that the store checks
+    /// the token when it applies the request, so a recent lookup is enough.
     pub(crate) async fn find(
         &self,
         secret: &str,
@@ -118,9 +117,11 @@ impl Tokens {
                 "this node does not know the token, and reaches no quorum: try another node",
             )
         };
-        let found = timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await.map_err(late)??;
-        let token =
-            Arc::new(found.ok_or_else(|| ApiError::unauthenticated("the token is unknown or revoked"))?);
+        let found =
+            timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await.map_err(late)??;
+        let token = Arc::new(
+            found.ok_or_else(|| ApiError::unauthenticated("the token is unknown or revoked"))?,
+        );
         let mut recent = self.recent.lock();
         if recent.len() >= MAX_RECENT {
             recent.clear();
@@ -143,7 +144,8 @@ pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
     let secret = secret.map_err(|e| failed(e.to_string()))?;
     let secret = secret.trim();
     if secret.len() < 32 || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let reason = "a token is one word of at least 32 ASCII characters: remove the file to get a new one";
+        let reason =
+            "a token is one word of at least 32 ASCII characters: remove the file to get a new one";
         return Err(failed(reason.to_owned()));
     }
     Ok(Sha256::digest(secret).into())
@@ -161,11 +163,14 @@ mod tests {
         for at in 0..21 {
             words.extend([0, 1, 254, 255].map(|byte| [&words[at][..], &[byte]].concat()));
         }
-        for (prefix, word) in words.iter().flat_map(|prefix| words.iter().map(move |word| (prefix, word))) {
+        for (prefix, word) in
+            words.iter().flat_map(|prefix| words.iter().map(move |word| (prefix, word)))
+        {
             let mut token = HttpToken::default();
             token.prefixes = vec![prefix.clone()];
             for keys in [KeyRange::key(word), KeyRange::prefix(word)] {
-                let is_covered = token.rights().check_keys(&keys.start, keys.end.as_deref()).is_ok();
+                let is_covered =
+                    token.rights().check_keys(&keys.start, keys.end.as_deref()).is_ok();
                 assert_eq!(is_covered, word.starts_with(prefix), "{prefix:?} {keys:?}");
             }
         }

@@ -4,7 +4,10 @@ mod calls;
 mod conditions;
 mod files;
 #[cfg(any(test, feature = "fuzzing"))]
-#[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
+#[cfg_attr(
+    not(feature = "fuzzing"),
+    expect(unreachable_pub, reason = "only the feature exports it")
+)]
 pub mod fuzzing;
 mod json;
 mod keys;
@@ -73,10 +76,14 @@ async fn openapi(_: Caller) -> Json<&'static utoipa::openapi::OpenApi> {
         let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
         document.components.get_or_insert_default().add_security_scheme("token", bearer);
         let error = ContentBuilder::new().schema(Some(Ref::from_schema_name("Error"))).build();
-        let error = ResponseBuilder::new().description("An error").content("application/json", error).build();
+        let error = ResponseBuilder::new()
+            .description("An error")
+            .content("application/json", error)
+            .build();
         for item in document.paths.paths.values_mut() {
-            for operation in
-                [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten()
+            for operation in [&mut item.get, &mut item.put, &mut item.post, &mut item.delete]
+                .into_iter()
+                .flatten()
             {
                 operation.responses.responses.insert("default".to_owned(), error.clone().into());
             }

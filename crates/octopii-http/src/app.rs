@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 use crate::access::Tokens;
 use crate::memory::Memory;
 
-/// Maximum number of lists of keys at once. Each holds a page, and keeps the store from freeing space.
+/// Maximum number of lists of keys at once. Each holds a page, and keeps the store from freeing
+/// space.
 pub(crate) const LISTS: usize = 32;
 
 /// Routes take it as `State<Arc<App>>`.

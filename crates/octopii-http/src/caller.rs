@@ -22,12 +22,14 @@ use crate::error::ApiError;
 /// Interval of the checks of the token, while a request waits.
 pub(crate) const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Routes that evaluate `If-Match` and `If-None-Match`. The others must not run without the condition.
+/// Routes that evaluate `If-Match` and `If-None-Match`. The others must not run without the
+/// condition.
 const CONDITIONAL: [&str; 4] = ["/v1/kv/", "/v1/inbox/", "/v1/files/", "/v1/sha256/"];
 
 /// The holder of a valid token. As an argument of a handler, it refuses all other requests.
 ///
-/// Handlers reach the store, the methods, the files and the releases only through its methods, which check the limits of the token.
+/// Handlers reach the store, the methods, the files and the releases only through its methods,
+/// which check the limits of the token.
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
     pub(crate) token: Arc<HttpToken>,
@@ -43,11 +45,18 @@ impl FromRequestParts<Arc<App>> for Caller {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
         let value = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let secret = match value.and_then(|value| value.split_once(' ')) {
-            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => secret.trim().to_owned(),
-            _ => return Err(ApiError::unauthenticated("add the header `Authorization: Bearer TOKEN`")),
+            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => {
+                secret.trim().to_owned()
+            }
+            _ => {
+                return Err(ApiError::unauthenticated(
+                    "add the header `Authorization: Bearer TOKEN`",
+                ));
+            }
         };
         let path = parts.uri.path();
-        let is_command = path == "/v1/txn" || (parts.method == Method::PUT && path.starts_with("/v1/kv/"));
+        let is_command =
+            path == "/v1/txn" || (parts.method == Method::PUT && path.starts_with("/v1/kv/"));
         let token = app.tokens.find(&secret, is_command).await?;
         let remote: &Remote = parts
             .extensions
@@ -57,12 +66,16 @@ impl FromRequestParts<Arc<App>> for Caller {
         let is_conditional = parts.headers.contains_key(header::IF_MATCH)
             || (parts.headers.contains_key(header::IF_NONE_MATCH) && !parts.method.is_safe());
         let is_in_version = path.starts_with("/v1/releases/") && path.matches('/').count() > 3;
-        if is_conditional && !is_in_version && !CONDITIONAL.iter().any(|route| path.starts_with(route)) {
+        if is_conditional
+            && !is_in_version
+            && !CONDITIONAL.iter().any(|route| path.starts_with(route))
+        {
             return Err(ApiError::condition_failed(
                 "only keys and files have an ETag: remove If-Match and If-None-Match",
             ));
         }
-        let idempotency_key = parts.headers.get("idempotency-key").map(|key| key.as_bytes().to_vec());
+        let idempotency_key =
+            parts.headers.get("idempotency-key").map(|key| key.as_bytes().to_vec());
         if idempotency_key.as_ref().is_some_and(|key| !(1..=255).contains(&key.len())) {
             return Err(ApiError::invalid("an Idempotency-Key has 1 to 255 characters"));
         }
@@ -126,10 +139,12 @@ impl Caller {
         self.reading_guest()
     }
 
-    /// Returns whether the token can read a release. A limited token must name it, so that no earlier one gains this right.
+    /// Returns whether the token can read a release. A limited token must name it, so that no
+    /// earlier one gains this right.
     pub(crate) fn can_read_release(&self, name: &str) -> bool {
         let is_unlimited = !self.rights.is_limited() && !self.app.tokens.is_of_file(&self.token);
-        is_unlimited || (self.rights.names_releases() && self.rights.check_release(name, false).is_ok())
+        is_unlimited
+            || (self.rights.names_releases() && self.rights.check_release(name, false).is_ok())
     }
 
     /// Returns the releases that the token can read.
@@ -145,7 +160,11 @@ impl Caller {
         Ok(Box::pin(self.app.node.releases().status(name)).await?)
     }
 
-    pub(crate) async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, ApiError> {
+    pub(crate) async fn open_version(
+        &self,
+        name: &str,
+        version: Option<u64>,
+    ) -> Result<Held, ApiError> {
         self.check_release(name)?;
         let guest = self.app.node.guest(self.token.id(), self.token.is_operator, self.addr);
         Ok(Box::pin(guest.open_version(name, version)).await?)
@@ -172,7 +191,8 @@ impl Caller {
                 "the store needs a token of a cluster, from `octopii http-token create`",
             ));
         }
-        if keys.iter().any(|keys| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_err()) {
+        if keys.iter().any(|keys| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_err())
+        {
             return Err(ApiError::denied(
                 "the request names keys outside the prefixes of this token: /v1/token lists them",
             ));

@@ -1,4 +1,5 @@
-//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every
+//! version.
 
 #[cfg(feature = "fuzzing")]
 pub use crate::api::fuzzing;

@@ -56,7 +56,11 @@ impl Memory {
     /// Reads a whole body. It counts as it arrives, and until the result is dropped.
     pub(crate) async fn read(&self, body: Body) -> Result<Bytes, ApiError> {
         let too_large = || {
-            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", "a body has at most 8 MiB: send less")
+            ApiError::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "too_large",
+                "a body has at most 8 MiB: send less",
+            )
         };
         if body.size_hint().lower() > MAX_BODY as u64 {
             return Err(too_large());
@@ -66,7 +70,8 @@ impl Memory {
             let mut bytes = Vec::new();
             let mut permit = self.reserve(0)?;
             while let Some(piece) = pieces.next().await {
-                let piece = piece.map_err(|e| ApiError::invalid(format!("the body is incomplete: {e}")))?;
+                let piece =
+                    piece.map_err(|e| ApiError::invalid(format!("the body is incomplete: {e}")))?;
                 let len = bytes.len() + piece.len();
                 if len > MAX_BODY {
                     return Err(too_large());
@@ -76,14 +81,22 @@ impl Memory {
             }
             Ok(Bytes::from_owner(Counted { bytes: bytes.into(), _permit: permit }))
         };
-        let late =
-            || ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", "the body has not arrived within 10 s");
+        let late = || {
+            ApiError::new(
+                StatusCode::REQUEST_TIMEOUT,
+                "timeout",
+                "the body has not arrived within 10 s",
+            )
+        };
         timeout(BODY_TIMEOUT, reading).await.unwrap_or_else(|_| Err(late()))
     }
 
     fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let full = |_| {
-            ApiError::of(Code::ResourceExhausted, "this node holds too many large bodies: try again later")
+            ApiError::of(
+                Code::ResourceExhausted,
+                "this node holds too many large bodies: try again later",
+            )
         };
         Arc::clone(&self.0).try_acquire_many_owned(bytes as u32).map_err(full)
     }

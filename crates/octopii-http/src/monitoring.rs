@@ -31,12 +31,19 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/ready", get(ready).options(ready))
         .route("/status.json", get(status::status))
         .route("/", file("text/html; charset=utf-8", include_str!("monitoring/page/index.html")))
-        .route("/page.css", file("text/css; charset=utf-8", include_str!("monitoring/page/page.css")))
-        .route("/page.js", file("text/javascript; charset=utf-8", include_str!("monitoring/page/page.js")))
+        .route(
+            "/page.css",
+            file("text/css; charset=utf-8", include_str!("monitoring/page/page.css")),
+        )
+        .route(
+            "/page.js",
+            file("text/javascript; charset=utf-8", include_str!("monitoring/page/page.js")),
+        )
 }
 
 fn file(content_type: &'static str, content: &'static str) -> MethodRouter<Arc<App>> {
-    let headers = [(header::CONTENT_TYPE, content_type), (header::CONTENT_SECURITY_POLICY, PAGE_POLICY)];
+    let headers =
+        [(header::CONTENT_TYPE, content_type), (header::CONTENT_SECURITY_POLICY, PAGE_POLICY)];
     get(move || std::future::ready((headers, content)))
 }
 

@@ -1,6 +1,8 @@
-//! The header `Octopii-Revision`, which keeps a client from going back to the cluster from before a restore.
+//! The header `Octopii-Revision`, which keeps a client from going back to the cluster from before a
+//! restore.
 //!
-//! Tokens cannot do that, because a backup contains them. But a restore or a recovery skips far ahead in the revisions.
+//! Tokens cannot do that, because a backup contains them. But a restore or a recovery skips far
+//! ahead in the revisions.
 
 use std::sync::Arc;
 
@@ -30,7 +32,8 @@ pub(crate) async fn check(app: &App, headers: &HeaderMap) -> Result<(), ApiError
     Ok(())
 }
 
-/// Adds the revision to an answer of the store. Other errors can come from a cluster that does not know the token.
+/// Adds the revision to an answer of the store. Other errors can come from a cluster that does not
+/// know the token.
 pub(crate) async fn add(State(app): State<Arc<App>>, mut response: Response) -> Response {
     if matches!(response.status().as_u16(), 200..400 | 404 | 412)
         && let Some(revision) = app.node.applied_revision()

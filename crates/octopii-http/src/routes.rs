@@ -14,7 +14,8 @@ use crate::error::ApiError;
 pub(crate) fn router(app: Arc<App>) -> Router {
     Router::new()
         .merge(
-            crate::api::routes().route_layer(map_response_with_state(Arc::clone(&app), crate::revision::add)),
+            crate::api::routes()
+                .route_layer(map_response_with_state(Arc::clone(&app), crate::revision::add)),
         )
         .merge(crate::monitoring::routes())
         .fallback(async || {

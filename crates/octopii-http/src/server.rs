@@ -54,7 +54,8 @@ impl HttpServer {
             _ => return Err(HttpError::IncompleteTls),
         };
         // Without a cluster, there are no other tokens.
-        let own_file = || node.consensus_status().is_none().then(|| node.data_dir().join("http-token"));
+        let own_file =
+            || node.consensus_status().is_none().then(|| node.data_dir().join("http-token"));
         let token_file = settings.token_file.clone().or_else(own_file);
         let path = token_file.clone();
         let reading = node.executor().blocking(move || {
@@ -81,11 +82,18 @@ impl HttpServer {
             methods: OnceLock::new(),
             stopping,
         });
-        let shared =
-            Arc::new(Shared { router: router(Arc::clone(&app)), app, tls, hosts: settings.hosts.clone() });
+        let shared = Arc::new(Shared {
+            router: router(Arc::clone(&app)),
+            app,
+            tls,
+            hosts: settings.hosts.clone(),
+        });
         let connections = Connections::new(Arc::clone(&shared), limit);
-        let accepting =
-            AbortOnDropHandle::new(runtime.spawn(accept(listener, Arc::clone(&shared), connections)));
+        let accepting = AbortOnDropHandle::new(runtime.spawn(accept(
+            listener,
+            Arc::clone(&shared),
+            connections,
+        )));
         Ok(Self { addr, token_file, shared, accepting, _runtime: runtime })
     }
 
@@ -104,7 +112,8 @@ impl HttpServer {
         self.token_file.as_deref()
     }
 
-    /// Reads certificate and key again, and uses them for new connections. After an error, the current ones stay in use.
+    /// Reads certificate and key again, and uses them for new connections. After an error, the
+    /// current ones stay in use.
     pub async fn reload_certificate(&self) -> Result<(), HttpError> {
         let shared = Arc::clone(&self.shared);
         self.shared

@@ -4,7 +4,8 @@ use proc_macro2::TokenTree;
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
 use syn::{
-    Attribute, Error, Ident, Lit, Result, Token, Type, Visibility, braced, parenthesized, parse_quote,
+    Attribute, Error, Ident, Lit, Result, Token, Type, Visibility, braced, parenthesized,
+    parse_quote,
 };
 
 mod keyword {
@@ -79,13 +80,14 @@ impl Parse for Method {
         let attributes = input.call(Attribute::parse_outer)?;
         let is_idempotent = input.parse::<Option<keyword::idempotent>>()?.is_some();
         if input.parse::<Option<Token![fn]>>()?.is_none() {
-            return Err(
-                input.error("a method begins with `fn` or `idempotent fn`, without `pub` and `async`")
-            );
+            return Err(input
+                .error("a method begins with `fn` or `idempotent fn`, without `pub` and `async`"));
         }
         let name = input.parse()?;
         if input.peek(Token![<]) {
-            return Err(input.error("a method cannot be generic, because both sides must know its types"));
+            return Err(
+                input.error("a method cannot be generic, because both sides must know its types")
+            );
         }
         let list;
         parenthesized!(list in input);
@@ -117,7 +119,9 @@ impl Method {
     fn check(&self) -> Result<()> {
         let name = self.name.unraw();
         let mistake = if name == "new" || name == "with_options" {
-            format!("the generated `Client` has a function `{name}` of its own: choose another name")
+            format!(
+                "the generated `Client` has a function `{name}` of its own: choose another name"
+            )
         } else if self.streams_requests() && self.arguments.len() > 1 {
             format!(
                 "a stream must be the only argument of `{name}`: send the others as metadata, or in its items"
@@ -156,7 +160,9 @@ impl Parse for Message {
             Type::Reference(_) => {
                 "a message owns its data: write `String` for `&str`, and `Vec<T>` for `&[T]`"
             }
-            Type::ImplTrait(_) => "a message needs a concrete type. For a stream, write `stream Item`",
+            Type::ImplTrait(_) => {
+                "a message needs a concrete type. For a stream, write `stream Item`"
+            }
             _ => return Ok(Self { is_stream, item }),
         };
         Err(Error::new_spanned(item, mistake))
@@ -164,7 +170,8 @@ impl Parse for Message {
 }
 
 impl Message {
-    /// Reads `stream::a::B` as a type of the module `stream`, as released versions do in a list of arguments.
+    /// Reads `stream::a::B` as a type of the module `stream`, as released versions do in a list of
+    /// arguments.
     fn prefer_module(&mut self) {
         if self.is_stream
             && let Type::Path(rest) = &self.item
@@ -186,7 +193,9 @@ fn begins_stream(input: ParseStream<'_>) -> bool {
     match input.parse() {
         // In `stream::Item`, the rest would be a crate.
         Ok(Type::Path(rest)) => {
-            rest.qself.is_some() || rest.path.leading_colon.is_none() || rest.path.segments.len() > 1
+            rest.qself.is_some()
+                || rest.path.leading_colon.is_none()
+                || rest.path.segments.len() > 1
         }
         rest => rest.is_ok(),
     }
@@ -211,8 +220,9 @@ mod tests {
             ("fn a(id: u8, rows: stream u8);", "only argument of `a`"),
             ("fn new();", "`new` of its own"),
         ] {
-            let error =
-                syn::parse_str::<Service>(&format!("rpc mod a = \"a\" {{ {method} }}")).err().unwrap();
+            let error = syn::parse_str::<Service>(&format!("rpc mod a = \"a\" {{ {method} }}"))
+                .err()
+                .unwrap();
             assert!(error.to_string().contains(advice), "{method}: {error}");
         }
         let error = syn::parse_str::<Service>("rpc mod a {}").err().unwrap();

@@ -1,7 +1,8 @@
 //! Writes the module of a service.
 //!
-//! The module imports all names of its parent, and any of them can hide a name of the prelude. Generated code therefore uses
-//! whole paths. Its variables have a span of their own, so that an argument can have the same name.
+//! The module imports all names of its parent, and any of them can hide a name of the prelude.
+//! Generated code therefore uses whole paths. Its variables have a span of their own, so that an
+//! argument can have the same name.
 
 use proc_macro2::{Group, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote, quote_spanned};
@@ -42,8 +43,8 @@ pub(crate) fn module(service: &Service) -> TokenStream {
             }
 
             impl Client {
-                /// Creates a client for the service at an address, or at several `Servers`. The options apply to each
-                /// call. A `Duration` sets the deadline.
+                /// Creates a client for the service at an address, or at several `Servers`. The
+                /// options apply to each call. A `Duration` sets the deadline.
                 pub fn new(
                     rpc: &#rpc::Client,
                     servers: impl ::core::convert::Into<#rpc::Servers>,
@@ -69,7 +70,8 @@ fn declaration(service: &Service, method: &Method) -> TokenStream {
     let rpc = &service.rpc;
     let Method { attributes, name, arguments, response, .. } = method;
     let names = arguments.iter().map(|argument| &argument.name);
-    let types = arguments.iter().map(|argument| whole_type(&argument.message, quote!(#rpc::Requests)));
+    let types =
+        arguments.iter().map(|argument| whole_type(&argument.message, quote!(#rpc::Requests)));
     let response = whole_type(response, quote!(#rpc::ResponseStream));
     quote_spanned! { Span::mixed_site() =>
         #(#attributes)*
@@ -94,7 +96,9 @@ fn registration(service: &Service, method: &Method) -> TokenStream {
     let names = Vec::from_iter(arguments.iter().map(|argument| &argument.name));
     let shown_names = names.iter().map(|name| name.unraw().to_string());
     let pattern = tuple(&names);
-    let taken = tuple(arguments.iter().map(|argument| whole_type(&argument.message, quote!(#rpc::Requests))));
+    let taken = tuple(
+        arguments.iter().map(|argument| whole_type(&argument.message, quote!(#rpc::Requests))),
+    );
     let full_name = full_name(service, method);
     let signature = signature(method);
     let types = method_types(service, method);
@@ -124,7 +128,9 @@ fn call(service: &Service, method: &Method) -> TokenStream {
         (false, false) => (quote!(call), response),
         (false, true) => (quote!(server_stream), quote!(#rpc::Responses<#response>)),
         (true, false) => (quote!(client_stream), quote!(#rpc::Upload<#request, #response>)),
-        (true, true) => (quote!(bidirectional), quote!((#rpc::Sender<#request>, #rpc::Responses<#response>))),
+        (true, true) => {
+            (quote!(bidirectional), quote!((#rpc::Sender<#request>, #rpc::Responses<#response>)))
+        }
     };
     let arguments = method.arguments.iter().filter(|argument| !argument.message.is_stream);
     let names = Vec::from_iter(arguments.clone().map(|argument| &argument.name));
@@ -143,7 +149,8 @@ fn call(service: &Service, method: &Method) -> TokenStream {
     }
 }
 
-/// Returns the name on the wire. It keeps the `r#` of a raw identifier, because released servers know only that form.
+/// Returns the name on the wire. It keeps the `r#` of a raw identifier, because released servers
+/// know only that form.
 fn full_name(service: &Service, method: &Method) -> TokenStream {
     let service = &service.name;
     let method = method.name.to_string();
@@ -179,13 +186,16 @@ fn item_type(message: &Message) -> TokenStream {
     refer_to_parent(message.item.to_token_stream())
 }
 
-/// Lets `Client` and `Service` in a type mean the items of the author, which the generated ones would hide.
+/// Lets `Client` and `Service` in a type mean the items of the author, which the generated ones
+/// would hide.
 fn refer_to_parent(tokens: TokenStream) -> TokenStream {
     let mut changed = TokenStream::new();
     let mut is_inside_path = false;
     for token in tokens {
         match &token {
-            TokenTree::Ident(name) if !is_inside_path && (name == "Client" || name == "Service") => {
+            TokenTree::Ident(name)
+                if !is_inside_path && (name == "Client" || name == "Service") =>
+            {
                 changed.extend(quote!(super::#name));
             }
             TokenTree::Group(group) => {

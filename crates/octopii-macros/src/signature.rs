@@ -31,7 +31,8 @@ fn text(tokens: TokenStream) -> String {
             },
             other => other.to_string(),
         };
-        let joins_words = written.ends_with(char::is_alphanumeric) && part.starts_with(char::is_alphanumeric);
+        let joins_words =
+            written.ends_with(char::is_alphanumeric) && part.starts_with(char::is_alphanumeric);
         if joins_words || written.ends_with([',', ';']) {
             written.push(' ');
         }

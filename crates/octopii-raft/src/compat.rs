@@ -1,10 +1,10 @@
-//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
-//! documentation.
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from
+//! the documentation.
 
 #[doc(hidden)]
 pub use crate::{
-    ConsensusError as MembershipError, ConsensusError as ProposeError, ConsensusError as QueryError,
-    UnreachableMember as Missing,
+    ConsensusError as MembershipError, ConsensusError as ProposeError,
+    ConsensusError as QueryError, UnreachableMember as Missing,
 };
 use crate::{KvReply, KvResponse, KvStore};
 

@@ -65,7 +65,8 @@ pub struct ConsensusOptions {
     /// `Durability::Synced`. It also contains the incarnation of this node; see
     /// [`ensure_incarnation`](crate::ensure_incarnation).
     pub wal: WriteAheadLog,
-    /// File system that holds `state_dir`. Outside a simulation, the store uses the real file system.
+    /// File system that holds `state_dir`. Outside a simulation, the store uses the real file
+    /// system.
     pub vfs: Arc<dyn Vfs>,
     /// Directory for snapshots and the store. Created if it is missing.
     pub state_dir: PathBuf,
@@ -81,9 +82,10 @@ pub struct ConsensusOptions {
 ///
 /// # Cancel safety
 ///
-/// Every future can be dropped. Reads and waits then have no effect. A command of [`propose`](Self::propose) is applied
-/// before the later commands of this instance, or never. That also holds after an error. A change of the membership or of the
-/// version, and a [`bootstrap`](Self::bootstrap), may still take effect. After a dropped
+/// Every future can be dropped. Reads and waits then have no effect. A command of
+/// [`propose`](Self::propose) is applied before the later commands of this instance, or never. That
+/// also holds after an error. A change of the membership or of the version, and a
+/// [`bootstrap`](Self::bootstrap), may still take effect. After a dropped
 /// [`shutdown`](Self::shutdown), call it again.
 ///
 /// Consensus stops on [`shutdown`](Consensus::shutdown), or when the last handle is dropped.
@@ -122,27 +124,31 @@ impl std::fmt::Debug for Consensus {
 }
 
 impl Consensus {
-    /// Starts consensus from the content of `wal` and `state_dir`. Verifies and restores the newest snapshot,
-    /// then applies the committed entries after it.
+    /// Starts consensus from the content of `wal` and `state_dir`. Verifies and restores the newest
+    /// snapshot, then applies the committed entries after it.
     ///
-    /// If the snapshot or the store is damaged and the log cannot replace it, this node asks the other members,
-    /// for up to [`bootstrap_timeout`](RaftConfig::bootstrap_timeout).
+    /// If the snapshot or the store is damaged and the log cannot replace it, this node asks the
+    /// other members, for up to [`bootstrap_timeout`](RaftConfig::bootstrap_timeout).
     ///
-    /// A node with an empty log waits until it joins a cluster. Call [`bootstrap`](Consensus::bootstrap) on
-    /// every initial member, or [`add_learner`](Consensus::add_learner) on a member of an existing cluster.
+    /// A node with an empty log waits until it joins a cluster. Call
+    /// [`bootstrap`](Consensus::bootstrap) on every initial member, or
+    /// [`add_learner`](Consensus::add_learner) on a member of an existing cluster.
     pub fn start(options: ConsensusOptions) -> impl Future<Output = Result<Self, StartError>> {
         let executor = options.endpoint.executor().clone();
         let started = executor.run(start::start(options));
-        async { Ok(Self { inner: Arc::new(started.await.unwrap_or(Err(StartError::ShuttingDown))?) }) }
+        async {
+            Ok(Self { inner: Arc::new(started.await.unwrap_or(Err(StartError::ShuttingDown))?) })
+        }
     }
 
     /// Forms a new cluster of `members`. Every initial member must call this with the same map.
     ///
-    /// Returns when this node belongs to the cluster, perhaps before the first election. Waits up to
-    /// [`bootstrap_timeout`](RaftConfig::bootstrap_timeout) for the other members.
+    /// Returns when this node belongs to the cluster, perhaps before the first election. Waits up
+    /// to [`bootstrap_timeout`](RaftConfig::bootstrap_timeout) for the other members.
     ///
-    /// Can be called at every start: if this node already belongs to the cluster, the call returns within
-    /// about a second. The membership keeps host names as written, and every new connection resolves them.
+    /// Can be called at every start: if this node already belongs to the cluster, the call returns
+    /// within about a second. The membership keeps host names as written, and every new connection
+    /// resolves them.
     pub async fn bootstrap(
         &self,
         members: BTreeMap<NodeId, impl Into<Address>>,
@@ -160,7 +166,8 @@ impl Consensus {
             if inner.removal.check().await {
                 return Err(BootstrapError::Removed { node: inner.node_id });
             }
-            let formed = bootstrap(&inner.leader.operations, &inner.log, &members, &inner.obstacle).await;
+            let formed =
+                bootstrap(&inner.leader.operations, &inner.log, &members, &inner.obstacle).await;
             *inner.obstacle.lock() = formed.clone().err();
             formed
         })
@@ -172,11 +179,12 @@ impl Consensus {
         self.inner.obstacle.lock().clone()
     }
 
-    /// Waits until the members of an earlier cluster would have called this node, if its log is blank: 2.5 s, or ten
-    /// heartbeat intervals if that is longer.
+    /// Waits until the members of an earlier cluster would have called this node, if its log is
+    /// blank: 2.5 s, or ten heartbeat intervals if that is longer.
     ///
-    /// Call this before [`bootstrap`](Self::bootstrap) on a node that is the only initial member. If the node has lost
-    /// its log, `bootstrap` then fails. Without the wait, the node serves an empty cluster until the first call stops it.
+    /// Call this before [`bootstrap`](Self::bootstrap) on a node that is the only initial member.
+    /// If the node has lost its log, `bootstrap` then fails. Without the wait, the node serves an
+    /// empty cluster until the first call stops it.
     pub async fn wait_for_earlier_cluster(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {
@@ -185,8 +193,8 @@ impl Consensus {
         .await;
     }
 
-    /// Commits an entry that changes nothing, to prove that the cluster accepts writes. The state machine does not
-    /// see it. Fails like [`propose`](Self::propose).
+    /// Commits an entry that changes nothing, to prove that the cluster accepts writes. The state
+    /// machine does not see it. Fails like [`propose`](Self::propose).
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
         // The members take a command that is settled already for a copy.
         let id = ProposalId { client: 0, sequence: 0, settled: 1, seen: None };
@@ -198,18 +206,18 @@ impl Consensus {
 
     /// Replicates and applies a command, and returns the reply of the state machine.
     ///
-    /// A reply means that the command is durable on a majority of the voters. It was applied exactly once,
-    /// even if this node had to send it repeatedly.
+    /// A reply means that the command is durable on a majority of the voters. It was applied
+    /// exactly once, even if this node had to send it repeatedly.
     ///
-    /// Works on every node: the node forwards the command to the leader. If the leader fails, the node asks
-    /// the next one. Fails after [`request_timeout`](RaftConfig::request_timeout).
+    /// Works on every node: the node forwards the command to the leader. If the leader fails, the
+    /// node asks the next one. Fails after [`request_timeout`](RaftConfig::request_timeout).
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
         self.submit(Command::new(ProposalId::default(), command.into()), true).await
     }
 
-    /// Proposes a command that a client has numbered with a [`Proposer`](crate::Proposer). Otherwise like
-    /// [`propose`](Self::propose). The command is applied once, even if the client proposes it through
-    /// several members.
+    /// Proposes a command that a client has numbered with a [`Proposer`](crate::Proposer).
+    /// Otherwise like [`propose`](Self::propose). The command is applied once, even if the client
+    /// proposes it through several members.
     pub async fn propose_numbered(&self, numbered: Bytes) -> Result<Bytes, ConsensusError> {
         match Command::decode(numbered) {
             Ok(command) => self.submit(command, false).await,
@@ -217,14 +225,16 @@ impl Consensus {
         }
     }
 
-    /// Proposes a command that [`propose`](Self::propose) refuses, because any client can send its bytes.
+    /// Proposes a command that [`propose`](Self::propose) refuses, because any client can send its
+    /// bytes.
     pub(crate) async fn propose_reserved(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
         let command = Command::new(ProposalId::default(), command);
         self.check_content(&command, true)?;
         self.submit_unchecked(command, true).await
     }
 
-    /// If the command `is_own`, this node sets its id when it enters the queue. Otherwise a client has numbered it.
+    /// If the command `is_own`, this node sets its id when it enters the queue. Otherwise a client
+    /// has numbered it.
     async fn submit(&self, command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
         self.check(&command, is_own)?;
         self.submit_unchecked(command, is_own).await
@@ -250,7 +260,8 @@ impl Consensus {
         if let Some(machine) = &self.inner.machine.disk_machine {
             machine.validate(&command.payload)?;
         }
-        // With agreed types, the leader checks the commands of clients. Other types may have accepted an earlier copy.
+        // With agreed types, the leader checks the commands of clients. Other types may have
+        // accepted an earlier copy.
         if let Some(typed) = &self.inner.machine.typed
             && !command.is_typed
             && (is_own || self.inner.machine.version().types.is_empty())
@@ -260,7 +271,11 @@ impl Consensus {
         Ok(())
     }
 
-    async fn submit_unchecked(&self, mut command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
+    async fn submit_unchecked(
+        &self,
+        mut command: Command,
+        is_own: bool,
+    ) -> Result<Bytes, ConsensusError> {
         let Inner { executor, proposer, proposals, config, .. } = &*self.inner;
         let waited = config.request_timeout;
         let deadline = executor.deadline(waited);
@@ -276,18 +291,19 @@ impl Consensus {
             }
             Proposal { command, open, _permit, deadline, reply }
         };
-        let answer = self.inner.enqueue(proposals, deadline, proposal).await.map_err(|e| self.name_cause(e));
+        let answer =
+            self.inner.enqueue(proposals, deadline, proposal).await.map_err(|e| self.name_cause(e));
         if let Some(awaited) = &mut awaited {
             awaited.set_awaited(!matches!(answer, Ok(_) | Err(ConsensusError::Rejected(_))));
         }
         answer
     }
 
-    /// Sends a query to the state machine. Queries are linearizable: the answer reflects every command that
-    /// any node acknowledged before the query began.
+    /// Sends a query to the state machine. Queries are linearizable: the answer reflects every
+    /// command that any node acknowledged before the query began.
     ///
-    /// Works on every node. The leader confirms with a majority that it still leads, and returns a log
-    /// position. This node applies the log up to that position and answers from its own state.
+    /// Works on every node. The leader confirms with a majority that it still leads, and returns a
+    /// log position. This node applies the log up to that position and answers from its own state.
     ///
     /// A query changes nothing and writes nothing to the log. Fails after
     /// [`request_timeout`](RaftConfig::request_timeout).
@@ -295,8 +311,8 @@ impl Consensus {
         self.read(Some(Bytes::copy_from_slice(query))).await
     }
 
-    /// Waits until this node has applied every command that was acknowledged before this call, and returns its
-    /// revision. Fails like [`query`](Self::query).
+    /// Waits until this node has applied every command that was acknowledged before this call, and
+    /// returns its revision. Fails like [`query`](Self::query).
     pub async fn current_revision(&self) -> Result<u64, ConsensusError> {
         self.read(None).await?;
         Ok(self.inner.machine.applied().borrow().revision)
@@ -305,7 +321,10 @@ impl Consensus {
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
         let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
         let query = |_permit, reply| Query { query, _permit, deadline, reply };
-        self.inner.enqueue(&self.inner.queries, deadline, query).await.map_err(|e| self.name_cause(e))
+        self.inner
+            .enqueue(&self.inner.queries, deadline, query)
+            .await
+            .map_err(|e| self.name_cause(e))
     }
 
     /// A request notices only that the core has ended. The status has the reason.
@@ -322,9 +341,12 @@ impl Consensus {
         }
     }
 
-    /// Returns a backup with its revision. It contains every command that was acknowledged before this call.
-    /// The node applies further commands meanwhile. [`stage_backup`](crate::stage_backup) restores it.
-    pub async fn backup(&self) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
+    /// Returns a backup with its revision. It contains every command that was acknowledged before
+    /// this call. The node applies further commands meanwhile.
+    /// [`stage_backup`](crate::stage_backup) restores it.
+    pub async fn backup(
+        &self,
+    ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
         self.read(None).await?;
         let machine = &self.inner.machine;
         let unreadable = |e: io::Error| ConsensusError::Unreadable(e.to_string());
@@ -338,8 +360,8 @@ impl Consensus {
         &self.inner.machine
     }
 
-    /// Returns whether this node has been removed from its cluster. If no leader sends to this node, asks the
-    /// other members, which takes up to a second.
+    /// Returns whether this node has been removed from its cluster. If no leader sends to this
+    /// node, asks the other members, which takes up to a second.
     pub async fn is_removed(&self) -> bool {
         let inner = Arc::clone(&self.inner);
         self.run(async move { inner.removal.check().await }).await.unwrap_or(false)
@@ -403,14 +425,15 @@ impl Consensus {
         }
     }
 
-    /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a member with the
-    /// same id and incarnation. Sends no requests.
+    /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a
+    /// member with the same id and incarnation. Sends no requests.
     pub fn incarnations(&self) -> BTreeMap<NodeId, u64> {
         let membership = self.inner.leader.operations.local.membership();
         membership.nodes().map(|(id, member)| (*id, member.incarnation)).collect()
     }
 
-    /// Waits until consensus has stopped, after an error or a shutdown, and returns the reason. Cancel-safe.
+    /// Waits until consensus has stopped, after an error or a shutdown, and returns the reason.
+    /// Cancel-safe.
     pub async fn stopped(&self) -> String {
         self.inner.leader.operations.local.wait_while(|| true).await;
         self.status().stopped.unwrap_or_else(|| SHUT_DOWN.to_owned())
@@ -421,7 +444,8 @@ impl Consensus {
         status::peer_progress(&self.inner.raft)
     }
 
-    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if consensus has stopped.
+    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if
+    /// consensus has stopped.
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
         let consensus = self.clone();
         let found = self.run(async move {
@@ -430,22 +454,27 @@ impl Consensus {
             let known = wait
                 .metrics(
                     |now| {
-                        now.current_leader
-                            .is_some_and(|id| now.membership_config.membership().get_node(&id).is_some())
+                        now.current_leader.is_some_and(|id| {
+                            now.membership_config.membership().get_node(&id).is_some()
+                        })
                     },
                     "a leader",
                 )
                 .await;
-            known.ok().filter(|_| consensus.status().role != Role::Stopped).and_then(|_| consensus.leader())
+            known
+                .ok()
+                .filter(|_| consensus.status().role != Role::Stopped)
+                .and_then(|_| consensus.leader())
         });
         found.await.flatten()
     }
 
-    /// Stops consensus on this node, and interrupts a snapshot that is being written. The node remains a
-    /// member of the cluster. Idempotent.
+    /// Stops consensus on this node, and interrupts a snapshot that is being written. The node
+    /// remains a member of the cluster. Idempotent.
     ///
-    /// A leader first hands over to another voter, if the others are a majority. It waits for that election at most
-    /// [`election_timeout_max`](RaftConfig::election_timeout_max), and never more than 2 s.
+    /// A leader first hands over to another voter, if the others are a majority. It waits for that
+    /// election at most [`election_timeout_max`](RaftConfig::election_timeout_max), and never more
+    /// than 2 s.
     pub async fn shutdown(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {
@@ -459,11 +488,17 @@ impl Consensus {
         .await;
     }
 
-    /// Asks the leader to start the delays of these timers again. Returns whether it did, for each one.
-    pub(crate) async fn restart_timers(&self, revisions: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
+    /// Asks the leader to start the delays of these timers again. Returns whether it did, for each
+    /// one.
+    pub(crate) async fn restart_timers(
+        &self,
+        revisions: Vec<u64>,
+    ) -> Result<Vec<bool>, ConsensusError> {
         match self.ask_leader(LeaderRequest::RestartTimers(revisions)).await? {
             LeaderAnswer::Restarted(restarted) => Ok(restarted),
-            other => Err(ConsensusError::Stopped(format!("unexpected answer to a renewal: {other:?}"))),
+            other => {
+                Err(ConsensusError::Stopped(format!("unexpected answer to a renewal: {other:?}")))
+            }
         }
     }
 
@@ -491,8 +526,8 @@ const SHUTTING_DOWN: &str = "the runtime is shutting down";
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // The receive policy for snapshots keeps a handle to the core, so the core does not stop by itself. A
-        // repeated shutdown has no effect.
+        // The receive policy for snapshots keeps a handle to the core, so the core does not stop by
+        // itself. A repeated shutdown has no effect.
         let raft = self.raft.clone();
         let machine = Arc::clone(&self.machine);
         self.executor.spawn(async move {
@@ -524,7 +559,9 @@ impl Inner {
         };
         let (reply, answer) = oneshot::channel();
         // After a shutdown, this drops `reply`.
-        drop(queue.requests.send(request(permit.ok_or(ConsensusError::NoLeader { waited })?, reply)));
+        drop(
+            queue.requests.send(request(permit.ok_or(ConsensusError::NoLeader { waited })?, reply)),
+        );
         answer.await.unwrap_or_else(|_| Err(ConsensusError::stopped(SHUT_DOWN)))
     }
 }

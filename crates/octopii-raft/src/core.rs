@@ -1,9 +1,9 @@
 //! Calls into the consensus core that return an error after the core has stopped.
 //!
-//! The core stops on shutdown, on a disk error or on a panic of the state machine. The first caller that
-//! notices awaits the core's task to get the cause. If this caller is cancelled, the next one panics inside
-//! openraft (0.10.0-alpha.37, `RaftInner::get_core_stop_error`). This module converts that panic to
-//! [`Fatal::Stopped`].
+//! The core stops on shutdown, on a disk error or on a panic of the state machine. The first caller
+//! that notices awaits the core's task to get the cause. If this caller is cancelled, the next one
+//! panics inside openraft (0.10.0-alpha.37, `RaftInner::get_core_stop_error`). This module converts
+//! that panic to [`Fatal::Stopped`].
 //!
 //! openraft stays replaceable. Its types appear neither in the API, nor on disk, nor on the wire.
 

@@ -93,8 +93,8 @@ pub enum StartError {
     /// The log cannot be read, or it does not match the snapshot.
     #[error("cannot use the consensus log: {0}")]
     Log(#[from] io::Error),
-    /// The log is intact, but its version or its types differ from those of this program. Contains the difference and
-    /// its remedy.
+    /// The log is intact, but its version or its types differ from those of this program. Contains
+    /// the difference and its remedy.
     #[error("the consensus log does not fit this program: {0}")]
     Incompatible(String),
     /// The data belongs to another kind of state machine.
@@ -117,7 +117,8 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
-    /// This node has formed a cluster from an empty log, although it was a member of a cluster that still exists.
+    /// This node has formed a cluster from an empty log, although it was a member of a cluster that
+    /// still exists.
     #[error(
         "node {node} has formed a second cluster: node {member} knows it with another data directory. If that directory still \
          exists, start the node with it. Otherwise start a node under a new id, with an empty directory and without initial \
@@ -147,8 +148,8 @@ pub enum StartError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsensusError {
-    /// The state machine rejected the command or the query, with the same result on every member. Nothing
-    /// changed. A retry fails as well until the state changes.
+    /// The state machine rejected the command or the query, with the same result on every member.
+    /// Nothing changed. A retry fails as well until the state changes.
     #[error(transparent)]
     Rejected(#[from] Rejected),
     /// The command exceeds the size limit. Nothing changed.
@@ -176,15 +177,18 @@ pub enum ConsensusError {
         /// Duration of the wait.
         waited: Duration,
     },
-    /// No majority confirmed the request in time. A command may still be applied, at most once. A membership
-    /// change may still take effect. Read the state before you retry. A command also ends so if it arrives too late for
-    /// the members to recognize an earlier copy.
+    /// No majority confirmed the request in time. A command may still be applied, at most once. A
+    /// membership change may still take effect. Read the state before you retry. A command also
+    /// ends so if it arrives too late for the members to recognize an earlier copy.
     ///
-    /// The members recognize copies because they store the outcomes of the last 4,096 clients. A client is one start
-    /// of a node, the timers of its leases, or one `octopii::Client`. Each command also names an entry that was
-    /// committed before the command was first sent. If the members have forgotten a client that was active after that
-    /// entry, they cannot tell whether the command is a copy, and do not apply it.
-    #[error("no quorum confirmed the request within {waited:?} ({last}); a change may still take effect")]
+    /// The members recognize copies because they store the outcomes of the last 4,096 clients. A
+    /// client is one start of a node, the timers of its leases, or one `octopii::Client`. Each
+    /// command also names an entry that was committed before the command was first sent. If the
+    /// members have forgotten a client that was active after that entry, they cannot tell whether
+    /// the command is a copy, and do not apply it.
+    #[error(
+        "no quorum confirmed the request within {waited:?} ({last}); a change may still take effect"
+    )]
     NoQuorum {
         /// Duration of the wait.
         waited: Duration,
@@ -197,18 +201,23 @@ pub enum ConsensusError {
         /// Id of this node.
         node: NodeId,
     },
-    /// The command was applied, but its reply is no longer stored. A retry reached the members after they had
-    /// dropped the reply.
+    /// The command was applied, but its reply is no longer stored. A retry reached the members
+    /// after they had dropped the reply.
     ///
-    /// Members keep up to 64 MiB of replies in memory. A state machine on disk saves the latest 8 MiB of them, and
-    /// only replies of up to 512 bytes while it is short of space. After a restart, larger replies can therefore be
-    /// lost.
-    #[error("the command was applied, but its reply is no longer stored: read the state to see its effect")]
+    /// Members keep up to 64 MiB of replies in memory. A state machine on disk saves the latest
+    /// 8 MiB of them, and only replies of up to 512 bytes while it is short of space. After a
+    /// restart, larger replies can therefore be lost.
+    #[error(
+        "the command was applied, but its reply is no longer stored: read the state to see its effect"
+    )]
     ReplyLost,
     /// The command was applied, but its reply cannot be encoded or decoded. Contains the reason.
-    #[error("the command was applied, but its reply is unreadable ({0}): read the state to see its effect")]
+    #[error(
+        "the command was applied, but its reply is unreadable ({0}): read the state to see its effect"
+    )]
     UnknownReply(String),
-    /// This node cannot read its state from the disk, or is behind because the disk is full. Other nodes can answer.
+    /// This node cannot read its state from the disk, or is behind because the disk is full. Other
+    /// nodes can answer.
     #[error("{0}")]
     Unreadable(String),
     /// Consensus on this node has stopped. A command may have been proposed before.
@@ -218,13 +227,15 @@ pub enum ConsensusError {
 
 /// Lets a handler pass the error on with `?`. The result is [nested](Status::nested).
 ///
-/// The code shows whether the command may have been applied. Only `Unavailable` and the refusals exclude it.
+/// The code shows whether the command may have been applied. Only `Unavailable` and the refusals
+/// exclude it.
 impl From<ConsensusError> for Status {
     fn from(e: ConsensusError) -> Self {
         let code = match &e {
             ConsensusError::Rejected(_) | ConsensusError::Refused(_) => Code::FailedPrecondition,
             ConsensusError::TooLarge { .. } => {
-                return Self::new(Code::InvalidArgument, e.to_string()).with_details(Self::TOO_LARGE.into());
+                return Self::new(Code::InvalidArgument, e.to_string())
+                    .with_details(Self::TOO_LARGE.into());
             }
             ConsensusError::Removed { .. } => {
                 return Self::new(Code::Unavailable, e.to_string())
@@ -288,11 +299,12 @@ pub enum BootstrapError {
         /// Node id in the certificate of the other node.
         found: NodeId,
     },
-    /// Another initial member runs another kind of state machine, or has incompatible types. Contains the difference.
+    /// Another initial member runs another kind of state machine, or has incompatible types.
+    /// Contains the difference.
     #[error("{0}")]
     OtherMachine(String),
-    /// The cluster exists already, and its membership contains this node with another incarnation. This node
-    /// has lost its data.
+    /// The cluster exists already, and its membership contains this node with another incarnation.
+    /// This node has lost its data.
     #[error(
         "node {node} is a member with another data directory, so this node has lost its votes and acknowledged data. If that \
          directory still exists, start the node with it. Otherwise start a node under a new id, with an empty directory and without \
@@ -346,8 +358,11 @@ mod tests {
     /// A healthy cluster returns this error too, if the node has too many requests.
     #[test]
     fn no_leader_names_both_causes_and_their_remedies() {
-        let message = ConsensusError::NoLeader { waited: Duration::from_micros(5_001_393) }.to_string();
-        for part in ["5s", "lack of a leader", "room in this node's queue", "majority", "fewer requests"] {
+        let message =
+            ConsensusError::NoLeader { waited: Duration::from_micros(5_001_393) }.to_string();
+        for part in
+            ["5s", "lack of a leader", "room in this node's queue", "majority", "fewer requests"]
+        {
             assert!(message.contains(part), "{message}");
         }
     }

@@ -1,6 +1,8 @@
-//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every
+//! version.
 //!
-//! `HttpToken`, `TokenRefusal` and `watch::WatchStats` are the exceptions, because the crate `octopii` publishes them.
+//! `HttpToken`, `TokenRefusal` and `watch::WatchStats` are the exceptions, because the crate
+//! `octopii` publishes them.
 
 pub use crate::apply::room::STILL_WORKING;
 pub use crate::consensus::formation::Formation;

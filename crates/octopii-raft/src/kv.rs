@@ -1,4 +1,5 @@
-//! Built-in state machine: a sorted key-value store on disk, with transactions, leases, locks and watches.
+//! Built-in state machine: a sorted key-value store on disk, with transactions, leases, locks and
+//! watches.
 
 pub(crate) mod access;
 pub(crate) mod command;

@@ -1,22 +1,23 @@
-//! Replicated state machines for Octopii: Raft consensus with a durable log and durable snapshots, over
-//! Octopii's transport.
+//! Replicated state machines for Octopii: Raft consensus with a durable log and durable snapshots,
+//! over Octopii's transport.
 //!
-//! [`Consensus`] runs one member of a group. [`Consensus::propose`] changes the replicated [`StateMachine`],
-//! and [`Consensus::query`] reads it linearizably. Both work on every node. A [`DiskStateMachine`] keeps its
-//! state on disk instead of in memory. [`KvStore`] is a ready-made one.
+//! [`Consensus`] runs one member of a group. [`Consensus::propose`] changes the replicated
+//! [`StateMachine`], and [`Consensus::query`] reads it linearizably. Both work on every node. A
+//! [`DiskStateMachine`] keeps its state on disk instead of in memory. [`KvStore`] is a ready-made
+//! one.
 //!
 //! Guarantees:
 //!
-//! - A reply to a proposal means that the command is durable on a majority of the voters and was applied
-//!   exactly once.
+//! - A reply to a proposal means that the command is durable on a majority of the voters and was
+//!   applied exactly once.
 //! - A query reflects every command acknowledged before it began, and changes nothing.
 //! - If the state machine rejects a command, only its proposer receives an error.
 //! - Every request has a deadline.
 //! - The members refuse a node that lost its data. It can neither vote twice nor cause the loss of
 //!   acknowledged entries.
 //!
-//! The consensus algorithm is that of the `openraft` crate. No type of `openraft` appears in this API, on
-//! disk or on the wire.
+//! The consensus algorithm is that of the `openraft` crate. No type of `openraft` appears in this
+//! API, on disk or on the wire.
 
 mod apply;
 mod compat;
@@ -47,8 +48,8 @@ pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, Unrea
 pub use kv::command::{LockCommand, LockLease, LockReply, LockState};
 pub use kv::machine::KvStore;
 pub use kv::message::{
-    Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply, KvResponse,
-    KvTransaction, Operation,
+    Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply,
+    KvResponse, KvTransaction, Operation,
 };
 pub use log::incarnation::{ensure_incarnation, incarnation};
 pub use protocol::proposal::{OpenProposal, Proposer};

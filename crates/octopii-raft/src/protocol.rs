@@ -1,4 +1,5 @@
-//! Data that all members share: members, proposals, sessions, the cluster version, and their encodings.
+//! Data that all members share: members, proposals, sessions, the cluster version, and their
+//! encodings.
 
 pub(crate) mod member;
 pub(crate) mod muting;

@@ -1,4 +1,5 @@
-//! Recognizes sentences of peers, where the released formats have no code. No other module reads their messages.
+//! Recognizes sentences of peers, where the released formats have no code. No other module reads
+//! their messages.
 
 use octopii_rpc::{Code, Status};
 
@@ -8,7 +9,8 @@ pub(crate) fn lacks_space(error: &Status) -> bool {
     ["disk space", "no space left", "quota exceeded"].iter().any(|words| text.contains(words))
 }
 
-/// Returns whether the store has rejected a command with this `sentence`. The log and the replies carry only its text.
+/// Returns whether the store has rejected a command with this `sentence`. The log and the replies
+/// carry only its text.
 pub(crate) fn is_rejection(status: &Status, code: Code, sentence: &str) -> bool {
     status.code == code && status.message == sentence
 }

@@ -1,4 +1,5 @@
-//! Decides how many voters may fail. This is the one rule behind the status, the page and the metrics.
+//! Decides how many voters may fail. This is the one rule behind the status, the page and the
+//! metrics.
 //!
 //! It only computes. `consensus/survey.rs` collects the facts from the members.
 
@@ -38,7 +39,8 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// Returns the number of further voters that may fail, whichever they are. `None` if no voter reaches a majority.
+    /// Returns the number of further voters that may fail, whichever they are. `None` if no voter
+    /// reaches a majority.
     pub fn may_fail(&self) -> Option<usize> {
         let can_lead = |id: &NodeId| self.surplus(&self.reached_by(*id)).is_some();
         if !self.running_voters().iter().any(can_lead) {
@@ -48,7 +50,8 @@ impl Standing {
         Some(self.surplus(&self.connected(self.sound_voters())).unwrap_or(0))
     }
 
-    /// Returns whether the other members take writes, and can elect a leader, without the member `id`.
+    /// Returns whether the other members take writes, and can elect a leader, without the member
+    /// `id`.
     pub fn may_stop(&self, id: NodeId) -> bool {
         if self.voters.iter().all(|voters| !voters.contains(&id)) {
             return self.may_fail().is_some();
@@ -77,12 +80,16 @@ impl Standing {
 
     /// Leaves out voters until the rest all reach each other, first those with the most cuts.
     ///
-    /// One voter that reaches all others is not enough: it cannot win the vote of a member with a longer log.
+    /// One voter that reaches all others is not enough: it cannot win the vote of a member with a
+    /// longer log.
     fn connected(&self, mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         loop {
             let is_among = |cut: &&Cut| voters.contains(&cut.from) && voters.contains(&cut.to);
-            let ends: Vec<_> = self.cuts.iter().filter(is_among).flat_map(|cut| [cut.from, cut.to]).collect();
-            let Some(worst) = ends.iter().max_by_key(|id| ends.iter().filter(|end| end == id).count()) else {
+            let ends: Vec<_> =
+                self.cuts.iter().filter(is_among).flat_map(|cut| [cut.from, cut.to]).collect();
+            let Some(worst) =
+                ends.iter().max_by_key(|id| ends.iter().filter(|end| end == id).count())
+            else {
                 return voters;
             };
             voters.remove(worst);
@@ -115,7 +122,10 @@ mod tests {
     }
 
     fn with_cuts(voters: NodeId, cuts: &[[NodeId; 2]]) -> Standing {
-        Standing { cuts: cuts.iter().map(|&[from, to]| Cut { from, to }).collect(), ..healthy(voters) }
+        Standing {
+            cuts: cuts.iter().map(|&[from, to]| Cut { from, to }).collect(),
+            ..healthy(voters)
+        }
     }
 
     #[test]
@@ -129,7 +139,11 @@ mod tests {
             Standing { unchecked: [3].into(), ..healthy(3) },
         ] {
             assert_eq!(standing.may_fail(), Some(0), "{standing:?}");
-            assert_eq!([1, 2, 3].map(|id| standing.may_stop(id)), [false, false, true], "{standing:?}");
+            assert_eq!(
+                [1, 2, 3].map(|id| standing.may_stop(id)),
+                [false, false, true],
+                "{standing:?}"
+            );
         }
     }
 

@@ -15,39 +15,41 @@ use crate::state_machine::typed::TypedMachine;
 /// A state machine in memory, replicated by [`Consensus`](crate::Consensus).
 ///
 /// Every member applies the same commands in the same order. Therefore the result of
-/// [`apply`](StateMachine::apply) must depend only on the state and the command. It must not depend on a
-/// clock, on randomness, on the iteration order of a hash map, on files or on the network.
+/// [`apply`](StateMachine::apply) must depend only on the state and the command. It must not depend
+/// on a clock, on randomness, on the iteration order of a hash map, on files or on the network.
 ///
-/// The state machine itself stores nothing on disk: the replicated log and the snapshots make its state
-/// durable. After a restart, [`restore`](StateMachine::restore) loads the newest snapshot, and the node
-/// applies the later entries of the log.
+/// The state machine itself stores nothing on disk: the replicated log and the snapshots make its
+/// state durable. After a restart, [`restore`](StateMachine::restore) loads the newest snapshot,
+/// and the node applies the later entries of the log.
 ///
-/// A panic in any method except [`query`](StateMachine::query) stops consensus on the node, because its state
-/// may differ from that of the other members.
+/// A panic in any method except [`query`](StateMachine::query) stops consensus on the node, because
+/// its state may differ from that of the other members.
 ///
-/// If the leader applies nothing for half of [`request_timeout`](crate::RaftConfig::request_timeout), it transfers
-/// the leadership to a voter that has applied more commands. It waits at least two election timeouts.
+/// If the leader applies nothing for half of
+/// [`request_timeout`](crate::RaftConfig::request_timeout), it transfers the leadership to a voter
+/// that has applied more commands. It waits at least two election timeouts.
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and returns its reply.
     ///
-    /// A rejected command must leave the state unchanged. Every member rejects it alike, and the proposer
-    /// receives the error.
+    /// A rejected command must leave the state unchanged. Every member rejects it alike, and the
+    /// proposer receives the error.
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected>;
 
-    /// Answers a query without changing the state. No command is applied in the meantime, so it should be
-    /// fast.
+    /// Answers a query without changing the state. No command is applied in the meantime, so it
+    /// should be fast.
     fn query(&self, query: &[u8]) -> Result<Bytes, Rejected>;
 
-    /// Captures the current state for a snapshot. Another thread serializes it later, while the node applies
-    /// further commands.
+    /// Captures the current state for a snapshot. Another thread serializes it later, while the
+    /// node applies further commands.
     ///
     /// Must be cheap, because writes wait for it. Use persistent data structures or copy on write.
     fn capture(&self) -> Box<dyn SnapshotSource>;
 
-    /// Replaces the whole state by the output of [`SnapshotSource::write_to`], perhaps from another member.
+    /// Replaces the whole state by the output of [`SnapshotSource::write_to`], perhaps from another
+    /// member.
     ///
-    /// The node has verified the checksum of the bytes. After an error the state is undefined, and the node
-    /// stops.
+    /// The node has verified the checksum of the bytes. After an error the state is undefined, and
+    /// the node stops.
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()>;
 
     /// Returns the types of a state machine that lets the members agree on them.
@@ -90,5 +92,6 @@ impl Rejected {
     }
 }
 
-/// Maximum length of a reason in bytes. Sessions and snapshots contain the reasons, so they must be bounded.
+/// Maximum length of a reason in bytes. Sessions and snapshots contain the reasons, so they must be
+/// bounded.
 const REASON_LIMIT: usize = 4096;

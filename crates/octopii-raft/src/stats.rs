@@ -9,12 +9,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Figures of consensus on one node, since its start. Returned by [`Consensus::stats`](crate::Consensus::stats).
+/// Figures of consensus on one node, since its start. Returned by
+/// [`Consensus::stats`](crate::Consensus::stats).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// On a leader: whether a majority has answered within the last 2 s. On other nodes: whether a leader has. With longer
-    /// election timeouts, the time is five times the longest one.
+    /// On a leader: whether a majority has answered within the last 2 s. On other nodes: whether a
+    /// leader has. With longer election timeouts, the time is five times the longest one.
     pub has_quorum: bool,
     /// Number of leaders that this node has seen, including the first one.
     pub leader_changes: u64,
@@ -26,13 +27,14 @@ pub struct Stats {
     pub queries: RequestStats,
     /// Time from an append to the log until its sync has ended.
     pub syncs: Histogram,
-    /// Disk space of the store in bytes, as of its last checkpoint. `None` for a state machine in memory.
+    /// Disk space of the store in bytes, as of its last checkpoint. `None` for a state machine in
+    /// memory.
     pub store_bytes: Option<u64>,
-    /// Approximate size in bytes of the changes since that checkpoint. They are durable in the log. `None` for a state machine
-    /// in memory.
+    /// Approximate size in bytes of the changes since that checkpoint. They are durable in the log.
+    /// `None` for a state machine in memory.
     pub store_unsaved_bytes: Option<u64>,
-    /// Free disk space beyond the reserve of the store, in bytes. At 0, the store refuses to grow. `None` for a state machine
-    /// in memory.
+    /// Free disk space beyond the reserve of the store, in bytes. At 0, the store refuses to grow.
+    /// `None` for a state machine in memory.
     pub store_room: Option<u64>,
 }
 
@@ -53,7 +55,8 @@ pub struct Troubles {
 pub struct RequestStats {
     /// Durations of all requests.
     pub latency: Histogram,
-    /// Requests that have failed, for example without a quorum. Rejections by the state machine do not count.
+    /// Requests that have failed, for example without a quorum. Rejections by the state machine do
+    /// not count.
     pub failed: u64,
 }
 
@@ -74,7 +77,8 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Returns the time since this node has learned of the leader of `term`, or zero if that is not recorded yet.
+    /// Returns the time since this node has learned of the leader of `term`, or zero if that is not
+    /// recorded yet.
     pub(crate) fn time_since_election(&self, term: u64) -> Duration {
         match *self.elected.lock() {
             Some((recorded, at)) if recorded == term => at.elapsed(),
@@ -87,8 +91,8 @@ impl Counters {
 pub(crate) struct Requests(Mutex<RequestStats>);
 
 impl Requests {
-    /// Records a batch that ends now, with one lock and one reading of the clock. Each request began `timeout` before its
-    /// deadline.
+    /// Records a batch that ends now, with one lock and one reading of the clock. Each request
+    /// began `timeout` before its deadline.
     pub(crate) fn record(
         &self,
         deadlines: impl Iterator<Item = Instant>,

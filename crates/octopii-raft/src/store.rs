@@ -1,8 +1,9 @@
-//! Interface to the embedded store that holds the state of a [`DiskStateMachine`](crate::DiskStateMachine).
+//! Interface to the embedded store that holds the state of a
+//! [`DiskStateMachine`](crate::DiskStateMachine).
 //!
-//! The log is the write-ahead log of the store. Commands change a map in memory. A checkpoint moves many of them to
-//! the store in one atomic write, with their position and the sessions. Commands therefore wait for the store only
-//! if it falls 96 MiB behind.
+//! The log is the write-ahead log of the store. Commands change a map in memory. A checkpoint moves
+//! many of them to the store in one atomic write, with their position and the sessions. Commands
+//! therefore wait for the store only if it falls 96 MiB behind.
 
 mod blobs;
 mod compactor;
@@ -27,14 +28,15 @@ use imbl::OrdMap;
 pub(crate) const HOW_TO_REPAIR: &str =
     "Start this node again: it then replaces a damaged store by that of another member";
 
-/// Kind of the error of a long read that has lost its files to a replacement or a shutdown. The store is intact.
+/// Kind of the error of a long read that has lost its files to a replacement or a shutdown. The
+/// store is intact.
 pub(crate) const REPLACED: io::ErrorKind = io::ErrorKind::StaleNetworkFileHandle;
 
 /// The lowest key. It is never removed.
 pub(crate) const HEADER_KEY: &[u8] = &[0];
 
-/// Minimum length of a header. It keeps the newest blob file in use. Otherwise, fjall would reuse the name of that
-/// file after a restart, and a reader from before the restart could delete it.
+/// Minimum length of a header. It keeps the newest blob file in use. Otherwise, fjall would reuse
+/// the name of that file after a restart, and a reader from before the restart could delete it.
 pub(crate) const MIN_HEADER: usize = blobs::MIN_VALUE as usize;
 
 /// New values by key. `None` removes the key. Cloning takes constant time.
@@ -50,29 +52,33 @@ pub type Entries<'a> = Box<dyn Iterator<Item = io::Result<(Bytes, Bytes)>> + Sen
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) len: usize,
-    /// The first 24 bytes, as little-endian numbers. Missing for a shorter value, for a long one outside the map of the state
-    /// machine, for one among very many short values, and for one that an earlier release has written.
+    /// The first 24 bytes, as little-endian numbers. Missing for a shorter value, for a long one
+    /// outside the map of the state machine, for one among very many short values, and for one that
+    /// an earlier release has written.
     pub(crate) numbers: Option<[u64; 3]>,
 }
 
 impl Head {
     pub(crate) fn of(value: &[u8]) -> Self {
-        let numbers = value.as_chunks().0.first_chunk().map(|numbers| numbers.map(u64::from_le_bytes));
+        let numbers =
+            value.as_chunks().0.first_chunk().map(|numbers| numbers.map(u64::from_le_bytes));
         Self { len: value.len(), numbers }
     }
 }
 
 /// A sorted map on disk. Keys have 1 to 65,535 bytes. All methods block the thread.
 ///
-/// Each write is atomic, and durable on return. Damage is an error of the kind [`io::ErrorKind::InvalidData`].
+/// Each write is atomic, and durable on return. Damage is an error of the kind
+/// [`io::ErrorKind::InvalidData`].
 pub(crate) trait Store: Send {
     /// Returns the current content. Later writes do not change it.
     fn view(&self) -> Arc<dyn StoreView>;
 
     fn apply(&mut self, changes: &Changes) -> io::Result<()>;
 
-    /// Adds entries to a new content, which is invisible and is lost in a crash. Their keys must follow
-    /// [`HEADER_KEY`] and those of earlier calls. After an error, the new content must be discarded.
+    /// Adds entries to a new content, which is invisible and is lost in a crash. Their keys must
+    /// follow [`HEADER_KEY`] and those of earlier calls. After an error, the new content must be
+    /// discarded.
     fn stage(&mut self, entries: Entries<'_>) -> io::Result<()>;
 
     /// Replaces the whole content by the staged entries, and by `header` at [`HEADER_KEY`].
@@ -80,8 +86,9 @@ pub(crate) trait Store: Send {
 
     fn discard_staged(&mut self) -> io::Result<()>;
 
-    /// Starts a compaction that frees the space of deleted and overwritten values. Returns false if there are none.
-    /// With `has_deletions`, the tables can contain deletions that no compaction has seen.
+    /// Starts a compaction that frees the space of deleted and overwritten values. Returns false if
+    /// there are none. With `has_deletions`, the tables can contain deletions that no compaction
+    /// has seen.
     fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
         let _ = has_deletions;
         Ok(false)
@@ -102,12 +109,13 @@ pub(crate) struct Size {
 
 /// Content of a [`Store`] at one time.
 ///
-/// A view keeps the store open, and keeps its obsolete files on disk. Long reads therefore keep only the
-/// result of [`range`](Self::range), which does neither.
+/// A view keeps the store open, and keeps its obsolete files on disk. Long reads therefore keep
+/// only the result of [`range`](Self::range), which does neither.
 pub(crate) trait StoreView: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
 
-    /// Like [`get`](Self::get), for a value that is about to be replaced. It does not displace others from the cache.
+    /// Like [`get`](Self::get), for a value that is about to be replaced. It does not displace
+    /// others from the cache.
     fn get_once(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         self.get(key)
     }
@@ -119,7 +127,8 @@ pub(crate) trait StoreView: Send + Sync {
     /// Returns the entries in `start..end`, which is not empty.
     fn range(&self, start: Key, end: Key) -> Entries<'static>;
 
-    /// Like [`range`](Self::range), for a pass over much of the store. Its long values do not displace others from the cache.
+    /// Like [`range`](Self::range), for a pass over much of the store. Its long values do not
+    /// displace others from the cache.
     fn range_once(&self, start: Key, end: Key) -> Entries<'static> {
         self.range(start, end)
     }
@@ -146,7 +155,12 @@ fn key_after(key: &[u8]) -> Key {
 }
 
 /// Returns the entries of `older` with the `changes` in `start..end`.
-pub(crate) fn merge(changes: Changes, start: &[u8], end: Key, older: Entries<'static>) -> Entries<'static> {
+pub(crate) fn merge(
+    changes: Changes,
+    start: &[u8],
+    end: Key,
+    older: Entries<'static>,
+) -> Entries<'static> {
     let first_from = move |from: &[u8]| {
         let (key, value) = changes.get_next(from).filter(|(key, _)| key[..] < end[..])?;
         Some((Bytes::copy_from_slice(key), value.clone()))
@@ -155,7 +169,9 @@ pub(crate) fn merge(changes: Changes, start: &[u8], end: Key, older: Entries<'st
     let mut older = older.peekable();
     Box::new(std::iter::from_fn(move || {
         while let Some((key, _)) = &change {
-            if let Some(before) = older.next_if(|entry| entry.as_ref().map_or(true, |(old, _)| old < key)) {
+            if let Some(before) =
+                older.next_if(|entry| entry.as_ref().map_or(true, |(old, _)| old < key))
+            {
                 return Some(before);
             }
             older.next_if(|entry| entry.as_ref().is_ok_and(|(old, _)| old == key));
@@ -197,7 +213,9 @@ mod tests {
     fn stores_behave_like_a_map() {
         let dir = tempfile::tempdir().unwrap();
         check(|| lsm::LsmStore::open(&dir.path().join("real"), 1 << 20).unwrap());
-        check(|| simulated::SimulatedStore::open(RealVfs::shared(), &dir.path().join("file")).unwrap());
+        check(|| {
+            simulated::SimulatedStore::open(RealVfs::shared(), &dir.path().join("file")).unwrap()
+        });
     }
 
     fn check<S: Store>(open: impl Fn() -> S) {
@@ -233,14 +251,20 @@ mod tests {
             let expected: Vec<_> =
                 model.range(byte(5)..byte(25)).map(|(k, v)| (k.clone(), v.clone())).collect();
             assert!(list(before.range(key(0), key(30))).iter().all(|(_, value)| value[0] != round));
-            assert_eq!(list(merge(changes, &[5], key(25), before.range(key(5), key(25)))), expected);
+            assert_eq!(
+                list(merge(changes, &[5], key(25), before.range(key(5), key(25)))),
+                expected
+            );
             if round % 7 == 0 {
                 drop((before, store));
                 store = open();
             }
             assert_eq!(list(store.view().range(key(5), key(25))), expected, "round {round}");
             let keys = list(store.view().keys(key(5), key(25)));
-            assert!(keys.iter().map(|(key, _)| key).eq(expected.iter().map(|(key, _)| key)), "round {round}");
+            assert!(
+                keys.iter().map(|(key, _)| key).eq(expected.iter().map(|(key, _)| key)),
+                "round {round}"
+            );
             assert_eq!(store.view().get(&[7]).unwrap().as_ref(), model.get(&byte(7)));
             assert_eq!(store.view().get_once(&[8]).unwrap().as_ref(), model.get(&byte(8)));
         }

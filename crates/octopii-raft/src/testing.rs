@@ -56,20 +56,22 @@ pub enum Violation {
     Panic(usize),
 }
 
-/// Checks the rules of [`StateMachine`] with your commands. `new` returns the initial state. The answers to
-/// `queries` should show the whole state.
+/// Checks the rules of [`StateMachine`] with your commands. `new` returns the initial state. The
+/// answers to `queries` should show the whole state.
 ///
-/// Wrap a [`DiskStateMachine`] in [`InMemory`]. The time grows with the square of the number of commands.
+/// Wrap a [`DiskStateMachine`] in [`InMemory`]. The time grows with the square of the number of
+/// commands.
 pub fn check<M: StateMachine>(
     new: impl Fn() -> M,
     commands: &[impl AsRef<[u8]>],
     queries: &[impl AsRef<[u8]>],
 ) -> Result<(), Violation> {
-    let observe = |machine: &M| queries.iter().map(|query| machine.query(query.as_ref())).collect::<Vec<_>>();
+    let observe =
+        |machine: &M| queries.iter().map(|query| machine.query(query.as_ref())).collect::<Vec<_>>();
     let apply = |machine: &mut M, n: usize, command: &[u8]| {
         let before = observe(machine);
-        let reply =
-            catch_unwind(AssertUnwindSafe(|| machine.apply(command))).map_err(|_| Violation::Panic(n))?;
+        let reply = catch_unwind(AssertUnwindSafe(|| machine.apply(command)))
+            .map_err(|_| Violation::Panic(n))?;
         let after = observe(machine);
         if reply.is_err() && before != after {
             Err(Violation::RejectedWithChange(n))
@@ -88,7 +90,8 @@ pub fn check<M: StateMachine>(
         }
         captured.push((first.capture(), observe(&first)));
     }
-    // As in a node, each snapshot is written after later commands. It is restored into a new and a used machine.
+    // As in a node, each snapshot is written after later commands. It is restored into a new and a
+    // used machine.
     for (at, (source, state)) in captured.into_iter().enumerate() {
         let mut bytes = Vec::new();
         let failed = |e: io::Error| Violation::SnapshotFails(at, e.to_string());
@@ -119,7 +122,8 @@ pub fn check<M: StateMachine>(
     Ok(())
 }
 
-/// Runs a [`DiskStateMachine`] on a map in memory, for tests. Panics if the machine returns an I/O error.
+/// Runs a [`DiskStateMachine`] on a map in memory, for tests. Panics if the machine returns an I/O
+/// error.
 pub struct InMemory<M> {
     machine: M,
     state: StateView,
@@ -142,7 +146,13 @@ fn rejection(error: MachineError) -> Rejected {
 impl<M: DiskStateMachine> StateMachine for InMemory<M> {
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
         self.state
-            .apply(&self.machine, self.state.revision() + 1, version::LATEST, command, &mut Vec::new())
+            .apply(
+                &self.machine,
+                self.state.revision() + 1,
+                version::LATEST,
+                command,
+                &mut Vec::new(),
+            )
             .map_err(rejection)
     }
 

@@ -28,19 +28,19 @@ pub struct Request {
     pub body: Body,
 }
 
-/// Stream of responses that a method of a [`service!`](crate::service!) returns. `stream.boxed()` creates
-/// one.
+/// Stream of responses that a method of a [`service!`](crate::service!) returns. `stream.boxed()`
+/// creates one.
 pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Request body, in the encoding [`Context::encoding`].
 ///
-/// In a typed call of a typed method, middleware also receives the values that bincode cannot carry. These have
-/// the format that `docs/formats/rpc.md` describes.
+/// In a typed call of a typed method, middleware also receives the values that bincode cannot
+/// carry. These have the format that `docs/formats/rpc.md` describes.
 pub enum Body {
     /// One request.
     Whole(Bytes),
-    /// A stream of requests. Polling it reads from the network. While the handler does not poll, the caller
-    /// waits.
+    /// A stream of requests. Polling it reads from the network. While the handler does not poll,
+    /// the caller waits.
     Stream(BoxStream<'static, Result<Bytes, Status>>),
 }
 
@@ -48,8 +48,8 @@ pub enum Body {
 pub enum Reply {
     /// One response.
     Whole(Bytes),
-    /// A stream of responses. The server polls it as fast as the caller reads. An error ends the stream and
-    /// becomes the status of the call.
+    /// A stream of responses. The server polls it as fast as the caller reads. An error ends the
+    /// stream and becomes the status of the call.
     Stream(BoxStream<'static, Result<Bytes, Status>>),
 }
 
@@ -73,11 +73,11 @@ impl std::fmt::Debug for Reply {
 
 /// Requests of a call with a stream of requests.
 ///
-/// The stream ends after the caller has finished it. If the caller was cut off, the last item is an error.
-/// Dropping this value makes the caller stop sending.
+/// The stream ends after the caller has finished it. If the caller was cut off, the last item is an
+/// error. Dropping this value makes the caller stop sending.
 ///
-/// Unread requests stay in the flow-control windows of the connection, so a slow handler slows its caller
-/// down.
+/// Unread requests stay in the flow-control windows of the connection, so a slow handler slows its
+/// caller down.
 pub struct Requests<T> {
     inner: Fuse<BoxStream<'static, Result<Bytes, Status>>>,
     format: Format,

@@ -1,6 +1,7 @@
 //! Client for the methods of peers.
 //!
-//! A unary call passes these modules in order: `unary`, `retry` or `balance`, `attempt`, and then `lane` or `own_stream`.
+//! A unary call passes these modules in order: `unary`, `retry` or `balance`, `attempt`, and then
+//! `lane` or `own_stream`.
 
 mod attempt;
 mod balance;
@@ -42,11 +43,12 @@ use crate::wire::body::Format;
 use crate::wire::body::ReaderId;
 use crate::{Code, CodecError, Encoding, Status};
 
-/// Calls methods of peers. Clones are cheap, and share retry budget and lanes. Calls can be awaited on any
-/// runtime.
+/// Calls methods of peers. Clones are cheap, and share retry budget and lanes. Calls can be awaited
+/// on any runtime.
 ///
-/// Methods with call options also accept a [`Duration`](std::time::Duration), which becomes the deadline. Calls made by a handler
-/// inherit the trace of the call that the handler answers. They also inherit its deadline, if it is earlier.
+/// Methods with call options also accept a [`Duration`](std::time::Duration), which becomes the
+/// deadline. Calls made by a handler inherit the trace of the call that the handler answers. They
+/// also inherit its deadline, if it is earlier.
 #[derive(Debug, Clone)]
 pub struct Client {
     endpoint: Endpoint,
@@ -89,7 +91,8 @@ impl Client {
         }
     }
 
-    /// For `service!`. Returns a client that can tell whether another version of these types loses a field.
+    /// For `service!`. Returns a client that can tell whether another version of these types loses
+    /// a field.
     #[doc(hidden)]
     #[must_use]
     pub fn declaring(&self, types: &'static MethodTypes) -> Self {
@@ -106,27 +109,29 @@ impl Client {
         Format { encoding, reader, reencode: self.declared.map(|types| types.response.reencode) }
     }
 
-    /// Calls `method` with a typed request and response, at an address or at one of several [`Servers`].
+    /// Calls `method` with a typed request and response, at an address or at one of several
+    /// [`Servers`].
     ///
-    /// The first call of a method on a connection also exchanges types with the peer. If the peer would decode
-    /// another value, the call fails before the handler starts. For example, `&700` is an `i32`, but the method
-    /// takes a `u64`. Values that [`Bincode`](crate::Bincode) cannot carry travel as
-    /// [`SelfDescribing`](crate::SelfDescribing). Both need a method with a description
+    /// The first call of a method on a connection also exchanges types with the peer. If the peer
+    /// would decode another value, the call fails before the handler starts. For example, `&700` is
+    /// an `i32`, but the method takes a `u64`. Values that [`Bincode`](crate::Bincode) cannot carry
+    /// travel as [`SelfDescribing`](crate::SelfDescribing). Both need a method with a description
     /// ([`Router::with_reflection`](crate::Router::with_reflection)).
     ///
     /// Fails with these codes, or with the status that the handler returns:
     ///
     /// - [`Code::InvalidArgument`]: the method has other types.
     /// - [`Code::DataLoss`]: the handler has run, but its response is no value of `Resp`.
-    /// - [`Code::Unavailable`]: the request was certainly not executed, for example because there was no
-    ///   connection.
-    /// - [`Code::ResourceExhausted`]: the peer was full until the deadline, and has not executed the request.
+    /// - [`Code::Unavailable`]: the request was certainly not executed, for example because there
+    ///   was no connection.
+    /// - [`Code::ResourceExhausted`]: the peer was full until the deadline, and has not executed
+    ///   the request.
     /// - [`Code::Unknown`]: the connection was lost after the request was sent.
     /// - [`Code::DeadlineExceeded`]: the deadline has passed.
     ///
-    /// While the peer is full, the client waits and sends the request again. It retries other failed calls
-    /// only if they are declared [idempotent](CallOptions::idempotent) and its [`RetryPolicy`] permits it.
-    /// Dropping the future cancels the handler.
+    /// While the peer is full, the client waits and sends the request again. It retries other
+    /// failed calls only if they are declared [idempotent](CallOptions::idempotent) and its
+    /// [`RetryPolicy`] permits it. Dropping the future cancels the handler.
     pub async fn call<Req, Resp>(
         &self,
         addr: impl Into<Servers>,
@@ -157,8 +162,8 @@ impl Client {
         format.decode(&reduced).map_err(|error| malformed(&error))
     }
 
-    /// Returns the body of a request before the check of its types. The check decides about a request that
-    /// bincode has refused.
+    /// Returns the body of a request before the check of its types. The check decides about a
+    /// request that bincode has refused.
     fn first_body<'a>(
         &self,
         encoding: Encoding,
@@ -185,8 +190,8 @@ impl Client {
         Ok(self.unary(call, options.into()).await?.body)
     }
 
-    /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw). Sends the
-    /// request again only if the peer was full.
+    /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw).
+    /// Sends the request again only if the peer was full.
     pub async fn call_on(
         &self,
         connection: &Connection,

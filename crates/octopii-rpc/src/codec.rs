@@ -30,49 +30,51 @@ use crate::codec::type_info::TypeInfo;
 ///
 /// The codecs of this crate have two limits:
 ///
-/// - A value has at most 1,024 levels. Each struct, tuple, list, map, newtype, `Some` and variant with content
-///   is one level. The result is the same on every machine and thread.
-/// - A decoded value has at most 256 MiB. The decoder adds the lengths of strings to the sizes of the types in
-///   collections and boxes. These sizes can differ between builds. For tagged, untagged and flattened parts, it
-///   counts serde's buffer.
+/// - A value has at most 1,024 levels. Each struct, tuple, list, map, newtype, `Some` and variant
+///   with content is one level. The result is the same on every machine and thread.
+/// - A decoded value has at most 256 MiB. The decoder adds the lengths of strings to the sizes of
+///   the types in collections and boxes. These sizes can differ between builds. For tagged,
+///   untagged and flattened parts, it counts serde's buffer.
 pub trait Codec {
     /// Encodes a value. Fails if it is nested too deeply.
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError>;
 
-    /// Decodes one value from all of `bytes`, which can be untrusted. Fails if the value is nested too deeply
-    /// or needs too much memory.
+    /// Decodes one value from all of `bytes`, which can be untrusted. Fails if the value is nested
+    /// too deeply or needs too much memory.
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>;
 }
 
 /// bincode 2 in its standard configuration: little-endian, with integers of variable length.
 ///
-/// It writes no names, so both sides need the same fields and variants at the same positions. Encoding fails
-/// for `flatten`, and for a named field that `skip_serializing_if` omits. Decoding fails for tagged and
-/// untagged enums. serde does not report other omissions to a codec: for `skip_serializing`,
-/// `skip_deserializing`, skipped variants and omitted fields of tuples, use [`SelfDescribing`].
+/// It writes no names, so both sides need the same fields and variants at the same positions.
+/// Encoding fails for `flatten`, and for a named field that `skip_serializing_if` omits. Decoding
+/// fails for tagged and untagged enums. serde does not report other omissions to a codec: for
+/// `skip_serializing`, `skip_deserializing`, skipped variants and omitted fields of tuples, use
+/// [`SelfDescribing`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Bincode;
 
 /// A binary format with the names of fields and variants. Its bytes are frozen.
 ///
-/// It carries every value of serde's data model, and supports `skip_serializing_if`, `flatten`, tagged and
-/// untagged enums, and `serde_json::Value`. Types use their human-readable form, as in JSON.
+/// It carries every value of serde's data model, and supports `skip_serializing_if`, `flatten`,
+/// tagged and untagged enums, and `serde_json::Value`. Types use their human-readable form, as in
+/// JSON.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct SelfDescribing;
 
 /// JSON, as `octopii call` uses it.
 ///
-/// JSON writes NaN, infinity, `Some(None)` and `Some(())` as `null`. It decodes at most 127 nested arrays and
-/// objects.
+/// JSON writes NaN, infinity, `Some(None)` and `Some(())` as `null`. It decodes at most 127 nested
+/// arrays and objects.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Json;
 
 /// Encoding of the bodies of a call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Encoding {
-    /// Encoding of the method. Typed calls use [`Bincode`], and [`SelfDescribing`] for each value that bincode
-    /// cannot carry. Handlers of raw bytes choose their own.
+    /// Encoding of the method. Typed calls use [`Bincode`], and [`SelfDescribing`] for each value
+    /// that bincode cannot carry. Handlers of raw bytes choose their own.
     #[default]
     Native,
     /// [`Json`], which every typed handler supports.
@@ -132,18 +134,22 @@ impl Codec for Bincode {
 }
 
 impl Bincode {
-    /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384 levels.
+    /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384
+    /// levels.
     pub fn encode_deep<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
         Self::encode_within(value, Limits::STORED)
     }
 
-    /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact bytes, such as
-    /// those of a verified file. Otherwise, use [`Codec::decode`].
+    /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact
+    /// bytes, such as those of a verified file. Otherwise, use [`Codec::decode`].
     pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
         Self::decode_within(bytes, Limits::STORED)
     }
 
-    pub(crate) fn encode_within(value: &dyn Writable, limits: Limits) -> Result<Vec<u8>, CodecError> {
+    pub(crate) fn encode_within(
+        value: &dyn Writable,
+        limits: Limits,
+    ) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
             // Most values are small. Growing to this size would take four allocations.
             let mut out = Vec::with_capacity(128);
@@ -154,7 +160,9 @@ impl Bincode {
 
     fn decode_within<T: DeserializeOwned>(bytes: &[u8], limits: Limits) -> Result<T, CodecError> {
         use bincode::error::DecodeError::Serde;
-        use bincode::serde::DecodeError::{AnyNotSupported, IdentifierNotSupported, IgnoredAnyNotSupported};
+        use bincode::serde::DecodeError::{
+            AnyNotSupported, IdentifierNotSupported, IgnoredAnyNotSupported,
+        };
 
         let decoded = limits.run(|level| {
             let seed = Bounded { inner: PhantomData::<T>, level };
@@ -183,32 +191,37 @@ impl Codec for SelfDescribing {
 }
 
 impl SelfDescribing {
-    /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384 levels.
+    /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384
+    /// levels.
     pub fn encode_deep<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
         Self::encode_within(value, Limits::STORED)
     }
 
-    /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact bytes, such as
-    /// those of a verified file. Otherwise, use [`Codec::decode`].
+    /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact
+    /// bytes, such as those of a verified file. Otherwise, use [`Codec::decode`].
     pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
         Self::decode_within(bytes, Limits::STORED, false).map(|(value, _)| value)
     }
 
-    /// Returns the path of the first part of `before` that is missing or different in `after`, such as
-    /// `accounts.ann.note`. To find out whether a type keeps all of `before`, decode it and encode it again.
+    /// Returns the path of the first part of `before` that is missing or different in `after`, such
+    /// as `accounts.ann.note`. To find out whether a type keeps all of `before`, decode it and
+    /// encode it again.
     ///
     /// These differences are no loss:
     ///
     /// - additional fields, entries and elements;
-    /// - another order of entries or elements, because the format cannot distinguish a set from a list;
+    /// - another order of entries or elements, because the format cannot distinguish a set from a
+    ///   list;
     /// - a missing field that was `None`, and `Some(x)` for `x`.
     ///
-    /// Takes time and memory in proportion to the lengths. Fails if the bytes differ and are malformed.
+    /// Takes time and memory in proportion to the lengths. Fails if the bytes differ and are
+    /// malformed.
     pub fn find_loss(before: &[u8], after: &[u8]) -> Result<Option<String>, CodecError> {
         if before == after {
             return Ok(None);
         }
-        let found = Limits::STORED.run(|level| self_describing::find_loss(before, after, false, level));
+        let found =
+            Limits::STORED.run(|level| self_describing::find_loss(before, after, false, level));
         found.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
@@ -220,19 +233,23 @@ impl SelfDescribing {
         )
     }
 
-    /// Removes the fields that the type `root` of [`describe`](crate::internal::describe) lacks. Also returns the first variant
-    /// that it lacks.
+    /// Removes the fields that the type `root` of [`describe`](crate::internal::describe) lacks.
+    /// Also returns the first variant that it lacks.
     #[doc(hidden)]
     pub fn narrow(
         bytes: &[u8],
         types: &[TypeInfo],
         root: u32,
     ) -> Result<(Vec<u8>, Option<String>), CodecError> {
-        let narrowed = Limits::STORED.run(|level| self_describing::narrow(bytes, types, root, level));
+        let narrowed =
+            Limits::STORED.run(|level| self_describing::narrow(bytes, types, root, level));
         narrowed.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
-    pub(crate) fn encode_within(value: &dyn Writable, limits: Limits) -> Result<Vec<u8>, CodecError> {
+    pub(crate) fn encode_within(
+        value: &dyn Writable,
+        limits: Limits,
+    ) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
             let mut encoder = Encoder::default();
             value.write(Sink::Named(&mut encoder), level).map(|()| encoder.out)
@@ -242,7 +259,8 @@ impl SelfDescribing {
 
     /// Decodes a value, and fails if its type has no place for a part of it.
     ///
-    /// serde drops unknown fields from its own buffer without notice. Only `reencode` can find those.
+    /// serde drops unknown fields from its own buffer without notice. Only `reencode` can find
+    /// those.
     pub(crate) fn decode_whole<T: DeserializeOwned>(
         bytes: &[u8],
         reencode: Option<Reencode>,
@@ -277,7 +295,9 @@ impl SelfDescribing {
 pub(crate) type Reencode = fn(&[u8]) -> Result<Vec<u8>, CodecError>;
 
 /// Returns the part of a self-describing value that `T` keeps.
-pub(crate) fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn reencode<T: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<Vec<u8>, CodecError> {
     SelfDescribing::encode(&SelfDescribing::decode::<T>(bytes)?)
 }
 
@@ -331,14 +351,18 @@ mod tests {
         Fields { list: Vec<u16>, maybe: Option<bool> },
     }
 
-    /// The format is frozen. Nodes of different releases exchange these bytes, and old files contain them.
+    /// The format is frozen. Nodes of different releases exchange these bytes, and old files
+    /// contain them.
     #[test]
     fn golden_vectors() {
         let vectors: [(Golden, &[u8]); 4] = [
             (Golden::Unit, &[0]),
             (Golden::Pair(7, "hé".into()), &[1, 7, 3, b'h', 0xc3, 0xa9]),
             (Golden::Pair(300, String::new()), &[1, 251, 44, 1, 0]),
-            (Golden::Fields { list: vec![1, 65535], maybe: Some(true) }, &[2, 2, 1, 251, 255, 255, 1, 1]),
+            (
+                Golden::Fields { list: vec![1, 65535], maybe: Some(true) },
+                &[2, 2, 1, 251, 255, 255, 1, 1],
+            ),
         ];
         for (value, bytes) in vectors {
             assert_eq!(Bincode::encode(&value).unwrap(), bytes, "{value:?}");
@@ -349,7 +373,9 @@ mod tests {
     #[test]
     fn hostile_lengths_do_not_allocate() {
         // Vectors that announce 2^63 and 2^63 - 1 bytes.
-        for len in [[253, 0, 0, 0, 0, 0, 0, 0, 0x80], [253, 255, 255, 255, 255, 255, 255, 255, 0x7f]] {
+        for len in
+            [[253, 0, 0, 0, 0, 0, 0, 0, 0x80], [253, 255, 255, 255, 255, 255, 255, 255, 0x7f]]
+        {
             assert!(Bincode::decode::<Vec<u8>>(&len).is_err());
         }
         assert_eq!(Bincode::decode::<u8>(&[1, 2]), Err(CodecError::Trailing(1)));

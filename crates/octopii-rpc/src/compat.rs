@@ -1,5 +1,5 @@
-//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
-//! documentation.
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from
+//! the documentation.
 #![allow(non_upper_case_globals, reason = "the constants stand for variants")]
 
 use crate::{Advice, Server};

@@ -1,7 +1,8 @@
 //! The rule for a field that only one side of a service knows.
 //!
-//! Only the side with the newer type knows the default of its field. So that side decides: it reads the value back without the field,
-//! as if the older side had returned it. If the result is the same value, nothing is lost.
+//! Only the side with the newer type knows the default of its field. So that side decides: it reads
+//! the value back without the field, as if the older side had returned it. If the result is the
+//! same value, nothing is lost.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -39,9 +40,12 @@ impl MethodTypes {
         }
     }
 
-    /// Fails unless a server may get `kept` in place of the `whole` request. Both are self-describing.
+    /// Fails unless a server may get `kept` in place of the `whole` request. Both are
+    /// self-describing.
     pub(crate) fn check_request(&self, whole: &[u8], kept: &[u8]) -> Result<(), Status> {
-        let Some(field) = find_lost_field(whole, kept, self.request.reencode)? else { return Ok(()) };
+        let Some(field) = find_lost_field(whole, kept, self.request.reencode)? else {
+            return Ok(());
+        };
         let message = format!(
             "the request was not sent, because the server would lose `{field}`: upgrade the server first"
         );
@@ -73,7 +77,11 @@ impl MethodTypes {
 }
 
 /// Returns the path of a part that differs if the type of `whole` reads `kept`.
-pub fn find_lost_field(whole: &[u8], kept: &[u8], reencode: Reencode) -> Result<Option<String>, CodecError> {
+pub fn find_lost_field(
+    whole: &[u8],
+    kept: &[u8],
+    reencode: Reencode,
+) -> Result<Option<String>, CodecError> {
     let Ok(restored) = reencode(kept) else {
         // A missing field has no default.
         return SelfDescribing::find_loss(whole, kept);

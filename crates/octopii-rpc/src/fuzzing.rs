@@ -1,10 +1,12 @@
-//! Decoders of data from peers, for the fuzzer. None may panic, and a decoded value must survive encoding and
-//! decoding unchanged.
+//! Decoders of data from peers, for the fuzzer. None may panic, and a decoded value must survive
+//! encoding and decoding unchanged.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::wire::{self, Head, LaneRequest, LaneResponse, RequestFrame, Response};
-use crate::{Bincode, Codec, Context, Json, Metadata, MethodInfo, Router, SelfDescribing, TraceContext};
+use crate::{
+    Bincode, Codec, Context, Json, Metadata, MethodInfo, Router, SelfDescribing, TraceContext,
+};
 
 /// Decodes `data` with the decoder that its first byte selects.
 pub fn decode(data: &[u8]) {
@@ -62,8 +64,8 @@ fn request(frame: Bytes) {
     assert_eq!((again.head, again.body), (head, body), "a request changed");
 }
 
-/// Decodes the metadata of a response. The accepted entries stay within the limits and survive encoding
-/// unchanged.
+/// Decodes the metadata of a response. The accepted entries stay within the limits and survive
+/// encoding unchanged.
 fn extras(bytes: Bytes) {
     let mut metadata = Metadata::new();
     // If the metadata is malformed, keeps the entries before the error.
@@ -73,12 +75,13 @@ fn extras(bytes: Bytes) {
         wire::put_entry(name, value, &mut encoded);
     }
     let mut again = Metadata::new();
-    let read = wire::read_response_extras(encoded.freeze(), |name, value| again.insert(name, value));
+    let read =
+        wire::read_response_extras(encoded.freeze(), |name, value| again.insert(name, value));
     assert!(read && again == metadata, "metadata changed");
 }
 
-/// Decodes method descriptions from a peer. Their text form has a limited length and contains no control
-/// characters.
+/// Decodes method descriptions from a peer. Their text form has a limited length and contains no
+/// control characters.
 fn methods(data: &[u8]) {
     let Ok(methods) = Bincode::decode::<Vec<MethodInfo>>(data) else { return };
     let encoded = Bincode::encode(&methods).expect("a decoded value can be encoded");
@@ -101,8 +104,8 @@ fn self_describing(data: &[u8]) {
     static TYPES: std::sync::LazyLock<(Vec<crate::TypeInfo>, u32)> =
         std::sync::LazyLock::new(crate::internal::describe::<Vec<MethodInfo>>);
     if let Ok((narrowed, _)) = SelfDescribing::narrow(data, &TYPES.0, TYPES.1) {
-        let again =
-            SelfDescribing::narrow(&narrowed, &TYPES.0, TYPES.1).expect("a narrowed value is malformed");
+        let again = SelfDescribing::narrow(&narrowed, &TYPES.0, TYPES.1)
+            .expect("a narrowed value is malformed");
         assert_eq!(again.0, narrowed, "a narrowed value changed");
     }
     if SelfDescribing::decode::<serde::de::IgnoredAny>(data).is_ok() {
@@ -125,7 +128,9 @@ fn response(frame: Bytes) {
 fn again(response: Response) {
     if let Response::Failed(status) = response {
         let encoded = wire::failure_frame(&status).slice(4..);
-        let Response::Failed(again) = Response::decode(encoded) else { panic!("a failure changed its type") };
+        let Response::Failed(again) = Response::decode(encoded) else {
+            panic!("a failure changed its type")
+        };
         assert_eq!((again.code, again.advice), (status.code, status.advice), "a failure changed");
     }
 }
@@ -153,7 +158,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let numbered = |tag: &[u8], rest: &[u8]| [tag, &7u32.to_le_bytes(), rest].concat();
     let trace = TraceContext::begin(true).to_string();
     let mut router = Router::new();
-    router.register("x", |_: Context, all: (Option<String>, Result<u8, Vec<bool>>)| async move { Ok(all) });
+    router.register("x", |_: Context, all: (Option<String>, Result<u8, Vec<bool>>)| async move {
+        Ok(all)
+    });
     router.with_reflection();
     let methods = Bincode::encode(&router.infos()).expect("descriptions can be encoded");
     [
@@ -165,8 +172,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
         [&[5][..], &extras].concat(),
         vec![6, 1, 1, 1, b'x', 2, 1, 2, 0, 3],
         [&[7][..], &methods].concat(),
-        [vec![8], SelfDescribing::encode(&&router.infos()[1..]).expect("descriptions can be encoded")]
-            .concat(),
+        [
+            vec![8],
+            SelfDescribing::encode(&&router.infos()[1..]).expect("descriptions can be encoded"),
+        ]
+        .concat(),
         b"\x06[[\"x\",[1,2],{\"Ok\":3}]]".to_vec(),
     ]
     .into()

@@ -1,21 +1,24 @@
 //! Calls and acknowledged messages between nodes.
 //!
-//! - [`Router`] contains handlers by method name. [`Server`] runs them, and [`Client`] calls them. Requests
-//!   and responses are single messages or streams. A slow call or a bulk transfer never blocks other calls.
-//! - [`service!`] generates a trait for the server and a typed client from one definition. [`Servers`] spreads its calls.
-//! - [`Router::layer`] and [`Client::layer`] connect `tower` middleware. [`Router::with_reflection`] lets
-//!   callers list the methods and their types.
-//! - [`Messenger`] sends one-way messages. It waits until the application of the peer has taken the message.
+//! - [`Router`] contains handlers by method name. [`Server`] runs them, and [`Client`] calls them.
+//!   Requests and responses are single messages or streams. A slow call or a bulk transfer never
+//!   blocks other calls.
+//! - [`service!`] generates a trait for the server and a typed client from one definition.
+//!   [`Servers`] spreads its calls.
+//! - [`Router::layer`] and [`Client::layer`] connect `tower` middleware.
+//!   [`Router::with_reflection`] lets callers list the methods and their types.
+//! - [`Messenger`] sends one-way messages. It waits until the application of the peer has taken the
+//!   message.
 //! - [`Status`] is the error of a call. Its [`Code`] and its [`Advice`] state whether to retry.
-//! - [`Codec`], [`Bincode`], [`SelfDescribing`] and [`Json`] encode typed values. Everything below them uses
-//!   [`Bytes`](bytes::Bytes).
-//! - [`Context`] contains the properties of a call for its handler: caller, deadline, [`Metadata`] and
-//!   [trace](TraceContext). Through it, the handler also sends metadata back.
+//! - [`Codec`], [`Bincode`], [`SelfDescribing`] and [`Json`] encode typed values. Everything below
+//!   them uses [`Bytes`](bytes::Bytes).
+//! - [`Context`] contains the properties of a call for its handler: caller, deadline, [`Metadata`]
+//!   and [trace](TraceContext). Through it, the handler also sends metadata back.
 //!
-//! The deadline of a call travels with the request. Both sides enforce it, and the calls that a handler makes
-//! inherit it. The server also sets a maximum, except for fetches of files, which can take any time.
-//! Dropping the future of a call cancels its handler. [`ServerOptions`], [`ClientOptions`] and
-//! [`MessengerOptions`] contain all limits.
+//! The deadline of a call travels with the request. Both sides enforce it, and the calls that a
+//! handler makes inherit it. The server also sets a maximum, except for fetches of files, which can
+//! take any time. Dropping the future of a call cancels its handler. [`ServerOptions`],
+//! [`ClientOptions`] and [`MessengerOptions`] contain all limits.
 
 mod call;
 mod client;
@@ -41,7 +44,9 @@ mod wire;
 pub use call::context::{Cancellation, Context};
 pub use call::extensions::Extensions;
 pub use call::{Body, Reply, Request, Requests, ResponseStream};
-pub use client::{CallOptions, Client, ClientOptions, Responses, RetryPolicy, Sender, Servers, Upload};
+pub use client::{
+    CallOptions, Client, ClientOptions, Responses, RetryPolicy, Sender, Servers, Upload,
+};
 pub use codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 pub use codec::{Bincode, Codec, CodecError, Encoding, Json, SelfDescribing};
 pub use message::{Message, Messenger, MessengerOptions};

@@ -21,15 +21,17 @@ use crate::{Code, Status};
 /// Limits of a [`Messenger`].
 #[derive(Debug, Clone)]
 pub struct MessengerOptions {
-    /// Maximum number of received messages that the application has not taken yet. Beyond it, senders wait
-    /// until their deadline, and their messages are not read. Default: 1,024.
+    /// Maximum number of received messages that the application has not taken yet. Beyond it,
+    /// senders wait until their deadline, and their messages are not read. Default: 1,024.
     ///
-    /// Each further peer adds one place that only it can use, so unread messages never block another peer.
+    /// Each further peer adds one place that only it can use, so unread messages never block
+    /// another peer.
     pub queue: usize,
-    /// Maximum length of a message in bytes. Together with `queue`, it limits the memory of the inbox.
-    /// Default: 1 MiB.
+    /// Maximum length of a message in bytes. Together with `queue`, it limits the memory of the
+    /// inbox. Default: 1 MiB.
     pub max_message: usize,
-    /// Timeout for receiving a complete message, and for delivering its acknowledgement. Default: 10 s.
+    /// Timeout for receiving a complete message, and for delivering its acknowledgement. Default:
+    /// 10 s.
     pub receive_timeout: Duration,
 }
 
@@ -85,8 +87,8 @@ struct CloseOnDrop {
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.accepting.abort();
-        // Comes before the queue is cleared, because messages enter the queue only while the semaphore is
-        // open.
+        // Comes before the queue is cleared, because messages enter the queue only while the
+        // semaphore is open.
         self.inbox.room.close();
         self.inbox.waiting.lock().clear();
     }
@@ -126,21 +128,29 @@ impl Messenger {
     /// Sends a message and waits until the application at `addr` has taken it.
     ///
     /// With [`Code::Unavailable`], the application has certainly not received the message. With
-    /// [`Code::Unknown`] and [`Code::DeadlineExceeded`], it may have. Dropping the future withdraws a message
-    /// that was not taken yet.
-    pub async fn send(&self, addr: SocketAddr, payload: Bytes, deadline: Duration) -> Result<(), Status> {
+    /// [`Code::Unknown`] and [`Code::DeadlineExceeded`], it may have. Dropping the future withdraws
+    /// a message that was not taken yet.
+    pub async fn send(
+        &self,
+        addr: SocketAddr,
+        payload: Bytes,
+        deadline: Duration,
+    ) -> Result<(), Status> {
         let exchange = async {
             let unsent = |e: &dyn std::fmt::Display| Status::new(Code::Unavailable, e.to_string());
             let connection =
                 self.endpoint.connect(addr).await.map_err(|e| dial_status(&self.endpoint, &e))?;
-            let (mut send, mut recv) = connection.open(StreamKind::Message).await.map_err(|e| unsent(&e))?;
+            let (mut send, mut recv) =
+                connection.open(StreamKind::Message).await.map_err(|e| unsent(&e))?;
             // If the write fails, the answer contains the reason, or is missing.
             if send.write_frame(&payload).await.is_ok() {
                 let _ = send.finish();
             }
             match recv.read_frame(RESPONSE_OVERHEAD).await {
                 Ok(Some(frame)) => Response::decode(frame).single().map(|_| ()),
-                Ok(None) => Err(Status::new(Code::Unknown, "the peer did not acknowledge the message")),
+                Ok(None) => {
+                    Err(Status::new(Code::Unknown, "the peer did not acknowledge the message"))
+                }
                 Err(StreamError::Reset(REFUSED)) => {
                     Err(Status::new(Code::Unavailable, "the peer accepts no messages now"))
                 }
@@ -184,7 +194,8 @@ impl Inbox {
         loop {
             let at = waiting.iter().position(|w| wanted(&w.message))?;
             let QueuedMessage { message, taken, .. } = waiting.remove(at)?;
-            // Skips a message if its sender has given up, because the sender reports it as not delivered.
+            // Skips a message if its sender has given up, because the sender reports it as not
+            // delivered.
             if taken.send(()).is_ok() {
                 return Some(message);
             }
@@ -214,13 +225,15 @@ async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming,
             Delivery::Closed => return incoming.send.reset(REFUSED),
         },
         Ok(Err(StreamError::FrameTooLarge { len, limit })) => {
-            let message =
-                format!("a message of {len} bytes exceeds the limit of {limit}: send it as a chunk");
+            let message = format!(
+                "a message of {len} bytes exceeds the limit of {limit}: send it as a chunk"
+            );
             Err(Status::new(Code::InvalidArgument, message))
         }
         Ok(Ok(None) | Err(_)) | Err(_) => return incoming.send.reset(REFUSED),
     };
-    // The message has left the inbox. The acknowledgement can take longer and must not occupy its room.
+    // The message has left the inbox. The acknowledgement can take longer and must not occupy its
+    // room.
     drop(room);
     answer(incoming, result, time).await;
 }
@@ -230,7 +243,8 @@ async fn answer(mut incoming: Incoming, result: Result<(), Status>, time: Durati
         Ok(head) => Bytes::copy_from_slice(&head),
         Err(status) => failure_frame(&status),
     };
-    // An error means that the sender is gone or does not read. Its call then ends with an unknown outcome.
+    // An error means that the sender is gone or does not read. Its call then ends with an unknown
+    // outcome.
     if let Ok(Ok(())) = timeout(time, incoming.send.write_chunk(reply)).await {
         let _ = incoming.send.finish();
     }
@@ -244,7 +258,12 @@ enum Delivery {
     Closed,
 }
 
-async fn wait_until_taken(inbox: &Inbox, incoming: &mut Incoming, id: u64, payload: Bytes) -> Delivery {
+async fn wait_until_taken(
+    inbox: &Inbox,
+    incoming: &mut Incoming,
+    id: u64,
+    payload: Bytes,
+) -> Delivery {
     let (taken, mut was_taken) = oneshot::channel();
     let message = Message {
         peer: *incoming.connection.peer(),

@@ -1,6 +1,8 @@
-//! What a `tower` layer needs, for [`Router::layer`] around handlers and [`Client::layer`] around calls.
+//! What a `tower` layer needs, for [`Router::layer`] around handlers and [`Client::layer`] around
+//! calls.
 //!
-//! For a check or a change before a call, [`Router::intercept`] and [`Client::intercept`] are shorter.
+//! For a check or a change before a call, [`Router::intercept`] and [`Client::intercept`] are
+//! shorter.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -61,7 +63,8 @@ impl Service<Request> for HandlerService {
     }
 }
 
-/// Starts a handler with the deadline, the trace and the extensions that a layer has left in its context.
+/// Starts a handler with the deadline, the trace and the extensions that a layer has left in its
+/// context.
 fn in_scope(handler: &Handler, mut request: Request) -> Replying {
     let context = &mut request.context;
     // There is none if the layer has moved the call to a task of its own.
@@ -75,8 +78,9 @@ fn in_scope(handler: &Handler, mut request: Request) -> Replying {
     let mut replying = inherited.enter(|| handler(request));
     // The server enforces the original deadline, and a timer costs more than a small call.
     let mut timer = is_shorter.then(|| Box::pin(sleep_until(inherited.deadline)));
-    let mut is_late =
-        move |cx: &mut TaskContext<'_>| timer.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready());
+    let mut is_late = move |cx: &mut TaskContext<'_>| {
+        timer.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready())
+    };
     Box::pin(async move {
         let replying = std::future::poll_fn(|cx| match is_late(cx) {
             true => Poll::Ready(Err(late())),
@@ -114,18 +118,19 @@ fn map_errors(
 }
 
 impl Router {
-    /// Wraps every handler registered so far in a layer, for example for authorization, limits or timing. The
-    /// last layer is the outermost.
+    /// Wraps every handler registered so far in a layer, for example for authorization, limits or
+    /// timing. The last layer is the outermost.
     ///
-    /// Calls of every shape pass through the layer. Streams are still polled after the layer has returned the
-    /// reply. The server clones the service for each call and waits until it is ready, within the deadline of
-    /// the call. A [`Status`] in a boxed error stays unchanged.
+    /// Calls of every shape pass through the layer. Streams are still polled after the layer has
+    /// returned the reply. The server clones the service for each call and waits until it is ready,
+    /// within the deadline of the call. A [`Status`] in a boxed error stays unchanged.
     ///
-    /// An earlier deadline, a trace and extensions that the layer sets in the [`Context`] reach the handler and its nested calls.
+    /// An earlier deadline, a trace and extensions that the layer sets in the [`Context`] reach the
+    /// handler and its nested calls.
     ///
-    /// A layer can refuse a call with a [retryable](crate::Code::is_retryable) code until it starts the
-    /// handler. After that, the caller receives [`Code::Unknown`](crate::Code::Unknown) instead, unless the
-    /// handler has refused the call too.
+    /// A layer can refuse a call with a [retryable](crate::Code::is_retryable) code until it starts
+    /// the handler. After that, the caller receives [`Code::Unknown`](crate::Code::Unknown)
+    /// instead, unless the handler has refused the call too.
     pub fn layer<L>(&mut self, layer: L) -> &mut Self
     where
         L: Layer<HandlerService>,
@@ -140,8 +145,8 @@ impl Router {
         self
     }
 
-    /// Runs `check` before every handler registered so far, as a [layer](Self::layer). It can change the context, and its error
-    /// refuses the call.
+    /// Runs `check` before every handler registered so far, as a [layer](Self::layer). It can
+    /// change the context, and its error refuses the call.
     ///
     /// ```
     /// # use octopii_rpc::{Code, Router, Status};

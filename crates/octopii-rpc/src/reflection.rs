@@ -1,15 +1,15 @@
 //! Reflection: descriptions of the methods of a server.
 //!
-//! Each question about types has one answer. Does bincode carry this value to that type: `reflection/value.rs`.
-//! Does it carry every value of a type: `reflection/compare.rs`. Do names carry them: `reflection/growth.rs`.
-//! Did a type keep all of a value:
-//! `codec/self_describing/loss.rs`. What remains for an older type: `codec/self_describing/narrow.rs`. `codec/position.rs` follows a
-//! description for them. Two callers have their own rules: `Replicated` for stored data, and `octopii call` for
-//! JSON.
+//! Each question about types has one answer. Does bincode carry this value to that type:
+//! `reflection/value.rs`. Does it carry every value of a type: `reflection/compare.rs`. Do names
+//! carry them: `reflection/growth.rs`. Did a type keep all of a value:
+//! `codec/self_describing/loss.rs`. What remains for an older type:
+//! `codec/self_describing/narrow.rs`. `codec/position.rs` follows a description for them. Two
+//! callers have their own rules: `Replicated` for stored data, and `octopii call` for JSON.
 //!
-//! Reflection runs `Deserialize`. A probing deserializer records the requested types, so users need no derive
-//! macro. serde-reflection is similar, but covers only binary formats, requires unique type names and does not
-//! detect optional fields.
+//! Reflection runs `Deserialize`. A probing deserializer records the requested types, so users need
+//! no derive macro. serde-reflection is similar, but covers only binary formats, requires unique
+//! type names and does not detect optional fields.
 
 mod compare;
 mod explore;
@@ -37,19 +37,20 @@ use crate::codec::position::Types;
 use crate::codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 use crate::codec::{CodecError, SelfDescribing};
 
-/// Method that lists all methods, including itself. It takes no request and returns a `Vec<MethodInfo>`.
+/// Method that lists all methods, including itself. It takes no request and returns a
+/// `Vec<MethodInfo>`.
 pub const METHODS: &str = "octopii.methods";
 
-/// Method that returns the `Option<MethodInfo>` of one method, with its types as in bincode. Clients compare
-/// their own types with them.
+/// Method that returns the `Option<MethodInfo>` of one method, with its types as in bincode.
+/// Clients compare their own types with them.
 pub(crate) const SCHEMA: &str = "octopii.schema";
 
-/// Like [`SCHEMA`], but also takes the caller's response type as an encoded [`Layout`]. Returns the id of that
-/// type too, if the method is typed.
+/// Like [`SCHEMA`], but also takes the caller's response type as an encoded [`Layout`]. Returns the
+/// id of that type too, if the method is typed.
 pub(crate) const TYPES: &str = "octopii.types";
 
-/// Takes a method, one of its responses, and the part of it that the caller's type keeps. Fails if that part is too little.
-/// Returns whether the service is extensible.
+/// Takes a method, one of its responses, and the part of it that the caller's type keeps. Fails if
+/// that part is too little. Returns whether the service is extensible.
 pub(crate) const KEEPS: &str = "octopii.keeps";
 
 /// Description of a method.
@@ -92,7 +93,8 @@ impl TypeProbes {
         self.request = Some(explore::<Req>);
     }
 
-    /// Adds the types to `info`, and subtracts their cost from `left`. Does nothing if `left` is used up.
+    /// Adds the types to `info`, and subtracts their cost from `left`. Does nothing if `left` is
+    /// used up.
     pub(crate) fn describe(self, info: &mut MethodInfo, readable: bool, left: &mut Budget) {
         if left.entries == 0 || left.steps == 0 {
             return;
@@ -132,10 +134,11 @@ impl MethodInfo {
     }
 }
 
-/// Returns the types inside `T` as [`SelfDescribing`](crate::SelfDescribing) has them, and the index of `T`.
+/// Returns the types inside `T` as [`SelfDescribing`](crate::SelfDescribing) has them, and the
+/// index of `T`.
 ///
-/// Parts that reflection cannot see are [`TypeInfo::Opaque`]. So are parts beyond 65,536 types, fields and
-/// variants, 1,024 fields of a struct, or 64 levels.
+/// Parts that reflection cannot see are [`TypeInfo::Opaque`]. So are parts beyond 65,536 types,
+/// fields and variants, 1,024 fields of a struct, or 64 levels.
 pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
     let mut types = TypeList::stored();
     let root = types.explore(explore::<T>);
@@ -143,7 +146,10 @@ pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
 }
 
 /// Compares a request with a method from [`SCHEMA`].
-pub(crate) fn request_fits(method: &MethodInfo, request: &dyn Writable) -> Result<Fit, TypeMismatch> {
+pub(crate) fn request_fits(
+    method: &MethodInfo,
+    request: &dyn Writable,
+) -> Result<Fit, TypeMismatch> {
     let Some(expected) = method.request else { return Ok(Fit::Unproven) };
     value::fit(Types(&method.types), expected, request, "the request")
 }
@@ -178,7 +184,8 @@ impl Layout {
         root.map(|root| Self { types: method.types.clone(), root })
     }
 
-    /// Checks that this type reads the self-describing values of `writer`. Returns whether those have fields that it lacks.
+    /// Checks that this type reads the self-describing values of `writer`. Returns whether those
+    /// have fields that it lacks.
     pub(crate) fn reads(&self, writer: &Self, may_skip: bool) -> Result<bool, TypeMismatch> {
         let mut growth = Growth::new(Types(&self.types), Types(&writer.types), may_skip);
         growth.compare(At::Type(self.root), At::Type(writer.root), "the response", 0)?;

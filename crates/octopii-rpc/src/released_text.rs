@@ -1,4 +1,5 @@
 //! Sentences of released peers that stand for a cause.
 
-/// The refusal of a server that drains. Before 0.1.3, nothing else tells it from the error of a handler.
+/// The refusal of a server that drains. Before 0.1.3, nothing else tells it from the error of a
+/// handler.
 pub(crate) const DRAINING: &str = "this node is shutting down: call another node";

@@ -26,16 +26,17 @@ pub(crate) type Handler = Arc<dyn Fn(Request) -> Replying + Send + Sync>;
 
 /// Handlers by method name. Registering a name again replaces its handler.
 ///
-/// Typed handlers accept [`Bincode`](crate::Bincode) and [`Json`](crate::Json), and respond in the encoding
-/// of the request. With [reflection](Self::with_reflection), typed calls also carry the values that bincode
-/// cannot. A request that cannot be decoded fails with [`Code::InvalidArgument`], without a call to
-/// the handler.
+/// Typed handlers accept [`Bincode`](crate::Bincode) and [`Json`](crate::Json), and respond in the
+/// encoding of the request. With [reflection](Self::with_reflection), typed calls also carry the
+/// values that bincode cannot. A request that cannot be decoded fails with
+/// [`Code::InvalidArgument`], without a call to the handler.
 ///
-/// If the caller gives up or the deadline passes, the server drops the future of the handler, and the stream
-/// that it returned. If either of them panics, the call fails with [`Code::Internal`].
+/// If the caller gives up or the deadline passes, the server drops the future of the handler, and
+/// the stream that it returned. If either of them panics, the call fails with [`Code::Internal`].
 ///
-/// A handler must not block its thread. Small calls of one caller share a task, so the others would wait too, however many
-/// threads the runtime has. Move blocking work to `tokio::task::spawn_blocking`, and await its result.
+/// A handler must not block its thread. Small calls of one caller share a task, so the others would
+/// wait too, however many threads the runtime has. Move blocking work to
+/// `tokio::task::spawn_blocking`, and await its result.
 #[derive(Clone, Default)]
 pub struct Router {
     methods: BTreeMap<String, Method>,
@@ -48,8 +49,8 @@ pub(crate) struct Method {
     /// Whether only the deadline of the caller limits a call.
     pub(crate) is_long: bool,
     pub(crate) handler: Handler,
-    /// Computing time of the handler. Calls with a long one start in tasks of their own, so that they do not
-    /// delay others.
+    /// Computing time of the handler. Calls with a long one start in tasks of their own, so that
+    /// they do not delay others.
     pub(crate) compute_score: Arc<ComputeScore>,
     info: MethodInfo,
     probes: TypeProbes,
@@ -59,10 +60,12 @@ pub(crate) struct Method {
 
 impl Method {
     fn set_types(&mut self, request: &str, response: &str, bodies: Arc<MethodBodies>) {
-        let side =
-            |streams, name| format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name));
+        let side = |streams, name| {
+            format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name))
+        };
         let request = side(self.shape.streams_requests(), request);
-        self.info.signature = format!("({request}) -> {}", side(self.shape.streams_responses(), response));
+        self.info.signature =
+            format!("({request}) -> {}", side(self.shape.streams_responses(), response));
         self.info.json = true;
         self.bodies = Some(bodies);
     }
@@ -75,7 +78,11 @@ impl Router {
     }
 
     /// Registers a handler with one request and one response.
-    pub fn register<Req, Resp, F, Fut>(&mut self, method: impl Into<String>, handler: F) -> &mut Self
+    pub fn register<Req, Resp, F, Fut>(
+        &mut self,
+        method: impl Into<String>,
+        handler: F,
+    ) -> &mut Self
     where
         Req: DeserializeOwned + Send + 'static,
         Resp: Serialize + Send + 'static,
@@ -87,8 +94,8 @@ impl Router {
 
     /// Registers a handler with one request and a stream of responses.
     ///
-    /// The server polls the stream as fast as the caller reads. The end of the stream ends the call. An error
-    /// in the stream becomes the status of the call.
+    /// The server polls the stream as fast as the caller reads. The end of the stream ends the
+    /// call. An error in the stream becomes the status of the call.
     pub fn register_server_stream<Req, Resp, F, Fut, S>(
         &mut self,
         method: impl Into<String>,
@@ -101,11 +108,17 @@ impl Router {
         Fut: Future<Output = Result<S, Status>> + Send + 'static,
         S: Stream<Item = Result<Resp, Status>> + Send + 'static,
     {
-        self.typed::<Req, Resp, _, _, _, _>(method, Shape::ServerStream, whole, handler, stream_reply)
+        self.typed::<Req, Resp, _, _, _, _>(
+            method,
+            Shape::ServerStream,
+            whole,
+            handler,
+            stream_reply,
+        )
     }
 
-    /// Registers a handler with a stream of requests and one response. The handler can respond before it has
-    /// read all requests.
+    /// Registers a handler with a stream of requests and one response. The handler can respond
+    /// before it has read all requests.
     pub fn register_client_stream<Req, Resp, F, Fut>(
         &mut self,
         method: impl Into<String>,
@@ -117,7 +130,13 @@ impl Router {
         F: Fn(Context, Requests<Req>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
-        self.typed::<Req, Resp, _, _, _, _>(method, Shape::ClientStream, streamed, handler, whole_reply)
+        self.typed::<Req, Resp, _, _, _, _>(
+            method,
+            Shape::ClientStream,
+            streamed,
+            handler,
+            whole_reply,
+        )
     }
 
     /// Registers a handler with a stream of requests and a stream of responses. The two streams are
@@ -134,11 +153,17 @@ impl Router {
         Fut: Future<Output = Result<S, Status>> + Send + 'static,
         S: Stream<Item = Result<Resp, Status>> + Send + 'static,
     {
-        self.typed::<Req, Resp, _, _, _, _>(method, Shape::Bidirectional, streamed, handler, stream_reply)
+        self.typed::<Req, Resp, _, _, _, _>(
+            method,
+            Shape::Bidirectional,
+            streamed,
+            handler,
+            stream_reply,
+        )
     }
 
-    /// Registers a handler of raw bytes, with one request and one response. Calls with JSON fail with
-    /// [`Code::InvalidArgument`].
+    /// Registers a handler of raw bytes, with one request and one response. Calls with JSON fail
+    /// with [`Code::InvalidArgument`].
     pub fn register_raw<F, Fut>(&mut self, method: impl Into<String>, handler: F) -> &mut Self
     where
         F: Fn(Context, Bytes) -> Fut + Send + Sync + 'static,
@@ -165,7 +190,12 @@ impl Router {
 
     /// Registers a handler of raw bytes for calls of any shape. The bodies have the encoding
     /// [`Context::encoding`], which the handler can refuse.
-    pub fn register_call<F, Fut>(&mut self, method: impl Into<String>, shape: Shape, handler: F) -> &mut Self
+    pub fn register_call<F, Fut>(
+        &mut self,
+        method: impl Into<String>,
+        shape: Shape,
+        handler: F,
+    ) -> &mut Self
     where
         F: Fn(Request) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Reply, Status>> + Send + 'static,
@@ -178,10 +208,12 @@ impl Router {
         self
     }
 
-    /// Sets the right that a caller with a limited certificate needs for a method, before or after its registration.
+    /// Sets the right that a caller with a limited certificate needs for a method, before or after
+    /// its registration.
     ///
-    /// The default is [`Right::Call`], and [`Right::Unlimited`] for names that begin with `octopii.`. With [`Right::Connect`],
-    /// every caller reaches the handler, which can then check [`Context::rights`].
+    /// The default is [`Right::Call`], and [`Right::Unlimited`] for names that begin with
+    /// `octopii.`. With [`Right::Connect`], every caller reaches the handler, which can then check
+    /// [`Context::rights`].
     pub fn require(&mut self, method: impl Into<String>, right: Right) -> &mut Self {
         self.required.insert(method.into(), right);
         self
@@ -189,8 +221,10 @@ impl Router {
 
     pub(crate) fn check_rights(&self, method: &str, rights: &Rights) -> Result<(), Status> {
         if rights.is_limited() {
-            let default = if method.starts_with("octopii.") { Right::Unlimited } else { Right::Call };
-            let required = self.required.get(method).or_else(|| self.required.get(&raw_name::strip(method)?));
+            let default =
+                if method.starts_with("octopii.") { Right::Unlimited } else { Right::Call };
+            let required =
+                self.required.get(method).or_else(|| self.required.get(&raw_name::strip(method)?));
             rights.check(required.copied().unwrap_or(default))?;
         }
         Ok(())
@@ -271,15 +305,21 @@ impl Router {
         self.methods.keys().map(String::as_str)
     }
 
-    /// Finds a method, and sets `name` to its registered form. Rights and middleware thus see one name for each method.
+    /// Finds a method, and sets `name` to its registered form. Rights and middleware thus see one
+    /// name for each method.
     pub(crate) fn method(&self, name: &mut String, shape: Shape) -> Result<&Method, Status> {
         let method = match self.methods.get(name) {
             Some(method) => method,
             None => {
-                let unknown =
-                    || Status::new(Code::Unimplemented, format!("there is no method {:?}", Brief(name)));
-                let method =
-                    raw_name::add(name).and_then(|raw| self.methods.get(&raw)).ok_or_else(unknown)?;
+                let unknown = || {
+                    Status::new(
+                        Code::Unimplemented,
+                        format!("there is no method {:?}", Brief(name)),
+                    )
+                };
+                let method = raw_name::add(name)
+                    .and_then(|raw| self.methods.get(&raw))
+                    .ok_or_else(unknown)?;
                 name.clone_from(&method.info.name);
                 method
             }
@@ -308,7 +348,10 @@ fn mismatch() -> Status {
     Status::new(Code::Internal, "a middleware changed the shape of the request")
 }
 
-fn whole<Req: DeserializeOwned>(format: Format, request: Request) -> Result<(Context, Req), Status> {
+fn whole<Req: DeserializeOwned>(
+    format: Format,
+    request: Request,
+) -> Result<(Context, Req), Status> {
     match request.body {
         Body::Whole(body) => {
             let decoded = format.decode(&body)?;
@@ -339,7 +382,11 @@ fn whole_reply<Resp: Serialize>(
     Ok(Reply::Whole(bodies.encode(format, &response)?))
 }
 
-fn stream_reply<Resp, S>(bodies: &Arc<MethodBodies>, format: Format, stream: S) -> Result<Reply, Status>
+fn stream_reply<Resp, S>(
+    bodies: &Arc<MethodBodies>,
+    format: Format,
+    stream: S,
+) -> Result<Reply, Status>
 where
     Resp: Serialize,
     S: Stream<Item = Result<Resp, Status>> + Send + 'static,

@@ -21,46 +21,48 @@ pub use crate::server::admission::ServerStats;
 pub struct ServerOptions {
     /// Maximum number of concurrent calls, for all peers together. Default: 6,656.
     ///
-    /// From three quarters of this limit on, only peers with less than an equal share can start more. The
-    /// server refuses calls beyond the limit, and their callers wait
+    /// From three quarters of this limit on, only peers with less than an equal share can start
+    /// more. The server refuses calls beyond the limit, and their callers wait
     /// ([`Advice::WhenFree`](crate::Advice::WhenFree)).
     ///
-    /// Calls with streams get five eighths of this limit, and of that for one peer. Beyond it, they fail at
-    /// once. The rest stays free for unary calls.
+    /// Calls with streams get five eighths of this limit, and of that for one peer. Beyond it, they
+    /// fail at once. The rest stays free for unary calls.
     pub concurrent_calls: usize,
     /// Maximum number of concurrent calls of one peer, over all its connections. Default: 1,664.
     pub concurrent_calls_per_peer: usize,
-    /// Maximum length of a request, and of each message in a stream of requests, in bytes. Chunks can be
-    /// larger. Default: 16 MiB.
+    /// Maximum length of a request, and of each message in a stream of requests, in bytes. Chunks
+    /// can be larger. Default: 16 MiB.
     pub max_request: usize,
-    /// Maximum memory for requests over 4 KiB, for all peers together, in bytes. It counts a request from its
-    /// announced length until the handler no longer needs it. Default: 416 MiB.
+    /// Maximum memory for requests over 4 KiB, for all peers together, in bytes. It counts a
+    /// request from its announced length until the handler no longer needs it. Default: 416 MiB.
     pub request_memory: usize,
-    /// Maximum memory for requests over 4 KiB of one peer, in bytes. A single request can exceed it. Default:
-    /// 104 MiB.
+    /// Maximum memory for requests over 4 KiB of one peer, in bytes. A single request can exceed
+    /// it. Default: 104 MiB.
     ///
     /// Streams of requests leave three eighths of both limits to other requests.
     pub request_memory_per_peer: usize,
-    /// Timeout for a complete request, and for each message of a stream after its start. The caller must also
-    /// read the response within this time or until the deadline of the call, whichever is later. Default: 10
-    /// s.
+    /// Timeout for a complete request, and for each message of a stream after its start. The caller
+    /// must also read the response within this time or until the deadline of the call, whichever is
+    /// later. Default: 10 s.
     pub request_timeout: Duration,
-    /// Timeout for a caller that does not read a waiting response, or sends no request although the call
-    /// cannot continue without one. Default: 5 min.
+    /// Timeout for a caller that does not read a waiting response, or sends no request although the
+    /// call cannot continue without one. Default: 5 min.
     pub stream_idle: Duration,
-    /// Maximum duration of a unary call, even if the caller requests a later deadline. Default: 10 min.
+    /// Maximum duration of a unary call, even if the caller requests a later deadline. Default: 10
+    /// min.
     pub max_deadline: Duration,
     /// Maximum duration of a call with a stream. Default: 24 h.
     pub max_stream_deadline: Duration,
-    /// Time for calls in progress when the node shuts down. The server itself does not use this value: the
-    /// node passes it to [`Server::drain`]. Default: 2 s.
+    /// Time for calls in progress when the node shuts down. The server itself does not use this
+    /// value: the node passes it to [`Server::drain`]. Default: 2 s.
     pub drain_timeout: Duration,
 }
 
 impl Default for ServerOptions {
     fn default() -> Self {
         Self {
-            // The five eighths for streams hold 4,096 and 1,024 calls, and 256 and 64 MiB. Programs rely on these.
+            // The five eighths for streams hold 4,096 and 1,024 calls, and 256 and 64 MiB. Programs
+            // rely on these.
             concurrent_calls: 6656,
             concurrent_calls_per_peer: 1664,
             max_request: 16 << 20,
@@ -77,8 +79,8 @@ impl Default for ServerOptions {
 
 /// A running server. It keeps its endpoint open.
 ///
-/// Dropping the server stops new calls. Calls in progress continue until they end, or until the endpoint
-/// closes.
+/// Dropping the server stops new calls. Calls in progress continue until they end, or until the
+/// endpoint closes.
 #[derive(Debug)]
 pub struct Server {
     kind: StreamKind,
@@ -86,8 +88,8 @@ pub struct Server {
     admission: Arc<Admission>,
     /// Weak, because a handler can own this server.
     shared: Weak<ServerShared>,
-    // The tasks of the server hold no handle. Otherwise, a slow call would keep the endpoint open after its
-    // owner has dropped it.
+    // The tasks of the server hold no handle. Otherwise, a slow call would keep the endpoint open
+    // after its owner has dropped it.
     endpoint: Endpoint,
 }
 
@@ -118,10 +120,22 @@ impl Server {
         let acceptor = endpoint.acceptor(kind)?;
         let admission = Arc::new(Admission::new(&options, Arc::clone(endpoint.monitor())));
         let executor = endpoint.executor().clone();
-        let shared =
-            Arc::new(ServerShared { kind, executor, router, options, admission: Arc::clone(&admission) });
-        let accepting = endpoint.executor().spawn(accept(acceptor, Arc::clone(&shared))).abort_handle();
-        Ok(Self { kind, accepting, admission, shared: Arc::downgrade(&shared), endpoint: endpoint.clone() })
+        let shared = Arc::new(ServerShared {
+            kind,
+            executor,
+            router,
+            options,
+            admission: Arc::clone(&admission),
+        });
+        let accepting =
+            endpoint.executor().spawn(accept(acceptor, Arc::clone(&shared))).abort_handle();
+        Ok(Self {
+            kind,
+            accepting,
+            admission,
+            shared: Arc::downgrade(&shared),
+            endpoint: endpoint.clone(),
+        })
     }
 
     /// Returns the number of calls in progress.
@@ -139,11 +153,12 @@ impl Server {
         self.admission.is_stopped()
     }
 
-    /// Stops new calls, and waits at most `limit` for those in progress. Returns the number of calls that are
-    /// still in progress. They continue until the endpoint closes.
+    /// Stops new calls, and waits at most `limit` for those in progress. Returns the number of
+    /// calls that are still in progress. They continue until the endpoint closes.
     ///
-    /// New calls fail with [`Code::Unavailable`](crate::Code) and [`Advice::Elsewhere`](crate::Advice).
-    /// Cancel-safe, but dropping the future does not permit new calls again.
+    /// New calls fail with [`Code::Unavailable`](crate::Code) and
+    /// [`Advice::Elsewhere`](crate::Advice). Cancel-safe, but dropping the future does not permit
+    /// new calls again.
     pub async fn drain(&self, limit: Duration) -> usize {
         self.stop();
         // The return value shows whether the time was sufficient.

@@ -8,26 +8,30 @@
 /// - `register`: adds an implementation to a [`Router`](crate::Router).
 /// - `Client`: calls the service at a peer, or at several [`Servers`](crate::Servers).
 ///
-/// The methods have the names `<service>.<method>`. The request, the response or both can be a `stream`. The
-/// client can retry `idempotent` methods. Several arguments form a tuple, which is an array in JSON.
+/// The methods have the names `<service>.<method>`. The request, the response or both can be a
+/// `stream`. The client can retry `idempotent` methods. Several arguments form a tuple, which is an
+/// array in JSON.
 ///
-/// Doc comments in the definition become those of the trait and the client. `octopii call --list` also prints
-/// them. Other attributes, such as `cfg` and `deprecated`, apply to both. A method without a return type returns `()`.
-/// Callers reach `fn r#move` as `move` and as `r#move`, and its handler sees the latter name.
+/// Doc comments in the definition become those of the trait and the client. `octopii call --list`
+/// also prints them. Other attributes, such as `cfg` and `deprecated`, apply to both. A method
+/// without a return type returns `()`. Callers reach `fn r#move` as `move` and as `r#move`, and its
+/// handler sees the latter name.
 ///
 /// # Types that grow
 ///
-/// A struct in a request or a response can gain a field with a default, and an enum can gain a variant. Either side can be
-/// upgraded first. A call fails only if it carries the new variant, or the new field with another value, to a side that lacks it.
+/// A struct in a request or a response can gain a field with a default, and an enum can gain a
+/// variant. Either side can be upgraded first. A call fails only if it carries the new variant, or
+/// the new field with another value, to a side that lacks it.
 ///
-/// In a `pub extensible mod`, an older caller skips such a field of a response instead. Leave the word out if callers write
-/// responses back, because they would erase the field. The word of the server counts, and that of the caller if the server
-/// cannot say, as before 0.1.3.
+/// In a `pub extensible mod`, an older caller skips such a field of a response instead. Leave the
+/// word out if callers write responses back, because they would erase the field. The word of the
+/// server counts, and that of the caller if the server cannot say, as before 0.1.3.
 ///
-/// Reflection cannot see into flattened structs, and into enums that are tagged, untagged or have `alias` or `other`. For a new
-/// field there, an older caller asks the server about the response, which takes a round trip. In a request, give such a field
-/// `skip_serializing_if`, or upgrade the servers first. To serde, an untagged variant with all fields of an older one is that
-/// variant with new fields, so do not add one to an extensible service.
+/// Reflection cannot see into flattened structs, and into enums that are tagged, untagged or have
+/// `alias` or `other`. For a new field there, an older caller asks the server about the response,
+/// which takes a round trip. In a request, give such a field `skip_serializing_if`, or upgrade the
+/// servers first. To serde, an untagged variant with all fields of an older one is that variant
+/// with new fields, so do not add one to an extensible service.
 ///
 /// ```
 /// use octopii_rpc::{Context, Requests, ResponseStream, Router, Status};

@@ -14,7 +14,8 @@ pub enum Shape {
 }
 
 impl Shape {
-    const ALL: [Self; 4] = [Self::Unary, Self::ServerStream, Self::ClientStream, Self::Bidirectional];
+    const ALL: [Self; 4] =
+        [Self::Unary, Self::ServerStream, Self::ClientStream, Self::Bidirectional];
 
     /// Returns whether the requests are a stream.
     pub fn streams_requests(self) -> bool {

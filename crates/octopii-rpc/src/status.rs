@@ -12,9 +12,10 @@ use crate::CodecError;
 
 /// Error of a call.
 ///
-/// [`Code::is_retryable`] says that a request was not executed. A handler can create such a status, and its
-/// caller receives it unchanged. If the handler passes on such a status from a nested call, a proposal or the
-/// store, its caller receives [`Code::Unknown`]: the handler itself has run. See [`nested`](Self::nested).
+/// [`Code::is_retryable`] says that a request was not executed. A handler can create such a status,
+/// and its caller receives it unchanged. If the handler passes on such a status from a nested call,
+/// a proposal or the store, its caller receives [`Code::Unknown`]: the handler itself has run. See
+/// [`nested`](Self::nested).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct Status {
@@ -22,7 +23,8 @@ pub struct Status {
     pub code: Code,
     /// Cause and remedy, for people. The wire format truncates it to 4 KiB.
     pub message: String,
-    /// Additional data, in a format that the handler defines. The wire format truncates it to 64 KiB.
+    /// Additional data, in a format that the handler defines. The wire format truncates it to
+    /// 64 KiB.
     pub details: Bytes,
     /// Advice about retries. Default: [`Advice::Default`].
     pub advice: Advice,
@@ -30,8 +32,8 @@ pub struct Status {
 
 /// Advice about retries of a failed call.
 ///
-/// It states where and when to retry, not whether that is safe. If the request may have been executed
-/// ([`Code::is_outcome_unknown`]), retry it only if a second execution does no harm.
+/// It states where and when to retry, not whether that is safe. If the request may have been
+/// executed ([`Code::is_outcome_unknown`]), retry it only if a second execution does no harm.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Advice {
@@ -44,8 +46,8 @@ pub enum Advice {
     After(Duration),
     /// Retry at another peer. This one is shutting down, or does not support the request.
     Elsewhere,
-    /// Retry at the same peer when another call has ended. The peer is full and has not started this one. A
-    /// [`Client`](crate::Client) does this itself, within the deadline of the call.
+    /// Retry at the same peer when another call has ended. The peer is full and has not started
+    /// this one. A [`Client`](crate::Client) does this itself, within the deadline of the call.
     WhenFree,
 }
 
@@ -56,8 +58,8 @@ pub enum Advice {
 pub enum Code {
     /// The caller has given up.
     Cancelled = 1,
-    /// The request may have been executed. The connection was lost after it was sent, or an operation of the
-    /// handler has failed.
+    /// The request may have been executed. The connection was lost after it was sent, or an
+    /// operation of the handler has failed.
     Unknown = 2,
     /// The request is invalid, independent of the state of the system.
     InvalidArgument = 3,
@@ -75,14 +77,15 @@ pub enum Code {
     FailedPrecondition = 9,
     /// The request conflicts with another one. Retry the whole operation.
     ///
-    /// In a stream, it can also mean that the peer had no memory for the next message. The peer may have processed
-    /// earlier messages.
+    /// In a stream, it can also mean that the peer had no memory for the next message. The peer may
+    /// have processed earlier messages.
     Aborted = 10,
     /// The peer does not support the method, or the format of the request.
     Unimplemented = 12,
     /// The handler failed or panicked.
     Internal = 13,
-    /// The peer cannot be reached, or accepts no calls now. The request was not executed, and can be retried.
+    /// The peer cannot be reached, or accepts no calls now. The request was not executed, and can
+    /// be retried.
     Unavailable = 14,
     /// Data was lost or damaged.
     DataLoss = 15,
@@ -106,7 +109,8 @@ impl Code {
         Self::DataLoss,
     ];
 
-    /// Returns whether the request was certainly not executed, and can succeed if it is sent again unchanged.
+    /// Returns whether the request was certainly not executed, and can succeed if it is sent again
+    /// unchanged.
     pub fn is_retryable(self) -> bool {
         matches!(self, Self::Unavailable | Self::ResourceExhausted)
     }
@@ -144,7 +148,8 @@ impl std::fmt::Display for Code {
 }
 
 impl Status {
-    /// Details of the refusal of a command or a local call for its size. [`Code`] has no value for it.
+    /// Details of the refusal of a command or a local call for its size. [`Code`] has no value for
+    /// it.
     #[doc(hidden)]
     pub const TOO_LARGE: &[u8] = b"octopii.too_large";
 
@@ -167,12 +172,13 @@ impl Status {
         self
     }
 
-    /// Marks the status as the result of an operation that a handler can make. If a handler returns it,
-    /// "not executed" is true only for that operation, and the caller receives [`Code::Unknown`].
+    /// Marks the status as the result of an operation that a handler can make. If a handler returns
+    /// it, "not executed" is true only for that operation, and the caller receives
+    /// [`Code::Unknown`].
     ///
-    /// Calls, messages, proposals and the store mark their errors themselves. The marked status is equal to
-    /// this one. Clones keep the mark, also in other tasks. An assignment to [`details`](Self::details)
-    /// removes it, but [`with_details`](Self::with_details) does not.
+    /// Calls, messages, proposals and the store mark their errors themselves. The marked status is
+    /// equal to this one. Clones keep the mark, also in other tasks. An assignment to
+    /// [`details`](Self::details) removes it, but [`with_details`](Self::with_details) does not.
     #[must_use]
     pub fn nested(mut self) -> Self {
         self = self.not_declined();
@@ -182,8 +188,9 @@ impl Status {
         self
     }
 
-    /// Removes the mark of [`nested`](Self::nested), so that the caller of a handler receives the code
-    /// unchanged. For handlers that have had no effect before the failed operation, such as a proxy.
+    /// Removes the mark of [`nested`](Self::nested), so that the caller of a handler receives the
+    /// code unchanged. For handlers that have had no effect before the failed operation, such as a
+    /// proxy.
     #[must_use]
     pub fn into_own(mut self) -> Self {
         if self.is_nested() {
@@ -196,8 +203,9 @@ impl Status {
         self.code.is_retryable() && mark::is_marked(&self.details)
     }
 
-    /// Marks the failure of an attempt that has reached no handler, so that another server can get the call. The code alone
-    /// proves nothing, because a handler can return any. A status with details stays unmarked.
+    /// Marks the failure of an attempt that has reached no handler, so that another server can get
+    /// the call. The code alone proves nothing, because a handler can return any. A status with
+    /// details stays unmarked.
     pub(crate) fn declined(mut self) -> Self {
         if self.details.is_empty() {
             self.details = mark::declined();
@@ -216,7 +224,8 @@ impl Status {
         mark::is_declined(&self.details)
     }
 
-    /// Marks a status with the sentence of a released server that drains. A handler of 0.1.0 can have passed it on.
+    /// Marks a status with the sentence of a released server that drains. A handler of 0.1.0 can
+    /// have passed it on.
     pub(crate) fn hearsay(self) -> Self {
         if self.details.is_empty() { Self { details: mark::hearsay(), ..self } } else { self }
     }
@@ -226,7 +235,8 @@ impl Status {
         if mark::is_hearsay(&self.details) { self.declined() } else { self }
     }
 
-    /// Converts a failure after the start of a handler, so that it does not claim that nothing was executed.
+    /// Converts a failure after the start of a handler, so that it does not claim that nothing was
+    /// executed.
     pub(crate) fn after_start(self) -> Self {
         if !self.code.is_retryable() {
             return self;
@@ -236,12 +246,13 @@ impl Status {
             Advice::Elsewhere | Advice::WhenFree => Advice::Default,
             advice => advice,
         };
-        let message = format!("the handler has run, and may have had an effect before this error: {self}");
+        let message =
+            format!("the handler has run, and may have had an effect before this error: {self}");
         Self { code: Code::Unknown, message, advice, ..self.into_own() }
     }
 
-    /// Converts the failure of a handler to that of its call. [`Advice::WhenFree`] would make the client send
-    /// the request again, so a handler cannot give it.
+    /// Converts the failure of a handler to that of its call. [`Advice::WhenFree`] would make the
+    /// client send the request again, so a handler cannot give it.
     pub(crate) fn of_handler(mut self) -> Self {
         if self.is_nested() {
             return self.after_start();
@@ -252,8 +263,8 @@ impl Status {
         self
     }
 
-    /// Returns whether the same request can be sent to the same peer again. This requires that the request
-    /// was certainly not executed, and that the advice does not exclude it.
+    /// Returns whether the same request can be sent to the same peer again. This requires that the
+    /// request was certainly not executed, and that the advice does not exclude it.
     pub fn is_retryable_here(&self) -> bool {
         match self.advice {
             Advice::Default | Advice::After(_) | Advice::WhenFree => self.code.is_retryable(),
@@ -274,8 +285,8 @@ impl From<CodecError> for Status {
     }
 }
 
-/// Converts the error of a middleware. A boxed [`Status`] stays unchanged, and any other error becomes
-/// [`Code::Internal`].
+/// Converts the error of a middleware. A boxed [`Status`] stays unchanged, and any other error
+/// becomes [`Code::Internal`].
 impl From<Box<dyn std::error::Error + Send + Sync>> for Status {
     fn from(e: Box<dyn std::error::Error + Send + Sync>) -> Self {
         match e.downcast::<Self>() {
@@ -285,7 +296,8 @@ impl From<Box<dyn std::error::Error + Send + Sync>> for Status {
     }
 }
 
-/// Returns the nested `Unavailable` of a request that the cluster refuses because the caller is revoked.
+/// Returns the nested `Unavailable` of a request that the cluster refuses because the caller is
+/// revoked.
 pub fn caller_revoked(message: &str) -> Status {
     Status { details: mark::revoked(), ..Status::new(Code::Unavailable, message) }
 }

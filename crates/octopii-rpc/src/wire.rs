@@ -17,8 +17,8 @@ pub(crate) use request::{Head, REQUEST_OVERHEAD, RequestFrame};
 pub(crate) use response::{RESPONSE_OVERHEAD, Response, failure_frame, response_head};
 
 const VERSION: u8 = 1;
-/// Tag of a single response, or of the successful end of a stream of responses. Tags other than these four
-/// are status codes of failures.
+/// Tag of a single response, or of the successful end of a stream of responses. Tags other than
+/// these four are status codes of failures.
 const OK: u8 = 0;
 /// Tag of one response of a stream.
 const ITEM: u8 = 255;
@@ -27,14 +27,17 @@ const PART: u8 = 254;
 /// Tag of extras that belong to the next frame.
 const EXTRAS: u8 = 253;
 
-/// Error code of a stream that was reset because its request was certainly not executed. The transport uses
-/// the same code for streams without an acceptor.
+/// Error code of a stream that was reset because its request was certainly not executed. The
+/// transport uses the same code for streams without an acceptor.
 pub(crate) const REFUSED: u32 = 1;
-/// Maximum length of bodies that are copied behind their head. Longer ones are written without copying.
+/// Maximum length of bodies that are copied behind their head. Longer ones are written without
+/// copying.
 pub(crate) const INLINE: usize = 4 << 10;
 
-/// Error code of a stream that its sender has dropped. A server does that to a caller that is gone, or does not read in time.
+/// Error code of a stream that its sender has dropped. A server does that to a caller that is gone,
+/// or does not read in time.
 pub(crate) const UNREAD: u32 = 0;
 
-/// A method that no router has. The refusal tells a caller that the server runs, and whether it drains.
+/// A method that no router has. The refusal tells a caller that the server runs, and whether it
+/// drains.
 pub(crate) const PROBE: &str = "octopii.probe";

@@ -1,5 +1,5 @@
-//! Released items that the rest of the crate does not use. This file has the names of the release at commit 5af57d0,
-//! which are hidden from the documentation.
+//! Released items that the rest of the crate does not use. This file has the names of the release
+//! at commit 5af57d0, which are hidden from the documentation.
 #![allow(non_upper_case_globals, reason = "the constants stand for variants")]
 
 mod methods;

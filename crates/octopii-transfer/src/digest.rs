@@ -62,11 +62,13 @@ impl PrefixHasher {
     pub(crate) fn chain(&self) -> Option<HashState> {
         let state = self.0.serialize();
         let (words, rest) = state.split_first_chunk::<{ HashState::LEN }>()?;
-        // The chaining value is followed by the number of blocks (8 bytes) and the number of buffered bytes.
+        // The chaining value is followed by the number of blocks (8 bytes) and the number of
+        // buffered bytes.
         (rest.get(8) == Some(&0)).then_some(HashState(*words))
     }
 
-    /// Continues from the hash state after `len` bytes. Returns `None` unless `len` is a multiple of 64.
+    /// Continues from the hash state after `len` bytes. Returns `None` unless `len` is a multiple
+    /// of 64.
     pub(crate) fn after(chain: HashState, len: u64) -> Option<Self> {
         let mut state = SerializedState::<Sha256>::default();
         state[..HashState::LEN].copy_from_slice(&chain.0);
@@ -102,7 +104,8 @@ mod tests {
         }
     }
 
-    /// Journals contain hash states. Another release of the `sha2` crate must produce the same bytes.
+    /// Journals contain hash states. Another release of the `sha2` crate must produce the same
+    /// bytes.
     #[test]
     fn hashing_goes_on_from_a_chain() {
         let data: Vec<u8> = (0..1000u32).map(|i| (i * 7) as u8).collect();

@@ -16,7 +16,9 @@ use crate::released_text::{CHECK_SUPPORT, GIVE_ACCESS, is_refused_by_disk};
 #[non_exhaustive]
 pub enum StartError {
     /// The endpoint already has a transfer service.
-    #[error("this endpoint already has a transfer service: clone that one instead of starting another")]
+    #[error(
+        "this endpoint already has a transfer service: clone that one instead of starting another"
+    )]
     AlreadyStarted(#[from] AcceptorTaken),
 }
 
@@ -63,7 +65,8 @@ pub enum TransferError {
     /// The source cannot be opened or read.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The source was rewritten or truncated during the transfer. The receiver has discarded the content.
+    /// The source was rewritten or truncated during the transfer. The receiver has discarded the
+    /// content.
     #[error("{} changed while it was being sent: send it again when nothing rewrites it, or take it as it is read with `--allow-changing`", .0.display())]
     SourceChanged(PathBuf),
     /// The stream to send returned an error. The receiver has discarded the content.
@@ -94,11 +97,14 @@ pub enum TransferError {
     /// The receiver has too little free disk space.
     #[error("the receiver has too little disk space: {0}")]
     StorageFull(String),
-    /// The received content differs from the content that the sender hashed. The receiver has discarded it.
+    /// The received content differs from the content that the sender hashed. The receiver has
+    /// discarded it.
     #[error("digest mismatch: {0}; send it again, and suspect memory or disk if it happens twice")]
     DigestMismatch(String),
     /// The transfer did not finish within its [time limit](crate::TransferPlan::timeout).
-    #[error("the transfer did not finish within {after:?} ({bytes} bytes were verified): allow more time")]
+    #[error(
+        "the transfer did not finish within {after:?} ({bytes} bytes were verified): allow more time"
+    )]
     Timeout {
         /// The time limit.
         after: Duration,
@@ -114,10 +120,11 @@ pub enum TransferError {
     /// The connection was lost during the transfer.
     #[error("the transfer was interrupted: {0}; send it again")]
     Lost(#[source] StreamError),
-    /// The connection was lost when the receiver could have all content, and queries gave no result.
+    /// The connection was lost when the receiver could have all content, and queries gave no
+    /// result.
     ///
-    /// The receiver has either the whole chunk or nothing. [`Transfer::status`](crate::Transfer::status) can
-    /// return the result later.
+    /// The receiver has either the whole chunk or nothing.
+    /// [`Transfer::status`](crate::Transfer::status) can return the result later.
     #[error(
         "everything was sent, but whether {peer} has stored it is unknown: {error}; ask its status later"
     )]
@@ -138,7 +145,8 @@ pub enum TransferError {
         "the quorum was decided before this peer had everything: the transfer continues in the background"
     )]
     Unfinished,
-    /// The sender has started a new transfer of this content, which continues from the received part.
+    /// The sender has started a new transfer of this content, which continues from the received
+    /// part.
     #[error("the sender has started this transfer again")]
     Superseded,
     /// This node is shutting down.
@@ -205,24 +213,31 @@ impl TransferError {
         }
     }
 
-    /// Converts the error to the reason that the sender receives. It contains no paths of this node.
+    /// Converts the error to the reason that the sender receives. It contains no paths of this
+    /// node.
     pub(crate) fn to_peer(&self) -> Refusal {
         match self {
             Self::Unacceptable(refusal) => refusal.clone(),
             Self::StorageFull(message) => Refusal::new(FailureCode::StorageFull, message.clone()),
-            Self::DigestMismatch(message) => Refusal::new(FailureCode::DigestMismatch, message.clone()),
+            Self::DigestMismatch(message) => {
+                Refusal::new(FailureCode::DigestMismatch, message.clone())
+            }
             Self::Store { doing, error, .. } => {
                 Refusal::new(FailureCode::Io, failed_at_receiver(doing, error))
             }
-            Self::Stalled { idle } => {
-                Refusal::new(FailureCode::Stalled, format!("nothing arrived for {idle:?}; send it again"))
-            }
+            Self::Stalled { idle } => Refusal::new(
+                FailureCode::Stalled,
+                format!("nothing arrived for {idle:?}; send it again"),
+            ),
             Self::Protocol(what) => Refusal::new(FailureCode::Protocol, *what),
-            Self::ShuttingDown => Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down"),
-            // The sender is disconnected. It gets this reason if it queries the status.
-            Self::Lost(lost) => {
-                Refusal::new(FailureCode::Stalled, format!("the connection was lost ({lost}); send it again"))
+            Self::ShuttingDown => {
+                Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down")
             }
+            // The sender is disconnected. It gets this reason if it queries the status.
+            Self::Lost(lost) => Refusal::new(
+                FailureCode::Stalled,
+                format!("the connection was lost ({lost}); send it again"),
+            ),
             other => Refusal::new(FailureCode::Cancelled, other.to_string()),
         }
     }
@@ -232,20 +247,24 @@ impl TransferError {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match error.kind() {
             StorageFull | QuotaExceeded => Self::StorageFull(failed_at_receiver(doing, &error)),
-            FileTooLarge => Self::unacceptable(FailureCode::TooLarge, failed_at_receiver(doing, &error)),
+            FileTooLarge => {
+                Self::unacceptable(FailureCode::TooLarge, failed_at_receiver(doing, &error))
+            }
             _ => Self::Store { doing, path: path.into(), error: Arc::new(error) },
         }
     }
 }
 
-/// Describes an error of the receiver's disk for the sender. `doing` is the text that precedes the path in the
-/// receiver's own message. The sender gets no path.
+/// Describes an error of the receiver's disk for the sender. `doing` is the text that precedes the
+/// path in the receiver's own message. The sender gets no path.
 pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
     use io::ErrorKind as Kind;
-    let lacks_object = matches!(doing.rsplit(' ').next(), Some("at" | "beside" | "for" | "in" | "of" | "to"));
+    let lacks_object =
+        matches!(doing.rsplit(' ').next(), Some("at" | "beside" | "for" | "in" | "of" | "to"));
     let object = if lacks_object { " the destination" } else { "" };
     // Other messages can contain a path. Many codes of the system have no kind of their own.
-    let cause = if error.raw_os_error().is_some() { error.to_string() } else { error.kind().to_string() };
+    let cause =
+        if error.raw_os_error().is_some() { error.to_string() } else { error.kind().to_string() };
     let remedy = match error.kind() {
         Kind::StorageFull => "free some space there",
         Kind::QuotaExceeded => "free some space there, or raise the quota",
@@ -258,10 +277,11 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
     format!("{doing}{object} failed at the receiver: {cause}; {remedy}")
 }
 
-/// Describes content that does not fit. `available` is the free space without `min_free` and without the space for
-/// other files in transfer.
+/// Describes content that does not fit. `available` is the free space without `min_free` and
+/// without the space for other files in transfer.
 pub(crate) fn lack_of_space(needed: u64, available: u64, min_free: u64) -> String {
-    let reserve = if min_free > 0 { format!(", since {min_free} must stay free") } else { String::new() };
+    let reserve =
+        if min_free > 0 { format!(", since {min_free} must stay free") } else { String::new() };
     format!(
         "the file needs {needed} more bytes, but only {available} are available{reserve}: free some space there"
     )
@@ -304,7 +324,8 @@ pub enum FailureCode {
     ShuttingDown,
     /// The destination does not support the requested acknowledgement level.
     AckLevel,
-    /// The name exists at the receiver, and its policy is [`Existing::Refuse`](crate::Existing::Refuse).
+    /// The name exists at the receiver, and its policy is
+    /// [`Existing::Refuse`](crate::Existing::Refuse).
     Exists,
     /// The name exists at the receiver and stays as it is, because the policy is
     /// [`Existing::Skip`](crate::Existing::Skip).
@@ -401,8 +422,8 @@ impl fmt::Display for FailureCode {
 pub struct Refusal {
     /// Reason, for programs.
     pub code: FailureCode,
-    /// Cause and remedy, for people. The sender of the message cuts it to 1,024 bytes. The other side
-    /// replaces control characters.
+    /// Cause and remedy, for people. The sender of the message cuts it to 1,024 bytes. The other
+    /// side replaces control characters.
     pub message: String,
 }
 

@@ -21,8 +21,8 @@ use crate::{Digest, TransferId};
 /// Length of the older version that messages can refer to.
 const OLDER_LEN: u64 = 1 << 32;
 
-/// Decodes one message of a chunk stream. A decoded message must be within its limits, and must survive
-/// encoding and decoding unchanged.
+/// Decodes one message of a chunk stream. A decoded message must be within its limits, and must
+/// survive encoding and decoding unchanged.
 pub fn message(data: &[u8]) {
     let Some((header, body)) = data.split_first_chunk::<HEADER_LEN>() else { return };
     let Ok(header) = Header::decode(*header) else { return };
@@ -44,14 +44,19 @@ pub fn message(data: &[u8]) {
         }
         Tag::Accept => {
             if let Ok(acceptance) = protocol::decode_accept(body) {
-                assert!(acceptance.exists || acceptance.have.bytes.is_multiple_of(protocol::CHECKPOINT));
+                assert!(
+                    acceptance.exists || acceptance.have.bytes.is_multiple_of(protocol::CHECKPOINT)
+                );
                 same(protocol::accept(&acceptance));
             }
         }
         Tag::Refuse | Tag::Fail => {
             if let Ok(refusal) = protocol::decode_refusal(body) {
                 assert!(!refusal.message.contains(char::is_control));
-                assert_eq!(protocol::decode_refusal(&protocol::refuse(&refusal)[HEADER_LEN..]), Ok(refusal));
+                assert_eq!(
+                    protocol::decode_refusal(&protocol::refuse(&refusal)[HEADER_LEN..]),
+                    Ok(refusal)
+                );
             }
         }
         Tag::Done => {
@@ -71,11 +76,16 @@ pub fn message(data: &[u8]) {
         Tag::Query => drop(protocol::decode_query(body).map(|id| same(protocol::query(id)))),
         Tag::Status => {
             if let Ok(status) = protocol::decode_status(body) {
-                assert_eq!(protocol::decode_status(&protocol::status(&status)[HEADER_LEN..]), Ok(status));
+                assert_eq!(
+                    protocol::decode_status(&protocol::status(&status)[HEADER_LEN..]),
+                    Ok(status)
+                );
             }
         }
         Tag::Vouch => drop(relay::decode_vouch(body).map(|block| same(relay::vouch(&block)))),
-        Tag::Supplier => drop(relay::decode_supplier(body).map(|from| same(relay::supplier(&from)))),
+        Tag::Supplier => {
+            drop(relay::decode_supplier(body).map(|from| same(relay::supplier(&from))))
+        }
         Tag::Need => drop(relay::decode_need(body).map(|need| same(relay::need(&need)))),
         Tag::Fetch => drop(relay::decode_fetch(body).map(|fetch| same(relay::fetch(fetch)))),
         Tag::Again => {
@@ -93,8 +103,16 @@ pub fn message(data: &[u8]) {
         Tag::References => parts(body),
         Tag::Sign => {
             if let Ok(request) = SignRequest::decode(body, OLDER_LEN) {
-                assert!(request.ranges.iter().all(|range| range.start < range.end && range.end <= OLDER_LEN));
-                assert_eq!(SignRequest::decode(&request.encode()[HEADER_LEN..], OLDER_LEN), Ok(request));
+                assert!(
+                    request
+                        .ranges
+                        .iter()
+                        .all(|range| range.start < range.end && range.end <= OLDER_LEN)
+                );
+                assert_eq!(
+                    SignRequest::decode(&request.encode()[HEADER_LEN..], OLDER_LEN),
+                    Ok(request)
+                );
             }
         }
         Tag::Signatures => {
@@ -102,7 +120,10 @@ pub fn message(data: &[u8]) {
                 assert!(pieces.len() <= 100);
                 assert!(pieces.iter().all(|piece| piece.at + u64::from(piece.len) <= OLDER_LEN));
                 let again = signatures::signatures(&pieces);
-                assert_eq!(signatures::decode_signatures(&again[HEADER_LEN..], 100, OLDER_LEN), Ok(pieces));
+                assert_eq!(
+                    signatures::decode_signatures(&again[HEADER_LEN..], 100, OLDER_LEN),
+                    Ok(pieces)
+                );
             }
         }
         Tag::Pages => {
@@ -119,7 +140,8 @@ pub fn message(data: &[u8]) {
 fn sparse(body: &[u8]) {
     let Some((len, rest)) = body.get(8..).and_then(<[u8]>::split_first_chunk) else { return };
     let len = u32::from_le_bytes(*len);
-    let Some((map, content)) = ZeroPageMap::map_len(len).ok().and_then(|map| rest.split_at_checked(map))
+    let Some((map, content)) =
+        ZeroPageMap::map_len(len).ok().and_then(|map| rest.split_at_checked(map))
     else {
         return;
     };
@@ -133,7 +155,8 @@ fn sparse(body: &[u8]) {
     assert!(again.is_some_and(|again| again.content_len() <= pages.content_len()));
 }
 
-/// Decodes the parts of a block with references: offset, length, number of parts, parts and content.
+/// Decodes the parts of a block with references: offset, length, number of parts, parts and
+/// content.
 fn parts(body: &[u8]) {
     let Some((len, rest)) = body.get(8..).and_then(<[u8]>::split_first_chunk) else { return };
     let Some((count, rest)) = rest.split_first_chunk() else { return };
@@ -150,7 +173,9 @@ fn parts(body: &[u8]) {
 fn difference(body: &[u8]) {
     let Some((offset, body)) = body.split_first_chunk() else { return };
     let offset = u64::from_le_bytes(*offset);
-    let Ok(difference) = Difference::decode(offset, Bytes::copy_from_slice(body), OLDER_LEN) else { return };
+    let Ok(difference) = Difference::decode(offset, Bytes::copy_from_slice(body), OLDER_LEN) else {
+        return;
+    };
     assert_within_limits(&difference.parts);
     let composed = difference.compose(&mut vec![0; difference.len()], |_, _| Some(()));
     assert_eq!(composed.is_none(), difference.is_compressed());
@@ -159,7 +184,9 @@ fn difference(body: &[u8]) {
 }
 
 fn assert_within_limits(parts: &[Part]) {
-    assert!(parts.iter().map(|part| u64::from(part.len)).sum::<u64>() <= protocol::MAX_BLOCK.into());
+    assert!(
+        parts.iter().map(|part| u64::from(part.len)).sum::<u64>() <= protocol::MAX_BLOCK.into()
+    );
     for part in parts {
         if let Source::Older(older) = part.source {
             assert!(older.saturating_add(part.len.into()) <= OLDER_LEN);
@@ -191,8 +218,8 @@ pub fn tree_message(data: &[u8]) {
     }
 }
 
-/// Decompresses a frame, and compresses and decompresses the same bytes. The first two bytes are the
-/// expected length, less 1.
+/// Decompresses a frame, and compresses and decompresses the same bytes. The first two bytes are
+/// the expected length, less 1.
 pub fn compressed(data: &[u8]) {
     thread_local! {
         static BOTH: RefCell<Option<(Compressor, Decompressor)>> =
@@ -220,13 +247,14 @@ fn about() -> JournalHeader {
 
 /// Decodes a journal and a record of a finished transfer.
 ///
-/// The input consists of journal records, each after its length (2 bytes). This function adds the valid
-/// checksums that random input never has.
+/// The input consists of journal records, each after its length (2 bytes). This function adds the
+/// valid checksums that random input never has.
 pub fn journal(data: &[u8]) {
     let mut file = journal::encode_header(&about());
     let mut rest = data;
     while let Some((len, after)) = rest.split_first_chunk() {
-        let (record, after) = after.split_at(usize::from(u16::from_le_bytes(*len)).min(after.len()));
+        let (record, after) =
+            after.split_at(usize::from(u16::from_le_bytes(*len)).min(after.len()));
         file.extend_from_slice(record);
         file.extend_from_slice(&checksum(&[&about().key.0, record]));
         rest = after;
@@ -247,8 +275,8 @@ pub fn journal(data: &[u8]) {
     }
 }
 
-/// Returns inputs to start with. The number selects the function: 0 for [`message`], 1 for [`tree_message`],
-/// 2 for [`journal()`] and 3 for [`compressed`].
+/// Returns inputs to start with. The number selects the function: 0 for [`message`], 1 for
+/// [`tree_message`], 2 for [`journal()`] and 3 for [`compressed`].
 pub fn seeds() -> Vec<(u8, Vec<u8>)> {
     let digest = Digest::of(b"seed");
     let offer = protocol::OfferBody {
@@ -291,9 +319,11 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
     };
     let pieces = [7, 70_000].map(|at| Piece { at, len: 4000, hash: Some(1) });
     let parts = [(Source::Older(9), 4000), (Source::Zeroes, 128), (Source::Literal, 96)];
-    let difference = Difference::new(parts.map(|(source, len)| Part { source, len }).to_vec(), &[1; 4224]);
+    let difference =
+        Difference::new(parts.map(|(source, len)| Part { source, len }).to_vec(), &[1; 4224]);
     let packed = Difference { literals: vec![1; 20].into(), ..difference.clone() };
-    let reference = [&[9; 8][..], &[99, 0, 0, 0, 1, 0], &[0; 8], &[99, 0, 0, 0], &digest.0].concat();
+    let reference =
+        [&[9; 8][..], &[99, 0, 0, 0, 1, 0], &[0; 8], &[99, 0, 0, 0], &digest.0].concat();
     let encodings = relay::Encodings { compressed: true, references: true };
     let messages = [
         protocol::framing::message(Tag::References, |out| out.extend(reference)),
@@ -304,7 +334,8 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         [protocol::patch_start(9, &difference), vec![1; 96]].concat(),
         protocol::offer(&offer),
         protocol::accept(&acceptance),
-        [protocol::sparse_start(9, &pages), vec![1; pages.content_len()], digest.0.to_vec()].concat(),
+        [protocol::sparse_start(9, &pages), vec![1; pages.content_len()], digest.0.to_vec()]
+            .concat(),
         [protocol::sparse_content_start(9, &pages), vec![1; pages.content_len()]].concat(),
         [protocol::difference_start(9, &packed), vec![1; 20], digest.0.to_vec()].concat(),
         relay::vouch(&relay::Vouched { offset: 4096, len: 4096, prefix: digest }),
@@ -315,7 +346,11 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         protocol::query(TransferId(1)),
         protocol::status(&protocol::TransferStatus::Receiving { verified: 1 }),
         relay::fetch(relay::Fetch { key: relay::RelayKey(2), offset: 4096, encodings }),
-        relay::supplier(&relay::Supplier::Receiver { node: 3, addr: ([127, 0, 0, 1], 9).into(), encodings }),
+        relay::supplier(&relay::Supplier::Receiver {
+            node: 3,
+            addr: ([127, 0, 0, 1], 9).into(),
+            encodings,
+        }),
     ];
     let entry = journal::Entry { chain: crate::digest::HashState([5; 32]), crc: 6 };
     let record = journal::encode_record(&about(), 0, &[entry; 3]);
@@ -324,7 +359,8 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
     let mut seeds: Vec<_> = messages.into_iter().map(|message| (0, message)).collect();
     seeds.extend((0..11).map(|which| (1, vec![which; 64])));
     seeds.push((2, [&journal[..], &journal].concat()));
-    let text: Vec<u8> = (0..500).flat_map(|n: u32| format!("line {}\n", n * n).into_bytes()).collect();
+    let text: Vec<u8> =
+        (0..500).flat_map(|n: u32| format!("line {}\n", n * n).into_bytes()).collect();
     for content in [&text[..], &text[..40], &[0; 3000]] {
         let frame = Compressor::new(1).and_then(|mut compressor| compressor.compress(content));
         let len = (content.len() as u16 - 1).to_le_bytes();

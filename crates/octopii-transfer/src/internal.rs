@@ -1,4 +1,5 @@
-//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every
+//! version.
 
 pub use crate::directory::hash::hash_file;
 pub use crate::directory::sender::followed_links::{BrokenLink, FollowedLinks, Link};
@@ -21,6 +22,8 @@ pub mod rules {
         Action, Conventions, Decision, Node, Place, RestoredTimes, RuleSet, Rules, open_snapshot,
     };
     pub use crate::protocol::inode::Inode;
-    pub use crate::receiver::write::inode::{AttributeScope, WantedAttributes, WantedInode, Written};
+    pub use crate::receiver::write::inode::{
+        AttributeScope, WantedAttributes, WantedInode, Written,
+    };
     pub use crate::receiver::write::layout::{Layout, Overlay};
 }

@@ -1,28 +1,28 @@
 //! Verified, durable chunk transfer over Octopii's transport.
 //!
-//! A *chunk* is a file of any size, or bytes in memory. [`Transfer::execute`] sends a chunk, a stream or a directory to
-//! one peer or several, with the options in a [`TransferPlan`]. A receiver installs a [`ReceivePolicy`] for chunks with
-//! [`Transfer::receive`], for example an [`InboxPolicy`], and a [`TreePolicy`] for directories with
-//! [`Transfer::receive_trees`].
+//! A *chunk* is a file of any size, or bytes in memory. [`Transfer::execute`] sends a chunk, a
+//! stream or a directory to one peer or several, with the options in a [`TransferPlan`]. A receiver
+//! installs a [`ReceivePolicy`] for chunks with [`Transfer::receive`], for example an
+//! [`InboxPolicy`], and a [`TreePolicy`] for directories with [`Transfer::receive_trees`].
 //!
 //! The crate guarantees:
-//! - Both sides compute the SHA-256 of the content in one pass. The receiver verifies every block of 1 MiB on
-//!   arrival, and acknowledges the chunk with its own digest.
-//! - A received file appears under its final name complete and verified, or not at all. By default, it is
-//!   durable before the receiver acknowledges it. [`AckLevel`] describes the other levels.
+//! - Both sides compute the SHA-256 of the content in one pass. The receiver verifies every block
+//!   of 1 MiB on arrival, and acknowledges the chunk with its own digest.
+//! - A received file appears under its final name complete and verified, or not at all. By default,
+//!   it is durable before the receiver acknowledges it. [`AckLevel`] describes the other levels.
 //! - The receiver never overwrites a file unless its policy allows it.
-//! - After a lost connection or a killed process, a later transfer resumes at the last synced position.
-//!   Meanwhile, the receiver verifies the older content on its disk, and requests damaged blocks again.
-//!   Unused partial files expire.
+//! - After a lost connection or a killed process, a later transfer resumes at the last synced
+//!   position. Meanwhile, the receiver verifies the older content on its disk, and requests damaged
+//!   blocks again. Unused partial files expire.
 //! - A file that replaces an older version sends only its changes.
 //! - Transfers that were cancelled, or failed for another reason, leave no files.
 //! - Files with holes keep their holes. Holes are not read, sent or stored.
 //! - Memory use is bounded on both sides, for chunks of any size and for hostile peers.
-//! - Every wait ends: at the time limit of the transfer, or after an idle timeout. Only the reader of a stream or a pipe
-//!   can be silent for longer.
+//! - Every wait ends: at the time limit of the transfer, or after an idle timeout. Only the reader
+//!   of a stream or a pipe can be silent for longer.
 //!
-//! Access control is limited to the policies. `docs/formats/transfer.md` and `docs/formats/tree.md` describe
-//! the wire formats and the files.
+//! Access control is limited to the policies. `docs/formats/transfer.md` and `docs/formats/tree.md`
+//! describe the wire formats and the files.
 
 mod compat;
 mod digest;
@@ -55,7 +55,8 @@ pub use digest::Digest;
 pub use directory::decode_tree_message;
 
 pub use directory::{
-    ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms,
+    ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy,
+    TreeTerms,
 };
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use plan::exclude::{Depth, Exclude};

@@ -1,8 +1,8 @@
 //! The description of a transfer: what is sent, what is kept, what is removed, and how.
 //!
-//! Every layer gets the whole [`TransferPlan`] and reads its part, so an option is declared only here. An option that
-//! the other side acts on also needs a place in a message: `Open` in `directory/protocol.rs`, and the request of a
-//! fetch.
+//! Every layer gets the whole [`TransferPlan`] and reads its part, so an option is declared only
+//! here. An option that the other side acts on also needs a place in a message: `Open` in
+//! `directory/protocol.rs`, and the request of a fetch.
 
 pub(crate) mod copy_links;
 pub(crate) mod exclude;
@@ -24,13 +24,15 @@ use self::copy_links::CopyLinks;
 use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
 use crate::{
-    AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, TransferError, TransferId,
+    AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, TransferError,
+    TransferId,
 };
 
 /// Purpose of chunks and directories for a node's inbox, and the default of every transfer.
 pub const INBOX: &str = "inbox";
 
-/// Purpose of the versions of releases. They keep all symbolic links, without the other parts of an archive.
+/// Purpose of the versions of releases. They keep all symbolic links, without the other parts of an
+/// archive.
 pub const RELEASE: &str = "octopii.release";
 
 /// Maximum number of paths in [`TransferPlan::link_dest`], and their maximum length in bytes.
@@ -41,13 +43,15 @@ pub(crate) type OnMixed = Arc<dyn Fn() + Send + Sync>;
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
 type OnPath = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
 
-/// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type and the default.
+/// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type
+/// and the default.
 macro_rules! options {
     ($($(#[$doc:meta])* $name:ident($($borrow:tt)?) $set:ident: $type:ty = $default:expr;)*) => {
         /// All options of a transfer, for a push, a fetch or a watch.
         ///
-        /// Begin with [`push`](Self::push) or [`fetch`](Self::fetch). The getter of an option describes it. Options for
-        /// directories have no effect on a file, so one plan can serve several sources.
+        /// Begin with [`push`](Self::push) or [`fetch`](Self::fetch). The getter of an option
+        /// describes it. Options for directories have no effect on a file, so one plan can serve
+        /// several sources.
         ///
         /// ```
         /// let mut plan = octopii_transfer::TransferPlan::push();
@@ -102,69 +106,80 @@ macro_rules! options {
 }
 
 options! {
-    /// Name at the destination, in the form of [`encode_name`](crate::encode_name). At most 1,024 bytes, or 255 for a
-    /// directory. The destination of a fetch is then the directory that contains it. Default: the name of the source.
+    /// Name at the destination, in the form of [`encode_name`](crate::encode_name). At most 1,024
+    /// bytes, or 255 for a directory. The destination of a fetch is then the directory that
+    /// contains it. Default: the name of the source.
     name(&) set_name: Option<String> = None;
     /// Time limit of the whole transfer, with all retries. Default: none.
     timeout() set_timeout: Option<Duration> = None;
-    /// Maximum number of consecutive retries after an interruption. New content at the receiver resets the count.
-    /// Before each retry, the transfer waits for a random time that grows from 0.1 s to 5 s. Default: 0.
+    /// Maximum number of consecutive retries after an interruption. New content at the receiver
+    /// resets the count. Before each retry, the transfer waits for a random time that grows from
+    /// 0.1 s to 5 s. Default: 0.
     retries() set_retries: u32 = 0;
-    /// Whether an interrupted file resumes. Files below 4 MiB always start from the beginning. Default: yes.
+    /// Whether an interrupted file resumes. Files below 4 MiB always start from the beginning.
+    /// Default: yes.
     resume() set_resume: bool = true;
-    /// Level of zstd compression, from 1 (fastest) to 19, or [`COMPRESS_AUTO`](Self::COMPRESS_AUTO). Default: no
-    /// compression.
+    /// Level of zstd compression, from 1 (fastest) to 19, or
+    /// [`COMPRESS_AUTO`](Self::COMPRESS_AUTO). Default: no compression.
     compress() set_compress: Option<i32> = None;
     /// Maximum rate in content bytes per second, as sent. Default: no limit.
     rate_limit() set_rate_limit: Option<NonZeroU64> = None;
-    /// Whether to keep all symbolic links, hard links, special files, numeric owners, set-id and sticky bits, extended
-    /// attributes and ACLs. Some of these need a [privileged](crate::TreePolicy::is_privileged) receiver. Default: no.
+    /// Whether to keep all symbolic links, hard links, special files, numeric owners, set-id and
+    /// sticky bits, extended attributes and ACLs. Some of these need a
+    /// [privileged](crate::TreePolicy::is_privileged) receiver. Default: no.
     archive() set_archive: bool = false;
 
-    /// Whether files of a directory are compared by their SHA-256 instead of their size and modification time.
-    /// Default: no.
+    /// Whether files of a directory are compared by their SHA-256 instead of their size and
+    /// modification time. Default: no.
     checksum() set_checksum: bool = false;
-    /// Whether the receiver removes everything from its directory that the source does not have. It must allow that.
-    /// It removes files last, and keeps its version of omitted and failed entries. It removes nothing after an entry has
-    /// failed for lack of space or with an I/O error. Default: no.
+    /// Whether the receiver removes everything from its directory that the source does not have. It
+    /// must allow that. It removes files last, and keeps its version of omitted and failed entries.
+    /// It removes nothing after an entry has failed for lack of space or with an I/O error.
+    /// Default: no.
     delete() set_delete: bool = false;
-    /// Maximum number of files, links and directories that [`delete`](Self::delete) removes. If there are more, the
-    /// receiver stores the new files, removes nothing, and the transfer fails. Default: no limit.
+    /// Maximum number of files, links and directories that [`delete`](Self::delete) removes. If
+    /// there are more, the receiver stores the new files, removes nothing, and the transfer fails.
+    /// Default: no limit.
     max_delete() set_max_delete: Option<u64> = None;
-    /// Whether the transfer only reports what it would store and remove. A push of anything but a directory then
-    /// fails. Default: no.
+    /// Whether the transfer only reports what it would store and remove. A push of anything but a
+    /// directory then fails. Default: no.
     dry_run() set_dry_run: bool = false;
-    /// Whether to keep the symbolic links that cannot lead out of the directory. Default: only in a fetch.
+    /// Whether to keep the symbolic links that cannot lead out of the directory. Default: only in a
+    /// fetch.
     links() set_links: bool = false;
-    /// Whether the first unreadable entry of a directory ends the transfer. Default: the entry is only reported.
+    /// Whether the first unreadable entry of a directory ends the transfer. Default: the entry is
+    /// only reported.
     ///
-    /// An entry that vanishes does not end it, but makes the report incomplete. With [`delete`](Self::delete), a name
-    /// also counts as vanished if its directory has changed during the transfer and any entry is new, because that can be
-    /// the same entry after a move.
+    /// An entry that vanishes does not end it, but makes the report incomplete. With
+    /// [`delete`](Self::delete), a name also counts as vanished if its directory has changed during
+    /// the transfer and any entry is new, because that can be the same entry after a move.
     strict() set_strict: bool = false;
-    /// Whether a file that a program keeps rewriting arrives as it was read. Its copy can mix versions, and has an earlier time
-    /// than its source, so that no later transfer trusts it. A [warning](crate::TreeReport::warnings) names it, which the log has
-    /// for a single file. Peers do not relay such a single file. Releases and transfers by digest ignore this.
-    /// If the file shrinks while it is read, its copy is padded with zeroes. Default: such a file fails.
+    /// Whether a file that a program keeps rewriting arrives as it was read. Its copy can mix
+    /// versions, and has an earlier time than its source, so that no later transfer trusts it. A
+    /// [warning](crate::TreeReport::warnings) names it, which the log has for a single file. Peers
+    /// do not relay such a single file. Releases and transfers by digest ignore this. If the file
+    /// shrinks while it is read, its copy is padded with zeroes. Default: such a file fails.
     allow_changing() set_allow_changing: bool = false;
     /// Entries of a directory that are neither sent nor removed. Default: none.
     exclude(&) set_exclude: Exclude = Exclude::default();
-    /// The only directories to read. All others must not have changed since the last complete transfer to this
-    /// receiver, and the transfer fails if it lacks one. A watch sets this. Default: all.
+    /// The only directories to read. All others must not have changed since the last complete
+    /// transfer to this receiver, and the transfer fails if it lacks one. A watch sets this.
+    /// Default: all.
     changed(&) set_changed: Option<ChangedDirs> = None;
-    /// Up to 20 older copies of a directory at the receiver, as paths from the new copy. A file with the same content
-    /// and metadata in one of them becomes a hard link to it, and counts as unchanged. The link is durable at the end of the transfer.
-    /// The older copies never change.
+    /// Up to 20 older copies of a directory at the receiver, as paths from the new copy. A file
+    /// with the same content and metadata in one of them becomes a hard link to it, and counts as
+    /// unchanged. The link is durable at the end of the transfer. The older copies never change.
     ///
-    /// A push takes only `../NAME`, for a directory that this sender could update under that name. A receiver before
-    /// version 0.1.2 refuses the option. A fetch takes any local path. Default: none.
+    /// A push takes only `../NAME`, for a directory that this sender could update under that name.
+    /// A receiver before version 0.1.2 refuses the option. A fetch takes any local path. Default:
+    /// none.
     link_dest(&) set_link_dest: Vec<PathBuf> = Vec::new();
 
-    /// Treatment of an existing file or directory with the name of the new one. Only for a fetch: the receiver of a
-    /// push has its own policy. Default: keeps both.
+    /// Treatment of an existing file or directory with the name of the new one. Only for a fetch:
+    /// the receiver of a push has its own policy. Default: keeps both.
     existing() set_existing: Existing = Existing::KeepBoth;
-    /// Whether [`delete`](Self::delete) removes everything if the source is empty, as is the mount point of a missing
-    /// disk. Only for a fetch. Default: the fetch fails instead.
+    /// Whether [`delete`](Self::delete) removes everything if the source is empty, as is the mount
+    /// point of a missing disk. Only for a fetch. Default: the fetch fails instead.
     force() set_force: bool = false;
 
     /// Selects the policy of the receiver. 1 to 64 bytes. Only for a push. Default: [`INBOX`].
@@ -173,53 +188,60 @@ options! {
     meta(&) set_meta: Bytes = Bytes::new();
     /// Id of the transfer, for status queries. Only for a push. Default: a random id.
     id() set_id: Option<TransferId> = None;
-    /// Node id that the receiver must have. Only for a push to one peer. Default: any node of the cluster.
+    /// Node id that the receiver must have. Only for a push to one peer. Default: any node of the
+    /// cluster.
     node_id() set_node_id: Option<NodeId> = None;
     /// A push fails after this time without activity of the receiver. Default: 30 s.
     idle_timeout() set_idle_timeout: Duration = Duration::from_secs(30);
 
-    /// Minimum acknowledgement level of a pushed file. Default: durable for a file, verified for memory.
+    /// Minimum acknowledgement level of a pushed file. Default: durable for a file, verified for
+    /// memory.
     ack() set_ack: Option<AckLevel> = None;
-    /// SHA-256 of a pushed file, if it is known. The receiver can then continue a partial file that it has from
-    /// another sender. Default: unknown.
+    /// SHA-256 of a pushed file, if it is known. The receiver can then continue a partial file that
+    /// it has from another sender. Default: unknown.
     digest() set_digest: Option<Digest> = None;
     /// How a pushed file reaches several peers. Default: [`Topology::Auto`].
     topology() set_topology: Topology = Topology::Auto;
-    /// Number of peers with the file after which a push returns. The other transfers continue in the background, with
-    /// the result [`TransferError::Unfinished`]. A directory with a quorum fails. Default: waits for all peers.
+    /// Number of peers with the file after which a push returns. The other transfers continue in
+    /// the background, with the result [`TransferError::Unfinished`]. A directory with a quorum
+    /// fails. Default: waits for all peers.
     quorum() set_quorum: Option<usize> = None;
 
     /// Whether a push fails unless its source is a directory. Default: no.
     only_directory() set_only_directory: bool = false;
-    /// Identifies a pushed directory at the receiver, which updates a directory only from the same source. Default:
-    /// this machine and the path.
+    /// Identifies a pushed directory at the receiver, which updates a directory only from the same
+    /// source. Default: this machine and the path.
     source_id(&) set_source_id: Option<String> = None;
     /// Whether this node has another id in each run. Its id is then no part of the default
     /// [`source_id`](Self::source_id). Default: no.
     temporary_node_id() set_temporary_node_id: bool = false;
-    /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of the default
-    /// [`source_id`](Self::source_id). Default: the path of the source.
+    /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of
+    /// the default [`source_id`](Self::source_id). Default: the path of the source.
     typed_path(&) set_typed_path: Option<PathBuf> = None;
-    /// All sources of the command, as absolute paths without symbolic links, each with whether it is sent without patterns.
-    /// The push of a directory fails if its destination holds one of them, or if it removes entries and lies in one without patterns. Default: none.
+    /// All sources of the command, as absolute paths without symbolic links, each with whether it
+    /// is sent without patterns. The push of a directory fails if its destination holds one of
+    /// them, or if it removes entries and lies in one without patterns. Default: none.
     all_sources(&) set_all_sources: Arc<[(PathBuf, bool)]> = Arc::default();
-    /// Device of the file system that must contain a pushed directory. An unmounted file system leaves an empty
-    /// directory, and [`delete`](Self::delete) would remove everything. Default: any.
+    /// Device of the file system that must contain a pushed directory. An unmounted file system
+    /// leaves an empty directory, and [`delete`](Self::delete) would remove everything. Default:
+    /// any.
     device() set_device: Option<u64> = None;
 }
 
 impl TransferPlan {
-    /// Value of [`compress`](Self::compress) with which the sender decides for each block. It compresses while it
-    /// waits for the link or the rate limit, and the content shrinks. Slower links get higher levels, up to 9.
+    /// Value of [`compress`](Self::compress) with which the sender decides for each block. It
+    /// compresses while it waits for the link or the rate limit, and the content shrinks. Slower
+    /// links get higher levels, up to 9.
     pub const COMPRESS_AUTO: i32 = AUTOMATIC;
 
-    /// Returns the defaults for fetching from a peer. They differ from those of a push in [`links`](Self::links).
+    /// Returns the defaults for fetching from a peer. They differ from those of a push in
+    /// [`links`](Self::links).
     pub fn fetch() -> Self {
         Self { links: true, ..Self::push() }
     }
 
-    /// Returns the symbolic links inside a directory that are sent as their content. Only for a push: in a fetch, the
-    /// sharing node decides.
+    /// Returns the symbolic links inside a directory that are sent as their content. Only for a
+    /// push: in a fetch, the sharing node decides.
     #[doc(hidden)]
     pub fn copy_links(&self) -> CopyLinks {
         self.copy_links
@@ -238,29 +260,32 @@ impl TransferPlan {
         self
     }
 
-    /// Sets the callback for the outcome of every entry of a directory, with the address of the peer. It must return
-    /// quickly.
+    /// Sets the callback for the outcome of every entry of a directory, with the address of the
+    /// peer. It must return quickly.
     pub fn on_entry(&mut self, callback: OnEntry) -> &mut Self {
         self.on_entry = Some(callback);
         self
     }
 
-    /// Sets the callback for each entry of a directory, and for a pushed file, of which only mode, time, owner or
-    /// attributes change, or would change in a dry run. Such an entry also has the outcome `Unchanged`. The time of a
-    /// directory does not count, and a receiver before version 0.1.2 reports nothing. The callback must return quickly.
+    /// Sets the callback for each entry of a directory, and for a pushed file, of which only mode,
+    /// time, owner or attributes change, or would change in a dry run. Such an entry also has the
+    /// outcome `Unchanged`. The time of a directory does not count, and a receiver before version
+    /// 0.1.2 reports nothing. The callback must return quickly.
     pub fn on_corrected(&mut self, callback: OnPath) -> &mut Self {
         self.on_corrected = Some(callback);
         self
     }
 
-    /// Sets the callback for a single file that has changed under [`allow_changing`](Self::allow_changing), in place of the log.
+    /// Sets the callback for a single file that has changed under
+    /// [`allow_changing`](Self::allow_changing), in place of the log.
     #[doc(hidden)]
     pub fn on_mixed(&mut self, callback: Arc<dyn Fn() + Send + Sync>) -> &mut Self {
         self.on_mixed = Some(callback);
         self
     }
 
-    /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt of the directory.
+    /// Replaces [`retries`](Self::retries) for each large file of a directory, within one attempt
+    /// of the directory.
     #[doc(hidden)]
     pub fn set_file_retries(&mut self, retries: u32) -> &mut Self {
         self.file_retries = Some(retries);
@@ -277,7 +302,8 @@ impl TransferPlan {
         self.on_corrected.iter().for_each(|callback| callback(peer, path));
     }
 
-    /// Sets the callback for a file of a directory that is in transfer now. It serves a display, and misses files.
+    /// Sets the callback for a file of a directory that is in transfer now. It serves a display,
+    /// and misses files.
     #[doc(hidden)]
     pub fn on_current(&mut self, callback: OnPath) -> &mut Self {
         self.on_current = Some(callback);
@@ -295,7 +321,8 @@ impl TransferPlan {
         self.purpose == "octopii.fetch"
     }
 
-    /// Logs what a receiver warns of. The user of a fetch is at the receiver, and has seen it there.
+    /// Logs what a receiver warns of. The user of a fetch is at the receiver, and has seen it
+    /// there.
     pub(crate) fn report_advice(&self, peer: SocketAddr, text: &str) {
         if !self.is_for_fetch() {
             tracing::warn!(target: "octopii::advice", %peer, "{text}");
@@ -314,7 +341,8 @@ impl TransferPlan {
         self.on_entry.iter().for_each(|callback| callback(peer, path, outcome));
     }
 
-    /// Fails if the patterns or the list of [`exclude`](Self::exclude) are invalid, or too long for a transfer.
+    /// Fails if the patterns or the list of [`exclude`](Self::exclude) are invalid, or too long for
+    /// a transfer.
     #[doc(hidden)]
     pub fn check_exclude(&self) -> Result<(), TransferError> {
         self.exclude.check()?;
@@ -329,10 +357,14 @@ impl TransferPlan {
             "the name must not be longer than 1,024 bytes"
         } else if self.meta.len() > MAX_META {
             "meta must not be longer than 64 KiB: send it as a chunk"
-        } else if self.compress.is_some_and(|level| level != AUTOMATIC && !LEVELS.contains(&level)) {
+        } else if self.compress.is_some_and(|level| level != AUTOMATIC && !LEVELS.contains(&level))
+        {
             "the compression level must be 1 to 19"
         } else if self.link_dest.len() > MAX_LINK_DESTS
-            || self.link_dest.iter().any(|dir| !(1..=MAX_LINK_DEST).contains(&dir.as_os_str().len()))
+            || self
+                .link_dest
+                .iter()
+                .any(|dir| !(1..=MAX_LINK_DEST).contains(&dir.as_os_str().len()))
         {
             "--link-dest takes at most 20 paths of 1 to 4,095 bytes"
         } else if self.idle_timeout.is_zero() {
@@ -348,22 +380,22 @@ impl TransferPlan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Topology {
-    /// Selects [`Chain`](Self::Chain) for several peers and a chunk of at least 8 MiB, unless the plan has a
-    /// [node id](TransferPlan::node_id). Otherwise, selects [`Direct`](Self::Direct).
+    /// Selects [`Chain`](Self::Chain) for several peers and a chunk of at least 8 MiB, unless the
+    /// plan has a [node id](TransferPlan::node_id). Otherwise, selects [`Direct`](Self::Direct).
     #[default]
     Auto,
     /// This node sends the chunk to each peer. It uploads the chunk once per peer.
     Direct,
     /// This node sends the chunk to the first peer, and the peers relay it to each other.
     ///
-    /// The node uploads the chunk about once, and all transfers together take about as long as one. Peers
-    /// that are lost, slow or send wrong bytes are bypassed. The sender vouches for every block, so peers
-    /// need not trust each other.
+    /// The node uploads the chunk about once, and all transfers together take about as long as one.
+    /// Peers that are lost, slow or send wrong bytes are bypassed. The sender vouches for every
+    /// block, so peers need not trust each other.
     ///
     /// Peers that replace the same older version get one difference, and relay it.
     ///
-    /// Peers relay chunks that they store in files, but not chunks in memory. Compressed blocks stay
-    /// compressed. Peers must reach each other under the addresses in the list. This node supplies the peers
-    /// that cannot reach another one.
+    /// Peers relay chunks that they store in files, but not chunks in memory. Compressed blocks
+    /// stay compressed. Peers must reach each other under the addresses in the list. This node
+    /// supplies the peers that cannot reach another one.
     Chain,
 }

@@ -15,22 +15,23 @@ use crate::{AckLevel, Digest, TransferId};
 pub struct Receipt {
     /// Id of the transfer.
     pub id: TransferId,
-    /// SHA-256 of the content, computed independently by both sides. For a directory, the SHA-256 of its
-    /// [manifest](TreeReport::manifest).
+    /// SHA-256 of the content, computed independently by both sides. For a directory, the SHA-256
+    /// of its [manifest](TreeReport::manifest).
     pub digest: Digest,
-    /// Size of the content in bytes. For a directory, the total size of the files that were transferred.
+    /// Size of the content in bytes. For a directory, the total size of the files that were
+    /// transferred.
     pub bytes: u64,
     /// Name of the file or directory at the receiver. It can differ from the offered name, see
     /// [`Existing`](crate::Existing). Print it with [`display_path`](crate::display_path).
     ///
-    /// `None` for content in memory, at the level [`AckLevel::Received`], and if the receiver has restarted or
-    /// runs an older version.
+    /// `None` for content in memory, at the level [`AckLevel::Received`], and if the receiver has
+    /// restarted or runs an older version.
     pub name: Option<PathBuf>,
-    /// Content bytes that the receiver already had when the last attempt began: from earlier attempts, or in an
-    /// existing file.
+    /// Content bytes that the receiver already had when the last attempt began: from earlier
+    /// attempts, or in an existing file.
     pub resumed: u64,
-    /// Content bytes that this node has sent in all attempts, with repairs. Counted as sent: compressed, or
-    /// without pages of zeroes.
+    /// Content bytes that this node has sent in all attempts, with repairs. Counted as sent:
+    /// compressed, or without pages of zeroes.
     pub sent_bytes: u64,
     /// Acknowledgement level.
     pub level: AckLevel,
@@ -69,33 +70,37 @@ impl From<TreeReport> for Receipt {
     }
 }
 
-/// Result of a directory transfer. Counts all entries, and lists failed ones up to [`TreeReport::MAX_LISTED`].
+/// Result of a directory transfer. Counts all entries, and lists failed ones up to
+/// [`TreeReport::MAX_LISTED`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreeReport {
     /// Id of the transfer.
     pub id: TransferId,
-    /// Name of the directory at the receiver. It has a number if the proposed name was not available.
+    /// Name of the directory at the receiver. It has a number if the proposed name was not
+    /// available.
     pub name: PathBuf,
     /// Number of transferred files and links. All of them are durable.
     pub stored: u64,
     /// Total size of these files, in bytes.
     pub stored_bytes: u64,
-    /// Part of `stored_bytes` that an interrupted transfer had already sent. Only known to the sender.
+    /// Part of `stored_bytes` that an interrupted transfer had already sent. Only known to the
+    /// sender.
     pub resumed_bytes: u64,
-    /// Content bytes that this node has sent in all attempts, possibly compressed. A receiver reports 0.
-    /// A fetch reports the count of the sender, or `stored_bytes` if it gets none.
+    /// Content bytes that this node has sent in all attempts, possibly compressed. A receiver
+    /// reports 0. A fetch reports the count of the sender, or `stored_bytes` if it gets none.
     ///
     /// For small files that several peers receive together, it includes about 45 bytes per file.
     pub sent_bytes: u64,
     /// Number of files and links that the receiver already had.
     pub unchanged: u64,
-    /// Number of retries after an interruption, without those for a busy receiver. Only known to the sender.
+    /// Number of retries after an interruption, without those for a busy receiver. Only known to
+    /// the sender.
     ///
-    /// All other counts are those of the last attempt, except `sent_bytes`, `stored_before`, `stored_bytes_before`
-    /// and `removed_before`.
+    /// All other counts are those of the last attempt, except `sent_bytes`, `stored_before`,
+    /// `stored_bytes_before` and `removed_before`.
     pub retries: u32,
-    /// Number of files and links that earlier attempts have stored, as far as the sender knows. The last
-    /// attempt normally counts them as unchanged. Only known to the sender.
+    /// Number of files and links that earlier attempts have stored, as far as the sender knows. The
+    /// last attempt normally counts them as unchanged. Only known to the sender.
     pub stored_before: u64,
     /// Total size of these files, in bytes.
     pub stored_bytes_before: u64,
@@ -103,21 +108,21 @@ pub struct TreeReport {
     pub removed_before: u64,
     /// Number of directories, including the root.
     pub directories: u64,
-    /// Number of files, links and directories that were removed because the source does not have them; see
-    /// [`TransferPlan::delete`](crate::TransferPlan::delete).
+    /// Number of files, links and directories that were removed because the source does not have
+    /// them; see [`TransferPlan::delete`](crate::TransferPlan::delete).
     pub removed: u64,
     /// Number of entries that failed on either side, including failed removals.
     pub failed: u64,
-    /// Part of `failed` that the sender omitted: symbolic links, devices, pipes and sockets by its options, and
-    /// entries that vanished during the transfer. Only known to the sender.
+    /// Part of `failed` that the sender omitted: symbolic links, devices, pipes and sockets by its
+    /// options, and entries that vanished during the transfer. Only known to the sender.
     pub omitted: u64,
     /// Failed entries, sorted by path. The list is limited by [`TreeReport::MAX_LISTED`] and
     /// [`TreeReport::MAX_LISTED_BYTES`].
     ///
     /// The [warnings](TreeReport::warnings) follow them.
     pub failures: Vec<FailedEntry>,
-    /// SHA-256 of the manifest. It covers the name, type, size, mode and time of every entry in order. If
-    /// checksums are compared, it also covers the digests of all files.
+    /// SHA-256 of the manifest. It covers the name, type, size, mode and time of every entry in
+    /// order. If checksums are compared, it also covers the digests of all files.
     pub manifest: Digest,
     /// Time from the call to the last acknowledgement.
     pub duration: Duration,
@@ -134,10 +139,12 @@ impl TreeReport {
         self.failed == 0
     }
 
-    /// Returns the attributes that the receiver could not set, such as modes on a file system without them. The
-    /// content of these entries has arrived, so they do not count as [`failed`](Self::failed).
+    /// Returns the attributes that the receiver could not set, such as modes on a file system
+    /// without them. The content of these entries has arrived, so they do not count as
+    /// [`failed`](Self::failed).
     ///
-    /// Each warning has one cause, the path of its first entry, and the number of further ones in its message.
+    /// Each warning has one cause, the path of its first entry, and the number of further ones in
+    /// its message.
     pub fn warnings(&self) -> impl Iterator<Item = &FailedEntry> {
         self.failures.iter().filter(|entry| entry.error.reason == FailureReason::Attributes)
     }
@@ -160,7 +167,8 @@ pub struct FailedEntry {
 
 impl fmt::Display for FailedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = if self.path.as_os_str().is_empty() { ".".as_ref() } else { self.path.as_path() };
+        let path =
+            if self.path.as_os_str().is_empty() { ".".as_ref() } else { self.path.as_path() };
         write!(f, "{}: {}", display_path(path), self.error)
     }
 }
@@ -177,7 +185,8 @@ pub enum FailureReason {
     Limit,
     /// The disk of the receiver is full, or the file does not fit on it.
     StorageFull,
-    /// The receiver could not read or write, or the disk of the sender has reported an input/output error.
+    /// The receiver could not read or write, or the disk of the sender has reported an input/output
+    /// error.
     Io,
     /// The received content differs from the digest of the sender.
     DigestMismatch,
@@ -185,8 +194,8 @@ pub enum FailureReason {
     Changed,
     /// The sender cannot read the entry.
     Unreadable,
-    /// The entry is a symbolic link. The sender or the receiver does not allow links, or the link can lead
-    /// out of the directory.
+    /// The entry is a symbolic link. The sender or the receiver does not allow links, or the link
+    /// can lead out of the directory.
     Link,
     /// The entry is a device, a pipe or a socket.
     UnsupportedType,
@@ -197,7 +206,8 @@ pub enum FailureReason {
     /// The content has arrived, but the receiver could not set an attribute. Only in
     /// [warnings](TreeReport::warnings).
     Attributes,
-    /// The entry was removed from the source after the sender had listed it, or was missing only from the listing.
+    /// The entry was removed from the source after the sender had listed it, or was missing only
+    /// from the listing.
     Vanished,
 }
 
@@ -259,7 +269,8 @@ impl fmt::Display for FailureReason {
 pub struct EntryError {
     /// Reason, for programs.
     pub reason: FailureReason,
-    /// Description, for people. The format carries at most 160 bytes of it, without control characters.
+    /// Description, for people. The format carries at most 160 bytes of it, without control
+    /// characters.
     pub message: String,
 }
 
@@ -272,7 +283,8 @@ impl EntryError {
 
 impl fmt::Display for EntryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The formats have only the code of an I/O error for this, which would blame the disk, and only one for warnings.
+        // The formats have only the code of an I/O error for this, which would blame the disk, and
+        // only one for warnings.
         if is_refused_by_disk(&self.message) || [MIXED, OWN_COPY].contains(&&*self.message) {
             return f.write_str(&self.message);
         }
@@ -290,11 +302,11 @@ pub enum EntryOutcome {
         /// Size in bytes.
         bytes: u64,
     },
-    /// The receiver already had the file: its size and time are equal, or its digest if checksums are
-    /// compared.
+    /// The receiver already had the file: its size and time are equal, or its digest if checksums
+    /// are compared.
     Unchanged,
-    /// Removed at the receiver, because the source does not have it. Unlike other outcomes, it is durable
-    /// only at the end of the transfer.
+    /// Removed at the receiver, because the source does not have it. Unlike other outcomes, it is
+    /// durable only at the end of the transfer.
     Removed,
     /// The entry was not transferred, or not removed.
     Failed(EntryError),

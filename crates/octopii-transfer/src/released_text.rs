@@ -1,7 +1,8 @@
-//! Recognizes sentences of peers, where the released formats have no code. No other module reads their messages.
+//! Recognizes sentences of peers, where the released formats have no code. No other module reads
+//! their messages.
 
-/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type. Peers match these
-/// words, so they must stay.
+/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type.
+/// Peers match these words, so they must stay.
 pub(crate) const GIVE_ACCESS: &str = "give the receiver's user access";
 pub(crate) const CHECK_SUPPORT: &str = "check what its file system allows";
 
@@ -11,8 +12,8 @@ pub const MIXED: &str = "changed while it was read, so its copy can mix versions
 /// The warning about a destination inside the source, behind its name.
 pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
 
-/// Returns whether a large file has failed because a healthy disk refuses it. The sender of a directory passes that back
-/// with the code of an I/O error.
+/// Returns whether a large file has failed because a healthy disk refuses it. The sender of a
+/// directory passes that back with the code of an I/O error.
 pub(crate) fn is_refused_by_disk(message: &str) -> bool {
     message.contains(GIVE_ACCESS) || message.contains(CHECK_SUPPORT)
 }

@@ -35,14 +35,14 @@ use crate::sender::{self, SendOutcome};
 use crate::shared::{OptionalDirSync, Shared, TransferOptions};
 use crate::tracker::{self, TransferStats, count_refusal};
 use crate::{
-    Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError, TransferError,
-    TransferId, TransferPlan, TransferStatus, TreeReport, fanout,
+    Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError,
+    TransferError, TransferId, TransferPlan, TransferStatus, TreeReport, fanout,
 };
 
 /// Sends and receives chunks and directories over one endpoint.
 ///
-/// Clones are handles to the same service. It ends with its last handle or with the endpoint. Transfers in
-/// progress then fail.
+/// Clones are handles to the same service. It ends with its last handle or with the endpoint.
+/// Transfers in progress then fail.
 #[derive(Debug, Clone)]
 pub struct Transfer {
     service: Arc<Service>,
@@ -76,7 +76,8 @@ enum ServicePhase {
 /// One result per peer.
 pub(crate) type Results<T> = Vec<Result<T, TransferError>>;
 
-/// Maximum number of open streams per transfer slot. Streams without an offer and queries count too.
+/// Maximum number of open streams per transfer slot. Streams without an offer and queries count
+/// too.
 const PENDING_PER_SLOT: usize = 8;
 
 impl Transfer {
@@ -116,31 +117,36 @@ impl Transfer {
         let receiver = Arc::new(ReceiverState::new(&shared));
         let trees = Arc::new(Trees::new(&receiver));
         let phase = watch::Sender::new(ServicePhase::Serving);
-        let streams = accept_streams(Arc::clone(&trees), phase.clone(), chunk_streams, tree_streams);
+        let streams =
+            accept_streams(Arc::clone(&trees), phase.clone(), chunk_streams, tree_streams);
         let accepting = AbortOnDropHandle::new(executor.spawn(streams));
         let sweeping = AbortOnDropHandle::new(executor.spawn(Arc::clone(&receiver.sweeper).run()));
         let background = Mutex::default();
-        let service = Service { shared, receiver, trees, phase, accepting, _sweeping: sweeping, background };
+        let service =
+            Service { shared, receiver, trees, phase, accepting, _sweeping: sweeping, background };
         Ok(Self { service: Arc::new(service) })
     }
 
     /// Installs the policy for chunks of this purpose, in place of an earlier one.
     ///
-    /// Offers of a purpose without a policy are refused. In the background, the service removes partial files
-    /// that a crashed process has left in the directories of the policy.
+    /// Offers of a purpose without a policy are refused. In the background, the service removes
+    /// partial files that a crashed process has left in the directories of the policy.
     pub fn receive(&self, purpose: &str, policy: impl ReceivePolicy) {
         let receiver = Arc::clone(&self.service.receiver);
         let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
         receiver.install(purpose, Arc::clone(&policy), None);
-        let sweep = move || policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir, &[]));
+        let sweep = move || {
+            policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir, &[]))
+        };
         self.sweep_in_background(Box::new(sweep));
     }
 
-    /// Receives a chunk from this process, under the policy of its purpose and within the limits of the service. The caller
-    /// must have authenticated [`Offer::peer`]. A file is durable on return.
+    /// Receives a chunk from this process, under the policy of its purpose and within the limits of
+    /// the service. The caller must have authenticated [`Offer::peer`]. A file is durable on
+    /// return.
     ///
-    /// Discards content that differs from the size in the offer, or from `digest`. If the future is dropped, the transfer
-    /// continues until `content` ends.
+    /// Discards content that differs from the size in the offer, or from `digest`. If the future is
+    /// dropped, the transfer continues until `content` ends.
     pub fn receive_local(
         &self,
         offer: Offer,
@@ -150,7 +156,8 @@ impl Transfer {
         self.receive_local_if(false, offer, digest, content)
     }
 
-    /// Like [`receive_local`](Self::receive_local). With `must_be_new`, it refuses an existing name under every policy.
+    /// Like [`receive_local`](Self::receive_local). With `must_be_new`, it refuses an existing name
+    /// under every policy.
     #[doc(hidden)]
     pub fn receive_local_if(
         &self,
@@ -160,12 +167,18 @@ impl Transfer {
         content: BoxStream<'static, Result<Bytes, Refusal>>,
     ) -> BoxFuture<'_, Result<ReceivedChunk, Refusal>> {
         Box::pin(async move {
-            let stopped = || Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down");
+            let stopped =
+                || Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down");
             if *self.service.phase.borrow() != ServicePhase::Serving {
                 return Err(stopped());
             }
-            let receiving =
-                local::receive(Arc::clone(&self.service.receiver), offer, digest, must_be_new, content);
+            let receiving = local::receive(
+                Arc::clone(&self.service.receiver),
+                offer,
+                digest,
+                must_be_new,
+                content,
+            );
             let closed = self.service.shared.endpoint.closed();
             let receiving = async move {
                 tokio::select! {
@@ -174,17 +187,21 @@ impl Transfer {
                     () = closed => Err(stopped()),
                 }
             };
-            let received = self.executor().spawn(receiving).await.unwrap_or_else(|_| Err(stopped()));
-            received.inspect_err(|refusal| count_refusal(self.service.shared.endpoint.monitor(), refusal))
+            let received =
+                self.executor().spawn(receiving).await.unwrap_or_else(|_| Err(stopped()));
+            received.inspect_err(|refusal| {
+                count_refusal(self.service.shared.endpoint.monitor(), refusal)
+            })
         })
     }
 
-    /// Sends a file, a directory, memory or a stream to all peers at the same time. Returns one result per peer, in the
-    /// order of `peers`. The failure of one peer does not affect the others.
+    /// Sends a file, a directory, memory or a stream to all peers at the same time. Returns one
+    /// result per peer, in the order of `peers`. The failure of one peer does not affect the
+    /// others.
     ///
-    /// After `Ok`, the receiver has the whole chunk with the digest of the receipt, at the level of the receipt. For a
-    /// directory, the receipt lists the entries that have failed, and all others are durable. A stream can have only one
-    /// peer.
+    /// After `Ok`, the receiver has the whole chunk with the digest of the receipt, at the level of
+    /// the receipt. For a directory, the receipt lists the entries that have failed, and all others
+    /// are durable. A stream can have only one peer.
     ///
     /// Dropping the future cancels all transfers. It can run on any executor.
     pub fn execute(
@@ -196,11 +213,13 @@ impl Transfer {
         Box::pin(async move {
             let shared = self.shared();
             let invalid = TransferError::InvalidOptions;
-            let opened = source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
+            let opened =
+                source.open(&shared, plan.only_directory || plan.dry_run, plan.copy_links).await;
             let error = match (opened, &peers[..]) {
                 (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
-                    let sending =
-                        async move { Box::pin(sender::send(shared, addr, chunk, plan)).await.result };
+                    let sending = async move {
+                        Box::pin(sender::send(shared, addr, chunk, plan)).await.result
+                    };
                     return vec![self.run(Box::pin(sending)).await];
                 }
                 (Ok(Opened::Chunk(chunk)), _) => {
@@ -215,18 +234,20 @@ impl Transfer {
                     let reports = self.send_directory(dir, peers).await;
                     return reports.into_iter().map(|report| report.map(Receipt::from)).collect();
                 }
-                (Ok(Opened::Directory(_)), _) => invalid("a directory has no quorum: wait for all peers"),
-                (Ok(Opened::Stream(_)), _) => {
-                    invalid("a stream is read once: send it to one peer, or save it to a file first")
+                (Ok(Opened::Directory(_)), _) => {
+                    invalid("a directory has no quorum: wait for all peers")
                 }
+                (Ok(Opened::Stream(_)), _) => invalid(
+                    "a stream is read once: send it to one peer, or save it to a file first",
+                ),
                 (Err(error), _) => error,
             };
             vec![Err(error); peers.len()]
         })
     }
 
-    /// Returns for each peer whether [`execute`](Self::execute) would transfer the content of a file or of memory.
-    /// `false` means that the peer has it.
+    /// Returns for each peer whether [`execute`](Self::execute) would transfer the content of a
+    /// file or of memory. `false` means that the peer has it.
     ///
     /// Offers the chunk, and cancels the transfer after the answer. A refusal is an error.
     pub fn would_execute(
@@ -236,14 +257,19 @@ impl Transfer {
         plan: TransferPlan,
     ) -> BoxFuture<'_, Results<bool>> {
         Box::pin(async move {
-            let error = match source.open(&self.shared(), plan.only_directory, plan.copy_links).await {
-                Ok(Opened::Chunk(chunk)) => {
-                    let ask = |addr| self.run(would_send(self.shared(), addr, chunk.clone(), plan.clone()));
-                    return join_all(peers.into_iter().map(ask)).await;
-                }
-                Ok(_) => TransferError::InvalidOptions("`would_send` works only for files and memory"),
-                Err(error) => error,
-            };
+            let error =
+                match source.open(&self.shared(), plan.only_directory, plan.copy_links).await {
+                    Ok(Opened::Chunk(chunk)) => {
+                        let ask = |addr| {
+                            self.run(would_send(self.shared(), addr, chunk.clone(), plan.clone()))
+                        };
+                        return join_all(peers.into_iter().map(ask)).await;
+                    }
+                    Ok(_) => TransferError::InvalidOptions(
+                        "`would_send` works only for files and memory",
+                    ),
+                    Err(error) => error,
+                };
             vec![Err(error); peers.len()]
         })
     }
@@ -279,7 +305,10 @@ impl Transfer {
     ) -> Results<TreeReport> {
         let count = peers.len();
         let sending = Box::pin(directory::send_to_all(self.shared(), dir, peers));
-        self.executor().run(sending).await.unwrap_or_else(|| vec![Err(TransferError::ShuttingDown); count])
+        self.executor()
+            .run(sending)
+            .await
+            .unwrap_or_else(|| vec![Err(TransferError::ShuttingDown); count])
     }
 
     /// Runs a task on the executor of the service, so that the caller can run on any other.
@@ -292,8 +321,8 @@ impl Transfer {
 
     /// Installs the policy for directories of this purpose, in place of an earlier one.
     ///
-    /// Offers of a purpose without a policy are refused. In the background, the service removes files that a
-    /// crashed process has left in the directories of the policy.
+    /// Offers of a purpose without a policy are refused. In the background, the service removes
+    /// files that a crashed process has left in the directories of the policy.
     pub fn receive_trees(&self, purpose: &str, policy: impl TreePolicy) {
         let trees = Arc::clone(&self.service.trees);
         let policy: Arc<dyn TreePolicy> = Arc::new(policy);
@@ -311,8 +340,8 @@ impl Transfer {
         self.executor().spawn(async move { executor.blocking(sweep).await });
     }
 
-    /// Keeps all partial files until [`sweep`](Self::sweep) is called, the disk is full, or their time to live has passed once
-    /// more. Call it before installing a policy.
+    /// Keeps all partial files until [`sweep`](Self::sweep) is called, the disk is full, or their
+    /// time to live has passed once more. Call it before installing a policy.
     #[doc(hidden)]
     pub fn defer_sweeps(&self) {
         self.service.receiver.sweeper.defer();
@@ -325,7 +354,8 @@ impl Transfer {
         self.executor().blocking(move || sweeper.sweep_scheduled(&[])).await;
     }
 
-    /// Accepts no more offers, and lets no incoming transfer remove, replace or publish a further file. Partial files stay.
+    /// Accepts no more offers, and lets no incoming transfer remove, replace or publish a further
+    /// file. Partial files stay.
     #[doc(hidden)]
     pub fn abort(&self) {
         self.service.shared.abort.set();
@@ -346,11 +376,13 @@ impl Transfer {
     ) -> BoxFuture<'_, Result<TransferStatus, TransferError>> {
         let shared = self.shared();
         let limit = self.service.shared.options.idle_timeout;
-        Box::pin(self.run(async move { status_query::status(&shared, (addr, None), id, limit).await }))
+        Box::pin(
+            self.run(async move { status_query::status(&shared, (addr, None), id, limit).await }),
+        )
     }
 
-    /// Accepts no more offers, and waits until all incoming transfers have ended and their senders have the
-    /// result. Returns after `limit` at the latest.
+    /// Accepts no more offers, and waits until all incoming transfers have ended and their senders
+    /// have the result. Returns after `limit` at the latest.
     ///
     /// Outgoing transfers continue. Idempotent and cancel-safe.
     pub async fn drain(&self, limit: Duration) {
@@ -374,7 +406,8 @@ impl Transfer {
         self.service.shared.tracker.stats(self.executor().now())
     }
 
-    /// Returns the [directories](ReceivePolicy::directories) of the policies for chunks. A policy can block the thread.
+    /// Returns the [directories](ReceivePolicy::directories) of the policies for chunks. A policy
+    /// can block the thread.
     pub fn directories(&self) -> Vec<PathBuf> {
         self.service.receiver.policies().iter().flat_map(|policy| policy.directories()).collect()
     }

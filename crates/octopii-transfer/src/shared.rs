@@ -25,42 +25,45 @@ pub struct TransferOptions {
     /// Senders of further chunks wait. Directories and relayed chunks are refused as
     /// [`Busy`](crate::FailureCode::Busy), and sent again if their sender permits retries.
     ///
-    /// Each chunk takes up to 13 MiB, and up to 14 MiB more if its blocks are compressed or refer to an older
-    /// version. A relayed chunk keeps up to 16 MiB of such blocks. The windows of the transport are not included. A directory can also receive two large files at once, which take the
-    /// memory of a chunk each.
+    /// Each chunk takes up to 13 MiB, and up to 14 MiB more if its blocks are compressed or refer
+    /// to an older version. A relayed chunk keeps up to 16 MiB of such blocks. The windows of the
+    /// transport are not included. A directory can also receive two large files at once, which take
+    /// the memory of a chunk each.
     pub max_incoming: usize,
-    /// Maximum total size of the chunks that are being received into memory, in bytes. Default: 256 MiB.
+    /// Maximum total size of the chunks that are being received into memory, in bytes. Default:
+    /// 256 MiB.
     ///
     /// A chunk no longer counts when its policy has received it.
     pub max_memory: u64,
-    /// Minimum free space on the file system of a destination, in bytes. Offers that would leave less are
-    /// refused, so that transfers never starve the write-ahead log. Default: 64 MiB.
+    /// Minimum free space on the file system of a destination, in bytes. Offers that would leave
+    /// less are refused, so that transfers never starve the write-ahead log. Default: 64 MiB.
     pub min_free_space: u64,
-    /// Maximum size of a file with holes that would not fit on the disk without them, in bytes. Default: 16
-    /// TiB, the maximum of most file systems.
+    /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
+    /// Default: 16 TiB, the maximum of most file systems.
     ///
     /// Holes cost the sender almost nothing, but both sides must hash them. That takes
     /// about 10 minutes for 1 TiB.
     pub max_sparse_size: u64,
-    /// An incoming transfer fails after this time without data. The transfer of a directory also fails if its
-    /// sender is alive, but nothing is completed for ten times as long. Default: 30 s.
+    /// An incoming transfer fails after this time without data. The transfer of a directory also
+    /// fails if its sender is alive, but nothing is completed for ten times as long. Default: 30 s.
     ///
     /// A stream of unknown length can pause between its blocks for as long as the connection lives.
     pub idle_timeout: Duration,
     /// Time limit for the offer on a new stream. Default: 5 s.
     pub offer_timeout: Duration,
-    /// Number of ended transfers that [`Transfer::status`](crate::Transfer::status) can report. Beyond it,
-    /// the service removes the oldest transfer of the sender with the most transfers. Default: 1,024.
+    /// Number of ended transfers that [`Transfer::status`](crate::Transfer::status) can report.
+    /// Beyond it, the service removes the oldest transfer of the sender with the most transfers.
+    /// Default: 1,024.
     ///
     /// With a `state_dir`, the latest 1,024 durable transfers are also known after a restart.
     pub max_finished: usize,
     /// Whether senders can compress blocks, and packs of small files. Default: yes.
     pub decompress: bool,
-    /// Directory for the state that lets another process resume interrupted transfers. Default: none, so that
-    /// only this process can resume them.
+    /// Directory for the state that lets another process resume interrupted transfers. Default:
+    /// none, so that only this process can resume them.
     ///
-    /// It also records the source of each received directory. Without it, the record is an extended attribute of
-    /// the directory. Without those, it is in `.octopii-trees` beside the directory.
+    /// It also records the source of each received directory. Without it, the record is an extended
+    /// attribute of the directory. Without those, it is in `.octopii-trees` beside the directory.
     pub state_dir: Option<PathBuf>,
     /// Time for which partial files are kept for resuming. Default: 24 h.
     ///
@@ -114,8 +117,8 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Accepts a file system that cannot sync directories. Files arrive wherever `cp` works, but the log refuses such a
-/// file system.
+/// Accepts a file system that cannot sync directories. Files arrive wherever `cp` works, but the
+/// log refuses such a file system.
 #[derive(Debug)]
 pub(crate) struct OptionalDirSync(pub(crate) Arc<dyn Vfs>);
 

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use crate::{FailureCode, Refusal, TransferId};
 
-/// Transfers of a node since its start. A directory counts as one transfer, and each peer counts separately.
+/// Transfers of a node since its start. A directory counts as one transfer, and each peer counts
+/// separately.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TransferStats {
@@ -31,8 +32,8 @@ pub struct TransferTotals {
     pub completed: u64,
     /// Transfers that have failed or were cancelled.
     pub failed: u64,
-    /// Content bytes before compression, including those of running transfers. Unchanged files and resumed parts do not
-    /// count.
+    /// Content bytes before compression, including those of running transfers. Unchanged files and
+    /// resumed parts do not count.
     pub bytes: u64,
 }
 
@@ -50,7 +51,8 @@ pub struct RunningTransfer {
     pub peer: SocketAddr,
     /// Purpose, which selects the policy of the receiver.
     pub purpose: String,
-    /// Name, formatted with [`display_path`](crate::display_path). The sender chooses it, so it can contain markup.
+    /// Name, formatted with [`display_path`](crate::display_path). The sender chooses it, so it can
+    /// contain markup.
     pub name: Option<String>,
     /// Content bytes so far. Unchanged files of a directory do not count.
     pub bytes: u64,
@@ -115,9 +117,14 @@ pub(crate) struct Tracked {
 }
 
 impl Tracker {
-    /// Begins a chunk. The meta of a chunk that belongs to a directory starts with the id of that directory. Such a chunk
-    /// adds its bytes to the directory, and is no transfer of its own.
-    pub(crate) fn begin_chunk(&self, subject: &Subject<'_>, size: Option<u64>, meta: &[u8]) -> Tracked {
+    /// Begins a chunk. The meta of a chunk that belongs to a directory starts with the id of that
+    /// directory. Such a chunk adds its bytes to the directory, and is no transfer of its own.
+    pub(crate) fn begin_chunk(
+        &self,
+        subject: &Subject<'_>,
+        size: Option<u64>,
+        meta: &[u8],
+    ) -> Tracked {
         let parent = meta.first_chunk().and_then(|id| {
             let id = Some(TransferId(u128::from_le_bytes(*id)));
             let state = self.0.lock();
@@ -151,9 +158,20 @@ impl Tracker {
         let is_directory = directory_id.is_some();
         let bytes = 0;
         let elapsed = Duration::ZERO;
-        let transfer =
-            RunningTransfer { number, is_incoming, is_directory, peer, purpose, name, bytes, total, elapsed };
-        state.running.insert(number, Entry { transfer, begun: Instant::now(), directory_id, parent });
+        let transfer = RunningTransfer {
+            number,
+            is_incoming,
+            is_directory,
+            peer,
+            purpose,
+            name,
+            bytes,
+            total,
+            elapsed,
+        };
+        state
+            .running
+            .insert(number, Entry { transfer, begun: Instant::now(), directory_id, parent });
         Tracked { state: Arc::clone(&self.0), number }
     }
 
@@ -175,16 +193,21 @@ impl Tracker {
 }
 
 impl Tracked {
-    /// Records the position, unless an earlier one was higher. The receiver had the first `resumed` bytes before.
+    /// Records the position, unless an earlier one was higher. The receiver had the first `resumed`
+    /// bytes before.
     pub(crate) fn advance(&self, position: u64, resumed: u64) {
         let state = &mut *self.state.lock();
-        let Some(Entry { transfer, parent, .. }) = state.running.get_mut(&self.number) else { return };
+        let Some(Entry { transfer, parent, .. }) = state.running.get_mut(&self.number) else {
+            return;
+        };
         let step = position.saturating_sub(transfer.bytes);
         let parent = *parent;
         let totals = &mut state.totals[usize::from(transfer.is_incoming)];
         totals.bytes = totals.bytes.saturating_add(step.min(position.saturating_sub(resumed)));
         transfer.bytes += step;
-        if let Some(Entry { transfer, .. }) = parent.and_then(|parent| state.running.get_mut(&parent)) {
+        if let Some(Entry { transfer, .. }) =
+            parent.and_then(|parent| state.running.get_mut(&parent))
+        {
             transfer.bytes = transfer.bytes.saturating_add(step);
         }
     }
@@ -221,7 +244,12 @@ mod tests {
     use super::*;
 
     fn outgoing() -> Subject<'static> {
-        Subject { is_incoming: false, peer: ([127, 0, 0, 1], 1).into(), purpose: "inbox", name: None }
+        Subject {
+            is_incoming: false,
+            peer: ([127, 0, 0, 1], 1).into(),
+            purpose: "inbox",
+            name: None,
+        }
     }
 
     #[test]

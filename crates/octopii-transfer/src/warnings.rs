@@ -1,4 +1,5 @@
-//! Attributes that the receiver could not set. The content of these entries has arrived, so they do not fail.
+//! Attributes that the receiver could not set. The content of these entries has arrived, so they do
+//! not fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,15 +37,17 @@ struct Affected {
 }
 
 impl Warnings {
-    /// Records that the entry at `path`, below the base, lacks an attribute. `cause` has at most 120 bytes, and
-    /// does not name the entry.
+    /// Records that the entry at `path`, below the base, lacks an attribute. `cause` has at most
+    /// 120 bytes, and does not name the entry.
     pub(crate) fn add(&self, path: &Path, cause: &str) {
         let mut causes = self.causes.lock();
         let has_room = causes.len() < MAX_WARNINGS - 1 || causes.contains_key(cause);
         let cause = if has_room { cause } else { "further attributes were not set" };
         match causes.get_mut(cause) {
             Some(affected) => affected.others += u64::from(affected.first != path),
-            None => drop(causes.insert(cause.to_owned(), Affected { first: path.to_owned(), others: 0 })),
+            None => drop(
+                causes.insert(cause.to_owned(), Affected { first: path.to_owned(), others: 0 }),
+            ),
         }
     }
 
@@ -77,8 +80,8 @@ impl Warnings {
         std::mem::take(&mut self.advice.lock())
     }
 
-    /// Turns a refusal to set `what`, such as "the owner", into a warning. Returns all other errors, because
-    /// they can mean that content was lost.
+    /// Turns a refusal to set `what`, such as "the owner", into a warning. Returns all other
+    /// errors, because they can mean that content was lost.
     pub(crate) fn tolerate(&self, path: &Path, what: &str, set: io::Result<()>) -> io::Result<()> {
         match set {
             Err(e) if is_refusal(&e) => {
@@ -106,8 +109,8 @@ impl Warnings {
         }
     }
 
-    /// Like [`set_attributes`](Self::set_attributes), for an entry under its final name. An entry of another
-    /// user causes no warning if it already has these attributes.
+    /// Like [`set_attributes`](Self::set_attributes), for an entry under its final name. An entry
+    /// of another user causes no warning if it already has these attributes.
     pub(crate) fn set_attributes_at(
         &self,
         base: &dyn VfsDir,
@@ -115,17 +118,21 @@ impl Warnings {
         mode: u32,
         modified: Timestamp,
     ) -> io::Result<()> {
-        let is_set = || base.attributes(path).is_ok_and(|it| (it.mode, it.modified) == (mode, modified));
-        self.set_attributes(path, Some(modified), |time| match base.set_attributes(path, mode, time) {
-            Err(e) if is_refusal(&e) && is_set() => Ok(()),
-            other => other,
+        let is_set =
+            || base.attributes(path).is_ok_and(|it| (it.mode, it.modified) == (mode, modified));
+        self.set_attributes(path, Some(modified), |time| {
+            match base.set_attributes(path, mode, time) {
+                Err(e) if is_refusal(&e) && is_set() => Ok(()),
+                other => other,
+            }
         })
     }
 
     /// Returns the warnings for the report, with paths inside the directory `root`.
     pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
         let warning = |(cause, Affected { first, others }): (String, Affected)| {
-            let message = if others == 0 { cause } else { format!("{cause}; also for {others} more") };
+            let message =
+                if others == 0 { cause } else { format!("{cause}; also for {others} more") };
             let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
             FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
         };

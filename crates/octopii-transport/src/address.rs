@@ -52,8 +52,8 @@ impl Address {
         }
     }
 
-    /// Returns whether the address is certainly on this machine: a loopback address or `localhost`, which RFC
-    /// 6761 reserves for it.
+    /// Returns whether the address is certainly on this machine: a loopback address or `localhost`,
+    /// which RFC 6761 reserves for it.
     pub fn is_loopback(&self) -> bool {
         match &self.0 {
             Repr::Ip(addr) => addr.ip().is_loopback(),
@@ -135,7 +135,9 @@ pub(crate) fn is_address(text: &str) -> bool {
         // A fully qualified name can end with a dot.
         && host.strip_suffix('.').unwrap_or(host).split('.').all(|label| !label.is_empty() && label.len() <= 63)
         && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
-    is_host && port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port != 0)
+    is_host
+        && port.bytes().all(|b| b.is_ascii_digit())
+        && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
 /// Splits `HOST:PORT` into name and port.
@@ -157,7 +159,9 @@ impl<'de> Deserialize<'de> for Address {
             type Value = Address;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an address and a port, such as 10.0.0.1:4701 or node1.example.com:4701")
+                f.write_str(
+                    "an address and a port, such as 10.0.0.1:4701 or node1.example.com:4701",
+                )
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Address, E> {
@@ -190,8 +194,10 @@ mod tests {
             assert_eq!((address.host().is_none(), address.to_string().as_str()), (ip, text));
             assert_eq!(address.port().to_string(), text.rsplit_once(':').unwrap().1);
         }
-        let long =
-            format!("{}:4701", ["a".repeat(63), "b".repeat(63), "c".repeat(63), "d".repeat(63)].join("."));
+        let long = format!(
+            "{}:4701",
+            ["a".repeat(63), "b".repeat(63), "c".repeat(63), "d".repeat(63)].join(".")
+        );
         for wrong in [
             "",
             "localhost",

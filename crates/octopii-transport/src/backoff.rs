@@ -16,13 +16,14 @@ impl Backoff {
         Self { first, longest }
     }
 
-    /// Returns the pause after this number of consecutive failures. The first failure has the number 1.
+    /// Returns the pause after this number of consecutive failures. The first failure has the
+    /// number 1.
     pub fn pause(self, failures: u32) -> Duration {
         self.first.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(self.longest)
     }
 
-    /// Like [`pause`](Self::pause), but shorter by a random part of up to half. Peers that failed together
-    /// then do not retry together.
+    /// Like [`pause`](Self::pause), but shorter by a random part of up to half. Peers that failed
+    /// together then do not retry together.
     pub fn jittered(self, failures: u32) -> Duration {
         self.pause(failures).mul_f64(rand::random_range(0.5..1.0))
     }

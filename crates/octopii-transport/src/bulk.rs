@@ -1,16 +1,20 @@
 //! Bulk connections: a large transfer continues over TCP where the processor limits QUIC.
 //!
-//! QUIC pays for each packet of 1,400 bytes, and TCP leaves that work to the kernel and the network card. So on a short
-//! and fast path, one direction of a stream takes a *detour* over a TLS connection of its own:
+//! QUIC pays for each packet of 1,400 bytes, and TCP leaves that work to the kernel and the network
+//! card. So on a short and fast path, one direction of a stream takes a *detour* over a TLS
+//! connection of its own:
 //!
-//! 1. The [`gauge`] finds that the move would pay. A task takes the stream over ([`sender`]), and keeps writing to QUIC.
+//! 1. The [`gauge`] finds that the move would pay. A task takes the stream over ([`sender`]), and
+//!    keeps writing to QUIC.
 //! 2. Both sides agree on a secret and on ports, over a further QUIC stream ([`control`]).
 //! 3. They dial each other ([`meeting`]), and verify certificates and secret ([`handshake`]).
-//! 4. The sender names the offset at which it leaves QUIC, and writes [`records`]. It keeps each byte until the
-//!    [`receiver`] has confirmed it ([`detour`]).
-//! 5. However the detour ends, the receiver says over QUIC how many bytes it has taken. The rest follows on QUIC.
+//! 4. The sender names the offset at which it leaves QUIC, and writes [`records`]. It keeps each
+//!    byte until the [`receiver`] has confirmed it ([`detour`]).
+//! 5. However the detour ends, the receiver says over QUIC how many bytes it has taken. The rest
+//!    follows on QUIC.
 //!
-//! A local copy takes the same steps, with a queue in [`memory`] in place of TCP. `docs/formats/bulk.md` has the bytes.
+//! A local copy takes the same steps, with a queue in [`memory`] in place of TCP.
+//! `docs/formats/bulk.md` has the bytes.
 
 mod control;
 mod detour;
@@ -44,10 +48,12 @@ pub(crate) const FIRST_BYTE: u8 = 0xfd;
 /// Time limit from the request to a verified connection. It covers one lost SYN.
 const SETUP: Duration = Duration::from_secs(2);
 
-/// The same for a stream that waits for its bulk connection. A test must not depend on the load of its machine.
+/// The same for a stream that waits for its bulk connection. A test must not depend on the load of
+/// its machine.
 const FORCED_SETUP: Duration = Duration::from_secs(10);
 
-/// Maximum number of bulk connections of an endpoint, and beside one QUIC connection. Further streams stay on QUIC.
+/// Maximum number of bulk connections of an endpoint, and beside one QUIC connection. Further
+/// streams stay on QUIC.
 const MAX_CONNECTIONS: usize = 64;
 const MAX_PER_PEER: usize = 8;
 
@@ -122,7 +128,9 @@ impl Bulk {
             |tunnels: &Tunnels| !connection.is_tcp() && !tunnels.contains(connection.remote_addr());
         let route = self.route.lock().clone();
         match route {
-            BulkRoute::Dial | BulkRoute::Listen if !self.tunnels.as_ref().is_some_and(is_direct) => {
+            BulkRoute::Dial | BulkRoute::Listen
+                if !self.tunnels.as_ref().is_some_and(is_direct) =>
+            {
                 BulkRoute::Off
             }
             route => route,
@@ -137,7 +145,8 @@ impl Bulk {
         let at_peer = Arc::clone(&connection.state().bulk.open);
         let beside_peer = Arc::strong_count(&at_peer) - 1;
         let at_endpoint = Arc::clone(&self.places).try_acquire_owned().ok()?;
-        (beside_peer <= MAX_PER_PEER).then_some(Place { _at_endpoint: at_endpoint, _at_peer: at_peer })
+        (beside_peer <= MAX_PER_PEER)
+            .then_some(Place { _at_endpoint: at_endpoint, _at_peer: at_peer })
     }
 }
 

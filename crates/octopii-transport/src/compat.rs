@@ -1,11 +1,12 @@
-//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
-//! documentation.
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from
+//! the documentation.
 #![allow(non_upper_case_globals, reason = "the constants stand for variants")]
 
 use std::{fmt, io};
 
 use crate::{
-    Address, ClusterAuthority, Congestion, Connection, Endpoint, IdentityError, Revocation, RevocationStore,
+    Address, ClusterAuthority, Congestion, Connection, Endpoint, IdentityError, Revocation,
+    RevocationStore,
 };
 #[doc(hidden)]
 pub use crate::{IssuedCertificate as Certified, RevocationSubject as Revoked};

@@ -87,7 +87,8 @@ pub(crate) struct State {
 
 /// The part of an endpoint that moves streams to bulk connections.
 pub(crate) trait Diverters: std::fmt::Debug + Send + Sync {
-    /// Returns the diverter for a new stream, or `None` if the streams of this connection stay on QUIC.
+    /// Returns the diverter for a new stream, or `None` if the streams of this connection stay on
+    /// QUIC.
     fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn Diverter>>;
 }
 
@@ -97,7 +98,8 @@ pub(crate) struct OverTcp {
     pub(crate) remote: SocketAddr,
     /// Port at which the peer says that it is reached.
     pub(crate) listens: u16,
-    /// A second connection, for the streams of consensus. In one queue of TCP, heartbeats would wait behind a transfer.
+    /// A second connection, for the streams of consensus. In one queue of TCP, heartbeats would
+    /// wait behind a transfer.
     pub(crate) consensus: Option<Connection>,
 }
 
@@ -159,8 +161,8 @@ impl Connection {
         Self { inner, state: Arc::new(state) }
     }
 
-    /// Returns the random number that identifies the current run of the peer. A restarted peer has a new one,
-    /// and has lost all state that it kept in memory.
+    /// Returns the random number that identifies the current run of the peer. A restarted peer has
+    /// a new one, and has lost all state that it kept in memory.
     ///
     /// `None` until the peer has sent it.
     pub fn instance(&self) -> Option<u64> {
@@ -195,15 +197,15 @@ impl Connection {
 
     /// Opens a stream of the given kind.
     ///
-    /// Sends the kind at once, so the peer can accept the stream before this side writes any data. Waits
-    /// while this kind has its whole [share](Limits::streams_per_connection) of the peer's streams.
-    /// Cancel-safe.
+    /// Sends the kind at once, so the peer can accept the stream before this side writes any data.
+    /// Waits while this kind has its whole [share](Limits::streams_per_connection) of the peer's
+    /// streams. Cancel-safe.
     pub async fn open(&self, kind: StreamKind) -> Result<(SendStream, RecvStream), StreamError> {
         self.open_with(kind, BytesMut::new(), Bytes::new()).await
     }
 
-    /// Opens a stream like [`open`](Self::open), and writes `first` and `rest` together with the kind. A
-    /// small request thus leaves in one packet. Copies `first`, but not `rest`.
+    /// Opens a stream like [`open`](Self::open), and writes `first` and `rest` together with the
+    /// kind. A small request thus leaves in one packet. Copies `first`, but not `rest`.
     pub async fn open_with(
         &self,
         kind: StreamKind,
@@ -219,10 +221,11 @@ impl Connection {
         self.carrying(kind).open_as(kind, class, first.as_ref(), rest).await
     }
 
-    /// Opens a stream like [`open_with`](Self::open_with), for a call that can last long. Its receiving half
-    /// is a [bulk stream](RecvStream::set_bulk).
+    /// Opens a stream like [`open_with`](Self::open_with), for a call that can last long. Its
+    /// receiving half is a [bulk stream](RecvStream::set_bulk).
     ///
-    /// Fails at once with [`StreamError::TooMany`] if such calls have their whole share of the peer's streams.
+    /// Fails at once with [`StreamError::TooMany`] if such calls have their whole share of the
+    /// peer's streams.
     pub async fn open_lasting(
         &self,
         kind: StreamKind,
@@ -294,7 +297,10 @@ impl Connection {
     }
 
     /// Opens a stream that the transport of the peer handles itself, and writes its first byte.
-    pub(crate) async fn open_own(&self, first_byte: u8) -> Result<(SendStream, RecvStream), StreamError> {
+    pub(crate) async fn open_own(
+        &self,
+        first_byte: u8,
+    ) -> Result<(SendStream, RecvStream), StreamError> {
         let (mut send, recv) = self.open_untyped(None).await?;
         send.write_all(&[first_byte]).await?;
         Ok((send, recv))
@@ -335,8 +341,8 @@ impl Connection {
         &self.state.queues[kind.index()]
     }
 
-    /// Returns state that a layer above the transport keeps for the life of the connection. The first call
-    /// creates it.
+    /// Returns state that a layer above the transport keeps for the life of the connection. The
+    /// first call creates it.
     ///
     /// A connection holds one such value. Returns `None` if the value has another type.
     pub fn attached<T: Default + Send + Sync + 'static>(&self) -> Option<&T> {
@@ -353,8 +359,8 @@ impl Connection {
         &self.state.peer
     }
 
-    /// Returns the rights of the peer, read from its certificate. The connection ends within a second of their end,
-    /// unless the peer has renewed its certificate with the same rights.
+    /// Returns the rights of the peer, read from its certificate. The connection ends within a
+    /// second of their end, unless the peer has renewed its certificate with the same rights.
     pub fn rights(&self) -> &Rights {
         &self.state.rights
     }
@@ -382,8 +388,8 @@ impl Connection {
         self.inner.closed().await;
     }
 
-    /// Returns whether there is a sign that the peer's process has ended: the connection is closed or replaced, or the
-    /// peer's port was reported as closed, and nothing has arrived since.
+    /// Returns whether there is a sign that the peer's process has ended: the connection is closed
+    /// or replaced, or the peer's port was reported as closed, and nothing has arrived since.
     ///
     /// That is no proof. A firewall can cause such a report, and anybody can forge one.
     #[doc(hidden)]
@@ -409,13 +415,15 @@ impl Connection {
         self.state.doubted_below.send_replace(u64::MAX);
     }
 
-    /// Records that a stream of the peer can start calls, for [`Endpoint::end_calls`](crate::Endpoint::end_calls).
+    /// Records that a stream of the peer can start calls, for
+    /// [`Endpoint::end_calls`](crate::Endpoint::end_calls).
     #[doc(hidden)]
     pub fn mark_served(&self, stream: &RecvStream) {
         self.state.first_unserved.fetch_max(stream.index() + 1, Ordering::SeqCst);
     }
 
-    /// Returns whether the peer has closed the connection, and has said that it started no call of this stream.
+    /// Returns whether the peer has closed the connection, and has said that it started no call of
+    /// this stream.
     #[doc(hidden)]
     pub fn was_unserved(&self, stream: &RecvStream) -> bool {
         let first_unserved = self.inner.close_reason().as_ref().and_then(farewell::decode);
@@ -445,9 +453,9 @@ impl Connection {
 
     /// Returns whether packet loss noticeably delays data on this connection.
     ///
-    /// Cheap: the transport updates the result once a second. It becomes `true` after a second with a loss of
-    /// more than 1 % and at least two packets. Round trips of up to 2 ms never count as lossy. It becomes
-    /// `false` after ten seconds without loss.
+    /// Cheap: the transport updates the result once a second. It becomes `true` after a second with
+    /// a loss of more than 1 % and at least two packets. Round trips of up to 2 ms never count as
+    /// lossy. It becomes `false` after ten seconds without loss.
     pub fn is_lossy(&self) -> bool {
         self.state.sampler.is_lossy()
     }

@@ -56,8 +56,8 @@ impl BindError {
     }
 }
 
-/// Error of [`Endpoint::connect`](crate::Endpoint::connect). A later attempt can succeed, unless the variant
-/// says otherwise.
+/// Error of [`Endpoint::connect`](crate::Endpoint::connect). A later attempt can succeed, unless
+/// the variant says otherwise.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -76,7 +76,9 @@ pub enum ConnectError {
         reason: String,
     },
     /// One side rejected the certificate of the other side. Another attempt will not help.
-    #[error("{addr} is not a member of this cluster (or does not accept this node's certificate): {reason}")]
+    #[error(
+        "{addr} is not a member of this cluster (or does not accept this node's certificate): {reason}"
+    )]
     NotTrusted {
         /// Dialled address.
         addr: SocketAddr,
@@ -94,7 +96,8 @@ pub enum ConnectError {
         /// Reason of the failure.
         reason: String,
     },
-    /// The address cannot be dialled, for example because of port 0 or an unsupported address family.
+    /// The address cannot be dialled, for example because of port 0 or an unsupported address
+    /// family.
     #[error("{addr} cannot be dialled: {reason}")]
     InvalidAddress {
         /// The address.
@@ -134,12 +137,13 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// The reason of [`NotTrusted`](Self::NotTrusted) if the peer has closed the connection with the code for a revocation.
+    /// The reason of [`NotTrusted`](Self::NotTrusted) if the peer has closed the connection with
+    /// the code for a revocation.
     pub(crate) const REVOKED: &str = "the certificate of this node is revoked";
 }
 
-/// Returns whether the peer says that this side is revoked. The peer proves nothing. Programs expect `NotTrusted`
-/// for that, and a released variant can get no further field.
+/// Returns whether the peer says that this side is revoked. The peer proves nothing. Programs
+/// expect `NotTrusted` for that, and a released variant can get no further field.
 pub fn claims_revocation(error: &ConnectError) -> bool {
     matches!(error, ConnectError::NotTrusted { reason, .. } if reason == ConnectError::REVOKED)
 }

@@ -1,10 +1,10 @@
 //! The runtime for all tasks of Octopii.
 //!
-//! The compiler generates tokio's task code again for each type of future and of closure. The executor
-//! therefore boxes both, and their outputs too where it can.
+//! The compiler generates tokio's task code again for each type of future and of closure. The
+//! executor therefore boxes both, and their outputs too where it can.
 //!
-//! The body of an `async fn` is compiled in each crate that awaits it. If a plain `fn` returns the result of
-//! [`Executor::run`], the task is compiled only once, in its own crate.
+//! The body of an `async fn` is compiled in each crate that awaits it. If a plain `fn` returns the
+//! result of [`Executor::run`], the task is compiled only once, in its own crate.
 
 use std::any::Any;
 use std::future::Future;
@@ -19,8 +19,8 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Handle to the tokio runtime that runs all tasks of an endpoint and of the layers above it. Its methods can
-/// be called from any thread.
+/// Handle to the tokio runtime that runs all tasks of an endpoint and of the layers above it. Its
+/// methods can be called from any thread.
 ///
 /// Cloning is cheap. The executor does not keep its runtime alive.
 #[derive(Debug, Clone)]
@@ -36,12 +36,13 @@ enum Blocking {
 }
 
 impl Executor {
-    /// Thirty years. Unlike `Duration::MAX`, this time can be multiplied, and added to the clock of every system.
+    /// Thirty years. Unlike `Duration::MAX`, this time can be multiplied, and added to the clock of
+    /// every system.
     #[doc(hidden)]
     pub const LONGEST: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
-    /// Creates an executor that runs tasks on the runtime of `handle`, and blocking work on its blocking
-    /// pool.
+    /// Creates an executor that runs tasks on the runtime of `handle`, and blocking work on its
+    /// blocking pool.
     pub fn new(handle: Handle) -> Self {
         Self { handle, blocking: Blocking::Pool }
     }
@@ -63,7 +64,8 @@ impl Executor {
         self.handle.spawn(future.boxed())
     }
 
-    /// Runs `future` as a task and waits for its output. Returns `None` if the runtime shuts down first.
+    /// Runs `future` as a task and waits for its output. Returns `None` if the runtime shuts down
+    /// first.
     ///
     /// Can be called from any runtime. Dropping the returned future cancels the task.
     pub fn run<F>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F>
@@ -82,10 +84,11 @@ impl Executor {
         AbortOnDropHandle::new(self.handle.spawn(future))
     }
 
-    /// Runs blocking work, such as disk access or hashing, outside the async threads. Waits for the result.
+    /// Runs blocking work, such as disk access or hashing, outside the async threads. Waits for the
+    /// result.
     ///
-    /// A panic of `work` resumes in the caller. Dropping the returned future does not stop work that has
-    /// started. After the end of the runtime, the work runs on the thread of the caller.
+    /// A panic of `work` resumes in the caller. Dropping the returned future does not stop work
+    /// that has started. After the end of the runtime, the work runs on the thread of the caller.
     pub fn blocking<T, W>(&self, work: W) -> impl Future<Output = T>
     where
         T: Send + 'static,
@@ -112,16 +115,16 @@ impl Executor {
         self.handle.spawn_blocking(move || run_once(&work))
     }
 
-    /// Waits for `future`, but at most for `limit`. Returns `None` after that time, or if the executor's
-    /// runtime shuts down first.
+    /// Waits for `future`, but at most for `limit`. Returns `None` after that time, or if the
+    /// executor's runtime shuts down first.
     ///
     /// Can be called from any runtime, because the timer belongs to this executor.
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
         if self.is_own_task() {
             return tokio::time::timeout(limit, future).await.ok();
         }
-        // A tokio timer panics if its runtime shuts down while a task of another runtime waits for it. Tasks
-        // of its own runtime are dropped first.
+        // A tokio timer panics if its runtime shuts down while a task of another runtime waits for
+        // it. Tasks of its own runtime are dropped first.
         tokio::select! {
             biased;
             output = future => Some(output),
@@ -138,7 +141,8 @@ impl Executor {
         self.run(async move { tokio::time::sleep(time).await })
     }
 
-    /// Waits for `time`, or until the executor's runtime shuts down. Can be called from any runtime.
+    /// Waits for `time`, or until the executor's runtime shuts down. Can be called from any
+    /// runtime.
     pub async fn sleep(&self, time: Duration) {
         self.timeout(time, std::future::pending::<()>()).await;
     }
@@ -149,8 +153,8 @@ impl Executor {
         tokio::time::Instant::now()
     }
 
-    /// Returns the time at which `limit` from now has elapsed. A limit above thirty years counts as thirty
-    /// years.
+    /// Returns the time at which `limit` from now has elapsed. A limit above thirty years counts as
+    /// thirty years.
     pub fn deadline(&self, limit: Duration) -> tokio::time::Instant {
         Self::after(self.now(), limit)
     }

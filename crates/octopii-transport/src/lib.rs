@@ -1,21 +1,22 @@
 //! Network layer of Octopii: a QUIC endpoint with mutual TLS, a connection pool and typed streams.
 //!
-//! - [`Endpoint`] binds one UDP port. It accepts and dials connections, and keeps one live connection per
-//!   peer address. Where UDP does not pass, TCP carries the same datagrams ([`Transport`]).
-//! - [`Identity`] holds the certificate of a node, and [`ClusterAuthority`] issues it. Both sides of every
-//!   connection verify the certificate of the other side. No option disables this. The node id of a peer
-//!   comes from its certificate, never from its address.
-//! - [`join()`] exchanges a [`JoinToken`] for an identity. A node with an [`Admission`] answers these
-//!   requests. A [`Ticket`] connects two machines without a cluster in the same way.
-//! - [`StreamKind`] is the first byte of every stream. Messages, RPC, transfers and Raft share a connection,
-//!   and each kind has its own [`Acceptor`].
+//! - [`Endpoint`] binds one UDP port. It accepts and dials connections, and keeps one live
+//!   connection per peer address. Where UDP does not pass, TCP carries the same datagrams
+//!   ([`Transport`]).
+//! - [`Identity`] holds the certificate of a node, and [`ClusterAuthority`] issues it. Both sides
+//!   of every connection verify the certificate of the other side. No option disables this. The
+//!   node id of a peer comes from its certificate, never from its address.
+//! - [`join()`] exchanges a [`JoinToken`] for an identity. A node with an [`Admission`] answers
+//!   these requests. A [`Ticket`] connects two machines without a cluster in the same way.
+//! - [`StreamKind`] is the first byte of every stream. Messages, RPC, transfers and Raft share a
+//!   connection, and each kind has its own [`Acceptor`].
 //! - [`Executor`] runs all tasks.
 //!
-//! This crate defines no request formats, retries no requests and accesses no files. Its API contains no
-//! types of quinn or rustls.
+//! This crate defines no request formats, retries no requests and accesses no files. Its API
+//! contains no types of quinn or rustls.
 //!
-//! [`Limits`] bounds the resources that peers can use. The [`Monitor`] of an endpoint counts how often a node reaches a
-//! limit, and keeps its latest events.
+//! [`Limits`] bounds the resources that peers can use. The [`Monitor`] of an endpoint counts how
+//! often a node reaches a limit, and keeps its latest events.
 
 mod address;
 mod backoff;
@@ -51,12 +52,12 @@ pub use error::{BindError, ConnectError};
 pub use executor::Executor;
 pub use identity::revocation::{Revocation, RevocationStore, RevocationSubject, RevokeError};
 pub use identity::{
-    CertificateHash, ClusterAuthority, ClusterId, Denied, Identity, IdentityError, IssuedCertificate,
-    NameRules, NodeId, NodeKey, PeerIdentity, PeerRole, Right, Rights,
+    CertificateHash, ClusterAuthority, ClusterId, Denied, Identity, IdentityError,
+    IssuedCertificate, NameRules, NodeId, NodeKey, PeerIdentity, PeerRole, Right, Rights,
 };
 pub use join::{
-    Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse, TokenError,
-    TokenVerifier, join, join_with_ticket,
+    Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse,
+    TokenError, TokenVerifier, join, join_with_ticket,
 };
 pub use limits::Limits;
 pub use monitor::latency::{Histogram, Sample, Sampler};

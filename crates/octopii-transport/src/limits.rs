@@ -8,8 +8,8 @@ pub struct Limits {
     /// Concurrent handshakes of unverified peers. Default: 256.
     ///
     /// - From a quarter of this limit on, peers must first prove their address with a retry packet.
-    /// - From half of it on, a source with a quarter of the handshakes gets no more. A source is an IPv4
-    ///   address or an IPv6 network of 64 bits.
+    /// - From half of it on, a source with a quarter of the handshakes gets no more. A source is an
+    ///   IPv4 address or an IPv6 network of 64 bits.
     /// - At the limit, the endpoint refuses connections.
     pub handshakes: usize,
     /// Timeout of a handshake. Default: 5 s.
@@ -18,21 +18,22 @@ pub struct Limits {
     pub incoming_buffer: u64,
     /// Bytes buffered for all connections before their handshakes start. Default: 4 MiB.
     pub incoming_buffer_total: u64,
-    /// Concurrent requests of joining nodes (see [`Admission`](crate::Admission)). They do not count as
-    /// [`handshakes`](Self::handshakes). Default: 16.
+    /// Concurrent requests of joining nodes (see [`Admission`](crate::Admission)). They do not
+    /// count as [`handshakes`](Self::handshakes). Default: 16.
     ///
     /// A joining node must first prove its address. It then has
-    /// [`handshake_timeout`](Self::handshake_timeout) for the whole request, and at most 1 KiB of unread
-    /// data. From half of this limit on, a source gets at most a quarter.
+    /// [`handshake_timeout`](Self::handshake_timeout) for the whole request, and at most 1 KiB of
+    /// unread data. From half of this limit on, a source gets at most a quarter.
     pub joins: usize,
     /// Open verified connections. Default: 4,096.
     pub connections: usize,
-    /// Open verified connections with the same node id. Default: 64, because several programs can share the
-    /// identity of a client. A certificate that names a release gets 16 times as many.
+    /// Open verified connections with the same node id. Default: 64, because several programs can
+    /// share the identity of a client. A certificate that names a release gets 16 times as many.
     ///
     /// The limits for one connection apply to each of these connections.
     pub connections_per_peer: usize,
-    /// Streams that a peer can have open on one connection. Default: 1,664, which leaves more than 1,024 to calls.
+    /// Streams that a peer can have open on one connection. Default: 1,664, which leaves more than
+    /// 1,024 to calls.
     ///
     /// The peer divides them, so that its application cannot take the streams that consensus needs:
     ///
@@ -49,32 +50,37 @@ pub struct Limits {
     pub stream_header_timeout: Duration,
     /// Streams that wait for their acceptor, per kind. Default: 1,024.
     pub accept_queue: usize,
-    /// Unread bytes of one stream. This also limits the bytes that a peer can have in flight on it. Default:
-    /// 16 MiB, which allows 1 Gbit/s at a round trip of 130 ms.
+    /// Unread bytes of one stream. This also limits the bytes that a peer can have in flight on it.
+    /// Default: 16 MiB, which allows 1 Gbit/s at a round trip of 130 ms.
     ///
     /// Transfers leave less unread: their senders do not run ahead of a slow disk.
     pub stream_window: u32,
     /// Unread bytes of one connection. Default: 416 MiB.
     ///
-    /// Messages, transfers and calls with streams share half of it, and one of them takes at most a quarter.
-    /// A quarter of that half is only for transfers.
-    /// Each also has a small part of its own, 32 KiB by default, so that unread streams never stop it. The
-    /// rest stays free for consensus and unary calls.
+    /// Messages, transfers and calls with streams share half of it, and one of them takes at most a
+    /// quarter. A quarter of that half is only for transfers. Each also has a small part of its
+    /// own, 32 KiB by default, so that unread streams never stop it. The rest stays free for
+    /// consensus and unary calls.
     ///
-    /// Four connections of a node id get this window. Its further connections get two stream windows each.
+    /// Four connections of a node id get this window. Its further connections get two stream
+    /// windows each.
     pub connection_window: u32,
-    /// Unacknowledged bytes that one connection holds for sending. The last quarter is for consensus and
-    /// unary calls. Default: 64 MiB.
+    /// Unacknowledged bytes that one connection holds for sending. The last quarter is for
+    /// consensus and unary calls. Default: 64 MiB.
     pub send_window: u64,
 }
 
 const DEFAULT_STREAMS: u32 = 1664;
 
 impl Limits {
-    /// Returns the limit of streams that is assumed for a peer of version 0.1.0, which does not state its own:
-    /// the default of that version, or the setting of this node.
+    /// Returns the limit of streams that is assumed for a peer of version 0.1.0, which does not
+    /// state its own: the default of that version, or the setting of this node.
     pub(crate) fn assumed_streams(&self) -> u32 {
-        if self.streams_per_connection == DEFAULT_STREAMS { 1024 } else { self.streams_per_connection }
+        if self.streams_per_connection == DEFAULT_STREAMS {
+            1024
+        } else {
+            self.streams_per_connection
+        }
     }
 
     /// Returns the window with which every connection starts.
@@ -111,6 +117,9 @@ mod tests {
     #[test]
     fn a_peer_that_states_no_limit_is_assumed_to_have_its_own_default() {
         assert_eq!(Limits::default().assumed_streams(), 1024);
-        assert_eq!(Limits { streams_per_connection: 4000, ..Limits::default() }.assumed_streams(), 4000);
+        assert_eq!(
+            Limits { streams_per_connection: 4000, ..Limits::default() }.assumed_streams(),
+            4000
+        );
     }
 }

@@ -19,8 +19,8 @@ const MAX_EVENTS: usize = 100;
 /// Minimum time between two events of a kind that peers can cause.
 const REPEAT: Duration = Duration::from_secs(60);
 
-/// Records the events of one node, and counts how often it reaches its limits. All layers share the monitor of their
-/// [`Endpoint`](crate::Endpoint).
+/// Records the events of one node, and counts how often it reaches its limits. All layers share the
+/// monitor of their [`Endpoint`](crate::Endpoint).
 #[derive(Debug)]
 pub struct Monitor {
     node: NodeId,
@@ -67,7 +67,8 @@ struct State {
     last_repeated: BTreeMap<EventKind, Instant>,
 }
 
-/// A change that matters to an operator. Each one is also a line of the log, with the target `octopii::events`.
+/// A change that matters to an operator. Each one is also a line of the log, with the target
+/// `octopii::events`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Event {
@@ -147,7 +148,12 @@ impl EventKind {
 impl Monitor {
     /// Creates a monitor without events and limits.
     pub fn new(node: NodeId) -> Self {
-        Self { node, state: Mutex::default(), traffic: Traffic::default(), bulk: Default::default() }
+        Self {
+            node,
+            state: Mutex::default(),
+            traffic: Traffic::default(),
+            bulk: Default::default(),
+        }
     }
 
     /// Stores an event and logs it.
@@ -158,7 +164,12 @@ impl Monitor {
         if state.events.len() == MAX_EVENTS {
             state.events.pop_front();
         }
-        state.events.push_back(Event { number, time: SystemTime::now(), kind, message: message.clone() });
+        state.events.push_back(Event {
+            number,
+            time: SystemTime::now(),
+            kind,
+            message: message.clone(),
+        });
         // The subscriber of the application can block or panic.
         drop(state);
         let node = self.node;
@@ -170,7 +181,8 @@ impl Monitor {
         }
     }
 
-    /// Like [`record`](Self::record), for events that peers can repeat. Records one of each kind per minute.
+    /// Like [`record`](Self::record), for events that peers can repeat. Records one of each kind
+    /// per minute.
     pub fn record_repeated(&self, kind: EventKind, message: impl Into<String>) {
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -186,7 +198,8 @@ impl Monitor {
         self.state.lock().events.iter().cloned().collect()
     }
 
-    /// Adds limits with a count of 0. A monitoring system can then detect their first hit as an increase.
+    /// Adds limits with a count of 0. A monitoring system can then detect their first hit as an
+    /// increase.
     pub fn declare_limits(&self, names: &[&'static str]) {
         let mut state = self.state.lock();
         for name in names {

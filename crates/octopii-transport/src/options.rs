@@ -16,33 +16,33 @@ pub struct EndpointOptions {
     pub socket: Option<Arc<dyn DatagramSocket>>,
     /// Resolver for host names. Default: that of the operating system (`/etc/hosts`, DNS).
     pub resolver: Option<Arc<dyn Resolve>>,
-    /// Type of the network; see [`Profile::options`]. Default: [`Profile::Loopback`] on a loopback address,
-    /// otherwise [`Profile::Lan`].
+    /// Type of the network; see [`Profile::options`]. Default: [`Profile::Loopback`] on a loopback
+    /// address, otherwise [`Profile::Lan`].
     pub profile: Option<Profile>,
-    /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Default: 1,452, or
-    /// 6,500 with [`Profile::Loopback`].
+    /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Default:
+    /// 1,452, or 6,500 with [`Profile::Loopback`].
     ///
-    /// Larger payloads need support from the network and from both endpoints, for example 8,952 for jumbo
-    /// frames of 9,000 bytes. A value that is too large does no harm, because discovery finds the actual
-    /// limit.
+    /// Larger payloads need support from the network and from both endpoints, for example 8,952 for
+    /// jumbo frames of 9,000 bytes. A value that is too large does no harm, because discovery finds
+    /// the actual limit.
     pub mtu: Option<u16>,
     /// Congestion control algorithm. Default: [`Congestion::Cubic`].
     pub congestion: Congestion,
-    /// Seed for connection ids and other random numbers of the protocol. For reproducible simulations.
-    /// Default: random.
+    /// Seed for connection ids and other random numbers of the protocol. For reproducible
+    /// simulations. Default: random.
     pub rng_seed: Option<[u8; 32]>,
     /// Secret for stateless resets. With it, a restarted node can end its old connections at once.
     ///
-    /// It must be the same after every restart, and unknown to others. Default: derived from the key of the
-    /// identity, which works until the key changes.
+    /// It must be the same after every restart, and unknown to others. Default: derived from the
+    /// key of the identity, which works until the key changes.
     pub reset_secret: Option<[u8; 32]>,
-    /// Issues certificates for join tokens. For nodes with the key of the authority. Default: none, which
-    /// refuses join requests.
+    /// Issues certificates for join tokens. For nodes with the key of the authority. Default: none,
+    /// which refuses join requests.
     pub admission: Option<Arc<dyn Admission>>,
     /// Stored revocations: the latest argument of [`RevocationStore::store`]. Default: none.
     pub revocations: Vec<u8>,
-    /// Stores revocations. Default: none. After a restart, the endpoint then has no revocations until a peer
-    /// sends them.
+    /// Stores revocations. Default: none. After a restart, the endpoint then has no revocations
+    /// until a peer sends them.
     pub revocation_store: Option<Arc<dyn RevocationStore>>,
     /// Limits on the resources that peers can use.
     pub limits: Limits,
@@ -50,11 +50,11 @@ pub struct EndpointOptions {
     pub connect_timeout: Duration,
     /// Interval of pings on a connection without other traffic. Default: 2 s.
     pub keep_alive: Duration,
-    /// Time without packets from the peer after which a connection is lost. The lower value of both sides
-    /// applies. Default: 10 s.
+    /// Time without packets from the peer after which a connection is lost. The lower value of both
+    /// sides applies. Default: 10 s.
     pub idle_timeout: Duration,
-    /// Closes a connection after this time without open streams. The next use dials a new one. Default: none;
-    /// connections stay open, which costs occasional pings.
+    /// Closes a connection after this time without open streams. The next use dials a new one.
+    /// Default: none; connections stay open, which costs occasional pings.
     pub close_unused: Option<Duration>,
 }
 
@@ -106,8 +106,11 @@ impl EndpointOptions {
 impl Profile {
     /// Returns the options for this profile.
     pub fn options(self) -> EndpointOptions {
-        let defaults =
-            EndpointOptions { profile: Some(self), limits: self.limits(), ..EndpointOptions::default() };
+        let defaults = EndpointOptions {
+            profile: Some(self),
+            limits: self.limits(),
+            ..EndpointOptions::default()
+        };
         match self {
             Self::Lan | Self::Loopback => defaults,
             Self::Wan => EndpointOptions {

@@ -1,9 +1,10 @@
-//! Pool of connections, with one live connection per peer address. Concurrent callers share one dial, and
-//! failed dials have a jittered backoff.
+//! Pool of connections, with one live connection per peer address. Concurrent callers share one
+//! dial, and failed dials have a jittered backoff.
 //!
-//! Two nodes share one connection, except over TCP. A node dials from its listening port, so the peer can use the
-//! same connection for its own calls. If both dial at once, they keep the connection that the lower node id
-//! dialled. After a restart, the peer's new connection replaces its old one.
+//! Two nodes share one connection, except over TCP. A node dials from its listening port, so the
+//! peer can use the same connection for its own calls. If both dial at once, they keep the
+//! connection that the lower node id dialled. After a restart, the peer's new connection replaces
+//! its old one.
 
 pub(crate) mod names;
 
@@ -29,8 +30,8 @@ pub(crate) trait Dialer: Send + Sync + 'static {
         addr: SocketAddr,
     ) -> impl Future<Output = Result<Connection, ConnectError>> + Send;
 
-    /// Serves the streams of a connection until it is closed. The pool calls this after it has added the
-    /// connection.
+    /// Serves the streams of a connection until it is closed. The pool calls this after it has
+    /// added the connection.
     fn serve(self: Arc<Self>, connection: Connection) -> impl Future<Output = ()> + Send;
 }
 
@@ -70,21 +71,28 @@ enum Link {
     },
 }
 
-/// Number of entries at which the pool removes those of failed dials. Dials to wrong addresses can therefore
-/// not fill the memory.
+/// Number of entries at which the pool removes those of failed dials. Dials to wrong addresses can
+/// therefore not fill the memory.
 const MAX_REMEMBERED: usize = 4096;
 
-/// Maximum number of concurrent dials. Peers can name addresses to dial, so there must be a limit. At the
-/// limit, a new dial replaces one without waiting callers.
+/// Maximum number of concurrent dials. Peers can name addresses to dial, so there must be a limit.
+/// At the limit, a new dial replaces one without waiting callers.
 const MAX_DIALLING: usize = 1024;
 
 impl Pool {
     pub(crate) fn new(executor: Executor, node_id: NodeId, connect_timeout: Duration) -> Arc<Self> {
-        Arc::new(Self { executor, node_id, connect_timeout, links: Mutex::default(), adopted: Notify::new() })
+        Arc::new(Self {
+            executor,
+            node_id,
+            connect_timeout,
+            links: Mutex::default(),
+            adopted: Notify::new(),
+        })
     }
 
-    /// Adds a connection that the peer dialled. The peer uses its listening address, so the connection also
-    /// serves calls to it. Callers that wait for a dial or a backoff get the connection at once.
+    /// Adds a connection that the peer dialled. The peer uses its listening address, so the
+    /// connection also serves calls to it. Callers that wait for a dial or a backoff get the
+    /// connection at once.
     pub(crate) fn adopt(&self, addr: SocketAddr, connection: &Connection) {
         if connection.is_closed() {
             return;
@@ -96,7 +104,8 @@ impl Pool {
                 links.insert(addr, link);
             }
             _ => {
-                if let Some(Link::Dialling { done, .. }) = links.insert(addr, Link::Live(connection.clone()))
+                if let Some(Link::Dialling { done, .. }) =
+                    links.insert(addr, Link::Live(connection.clone()))
                     && let Some(done) = done.upgrade()
                 {
                     done.send_replace(Some(Ok(connection.clone())));
@@ -121,8 +130,8 @@ impl Pool {
         }
     }
 
-    /// Returns the connection to `addr`, which may already be lost. A check would need the lock of the
-    /// connection, which packet processing also uses.
+    /// Returns the connection to `addr`, which may already be lost. A check would need the lock of
+    /// the connection, which packet processing also uses.
     pub(crate) fn get_unchecked(&self, addr: SocketAddr) -> Option<Connection> {
         match self.links.lock().get(&addr) {
             Some(Link::Live(connection)) => Some(connection.clone()),
@@ -130,8 +139,8 @@ impl Pool {
         }
     }
 
-    /// Returns the live connection to `addr`, or dials one. Cancel-safe: the dial continues for other
-    /// callers.
+    /// Returns the live connection to `addr`, or dials one. Cancel-safe: the dial continues for
+    /// other callers.
     pub(crate) async fn connect<D: Dialer>(
         self: &Arc<Self>,
         dialer: &Arc<D>,
@@ -143,9 +152,12 @@ impl Pool {
             let mut outcome = match self.link(dialer, addr) {
                 DialStep::Live(connection) => return Ok(connection),
                 DialStep::Wait(outcome) => outcome,
-                DialStep::Refuse => return Err(ConnectError::TooManyDials { addr, limit: MAX_DIALLING }),
+                DialStep::Refuse => {
+                    return Err(ConnectError::TooManyDials { addr, limit: MAX_DIALLING });
+                }
                 DialStep::Sleep(until, error) => {
-                    // After a short backoff, a new dial is more useful to the caller than the old error.
+                    // After a short backoff, a new dial is more useful to the caller than the old
+                    // error.
                     if until.duration_since(Instant::now()) > self.connect_timeout {
                         return Err(error);
                     }
@@ -164,8 +176,8 @@ impl Pool {
         }
     }
 
-    /// Dials `addr` regardless of its connection and its backoff. On success, adds the new connection like one that
-    /// the peer dialled. Dropping the future ends the dial.
+    /// Dials `addr` regardless of its connection and its backoff. On success, adds the new
+    /// connection like one that the peer dialled. Dropping the future ends the dial.
     pub(crate) async fn redial<D: Dialer>(
         &self,
         dialer: &Arc<D>,
@@ -192,7 +204,8 @@ impl Pool {
         };
         if links.len() >= MAX_REMEMBERED {
             links.retain(|_, link| {
-                matches!(link, Link::Live(c) if !c.is_closed()) || matches!(link, Link::Dialling { .. })
+                matches!(link, Link::Live(c) if !c.is_closed())
+                    || matches!(link, Link::Dialling { .. })
             });
         }
         let dialling = links.values().filter(|link| matches!(link, Link::Dialling { .. })).count();
@@ -248,15 +261,15 @@ impl Pool {
         links.insert(addr, link);
     }
 
-    /// Selects one of two live connections to the same address. The other one closes when it is no longer in
-    /// use.
+    /// Selects one of two live connections to the same address. The other one closes when it is no
+    /// longer in use.
     ///
-    /// If two nodes dial each other at the same time, both must select the same connection. They select the
-    /// one that the node with the lower id dialled.
+    /// If two nodes dial each other at the same time, both must select the same connection. They
+    /// select the one that the node with the lower id dialled.
     ///
-    /// This rule applies only if both connections lead to the same run of the peer. After a restart of the
-    /// peer, the newer connection wins. Nothing answers on the older one, which would otherwise stay in use
-    /// until its idle timeout.
+    /// This rule applies only if both connections lead to the same run of the peer. After a restart
+    /// of the peer, the newer connection wins. Nothing answers on the older one, which would
+    /// otherwise stay in use until its idle timeout.
     fn select(&self, older: &Connection, newer: &Connection) -> Link {
         let same_life = older.peer() == newer.peer()
             && older.instance().is_some()
@@ -269,7 +282,8 @@ impl Pool {
         if older.is_tcp() && !older.state().dialled && older.id() != newer.id() {
             older.close("another peer has this address");
         }
-        let crossed = older.state().dialled != newer.state().dialled && self.node_id != newer.peer().node_id;
+        let crossed =
+            older.state().dialled != newer.state().dialled && self.node_id != newer.peer().node_id;
         let crossed = crossed && older.is_tcp() == newer.is_tcp();
         let ours_wins = self.node_id < newer.peer().node_id;
         let (winner, loser) = if same_life && crossed && older.state().dialled == ours_wins {
@@ -279,8 +293,9 @@ impl Pool {
         };
         if winner.quic().stable_id() != loser.quic().stable_id() {
             loser.doubt_for_ever();
-            let closing =
-                loser.clone().close_when_unused(SUPERSEDED_AFTER, b"superseded by another connection");
+            let closing = loser
+                .clone()
+                .close_when_unused(SUPERSEDED_AFTER, b"superseded by another connection");
             self.executor.spawn(closing);
         }
         Link::Live(winner.clone())
@@ -303,8 +318,8 @@ fn abort_unused_dial(links: &mut BTreeMap<SocketAddr, Link>) -> bool {
     true
 }
 
-/// Time without open streams after which a replaced connection is closed. The peer may have opened a stream
-/// just before it selected the other connection.
+/// Time without open streams after which a replaced connection is closed. The peer may have opened
+/// a stream just before it selected the other connection.
 const SUPERSEDED_AFTER: Duration = Duration::from_secs(3);
 
 enum DialStep {

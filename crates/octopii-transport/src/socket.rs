@@ -33,14 +33,20 @@ pub trait DatagramSocket: Send + Sync + fmt::Debug + 'static {
     /// Returns the address at which peers reach this socket.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Sends one datagram without waiting. If the network cannot take it, drops it and returns `Ok`.
+    /// Sends one datagram without waiting. If the network cannot take it, drops it and returns
+    /// `Ok`.
     fn try_send(&self, payload: &[u8], to: SocketAddr) -> io::Result<()>;
 
-    /// Receives one datagram into `buf` and returns its length and sender. If none is available, registers
-    /// `cx` and returns `Pending`.
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>>;
+    /// Receives one datagram into `buf` and returns its length and sender. If none is available,
+    /// registers `cx` and returns `Pending`.
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>>;
 
-    /// Takes a function for the destinations of datagrams that have met a closed port. For simulated networks.
+    /// Takes a function for the destinations of datagrams that have met a closed port. For
+    /// simulated networks.
     #[doc(hidden)]
     fn report_closed_ports(&self, _report: Box<dyn Fn(SocketAddr) + Send + Sync>) {}
 }
@@ -91,7 +97,8 @@ fn open(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Sets the size of a buffer, or a smaller one. Linux caps a size above its limit, but macOS can refuse it.
+/// Sets the size of a buffer, or a smaller one. Linux caps a size above its limit, but macOS can
+/// refuse it.
 fn set_largest(mut size: usize, set: impl Fn(usize) -> io::Result<()>) -> io::Result<()> {
     loop {
         match set(size) {
@@ -111,8 +118,8 @@ fn capped(setting: &str, granted: usize, wanted: usize) -> Option<String> {
     })
 }
 
-/// Converts an IPv4-mapped IPv6 address to IPv4. A socket for both families reports IPv4 peers in the mapped
-/// form, but every peer must have one address.
+/// Converts an IPv4-mapped IPv6 address to IPv4. A socket for both families reports IPv4 peers in
+/// the mapped form, but every peer must have one address.
 pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
     match addr {
         SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
@@ -175,16 +182,25 @@ impl AsyncUdpSocket for Adapted {
 mod tests {
     use super::*;
 
-    /// A batch that the kernel rejects looks like packet loss: the connection becomes slow without an error.
+    /// A batch that the kernel rejects looks like packet loss: the connection becomes slow without
+    /// an error.
     #[tokio::test]
     async fn batches_fit_the_limit_of_the_kernel() {
         let executor = Executor::new(tokio::runtime::Handle::current());
         for mtu in [1_452, 6_500, 20_000, 60_000] {
-            let socket =
-                bind(SocketAddr::from(([127, 0, 0, 1], 0)), mtu, 1 << 20, &executor, &ClosedPorts::default())
-                    .expect("loopback");
+            let socket = bind(
+                SocketAddr::from(([127, 0, 0, 1], 0)),
+                mtu,
+                1 << 20,
+                &executor,
+                &ClosedPorts::default(),
+            )
+            .expect("loopback");
             let segments = socket.max_transmit_segments();
-            assert!((1..=MAX_SEND_BYTES / usize::from(mtu)).contains(&segments), "{segments} of {mtu}");
+            assert!(
+                (1..=MAX_SEND_BYTES / usize::from(mtu)).contains(&segments),
+                "{segments} of {mtu}"
+            );
             // The buffer holds the largest receive call, and not much more.
             let received = socket.max_receive_segments() * usize::from(mtu);
             let all = socket.max_receive_segments() == 1 || received >= MAX_RECEIVE_BYTES;
@@ -195,7 +211,8 @@ mod tests {
     #[test]
     fn a_refused_buffer_is_reduced() {
         let granted = std::cell::Cell::new(0);
-        let set = |size| (size < 7 << 20).then(|| granted.set(size)).ok_or(io::ErrorKind::Other.into());
+        let set =
+            |size| (size < 7 << 20).then(|| granted.set(size)).ok_or(io::ErrorKind::Other.into());
         set_largest(8 << 20, set).expect("a smaller size fits");
         assert_eq!(granted.get(), 6 << 20);
         assert!(set_largest(8 << 20, |_| Err(io::ErrorKind::Other.into())).is_err());
@@ -204,7 +221,8 @@ mod tests {
     #[test]
     fn a_capped_buffer_causes_a_warning_with_the_remedy() {
         assert_eq!(capped("net.core.rmem_max", 4 << 20, 4 << 20), None);
-        let warning = capped("net.core.rmem_max", 212_992, 4 << 20).expect("the buffer is too small");
+        let warning =
+            capped("net.core.rmem_max", 212_992, 4 << 20).expect("the buffer is too small");
         assert!(warning.ends_with("sysctl -w net.core.rmem_max=4194304"), "{warning}");
     }
 }

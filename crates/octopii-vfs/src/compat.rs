@@ -1,5 +1,5 @@
-//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
-//! documentation.
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from
+//! the documentation.
 
 use std::io;
 use std::ops::Range;
@@ -7,7 +7,8 @@ use std::path::Path;
 
 use crate::{Timestamp, VfsDir, VfsFile};
 
-// These are not methods of the traits. An implementation could override them there, and Octopii would ignore it.
+// These are not methods of the traits. An implementation could override them there, and Octopii
+// would ignore it.
 #[doc(hidden)]
 impl dyn VfsFile + '_ {
     pub fn stored(&self) -> io::Result<u64> {

@@ -38,8 +38,9 @@ const TEXTS: &[(&str, &str)] = &[
     ("-----BEGIN CERTIFICATE", "a certificate in PEM format"),
 ];
 
-/// Returns a description of a file from its first bytes, for the sentence "it seems to be …". Returns `None` for
-/// binary data of an unknown format. The description never quotes the content, which can be secret.
+/// Returns a description of a file from its first bytes, for the sentence "it seems to be …".
+/// Returns `None` for binary data of an unknown format. The description never quotes the content,
+/// which can be secret.
 pub fn describe_content(head: &[u8]) -> Option<&'static str> {
     let head = &head[..head.len().min(16 << 10)];
     if let Some((_, description)) = FORMATS.iter().find(|(magic, _)| head.starts_with(magic)) {
@@ -67,12 +68,14 @@ pub fn describe_content(head: &[u8]) -> Option<&'static str> {
     )
 }
 
-/// Reads a whole text file, pipe or device. Fails like [`read_file`](crate::read_file) and [`decode_text`].
+/// Reads a whole text file, pipe or device. Fails like [`read_file`](crate::read_file) and
+/// [`decode_text`].
 pub fn read_text(file: &dyn VfsFile, limit: u64) -> io::Result<String> {
     decode_text(read_whole(file, limit)?)
 }
 
-/// Decodes UTF-8 and removes a byte order mark. Fails with `InvalidData` and a description of any other content.
+/// Decodes UTF-8 and removes a byte order mark. Fails with `InvalidData` and a description of any
+/// other content.
 pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
     let wrong = |bytes: &[u8]| {
         let message = format!("it is not UTF-8 text, and seems to be {}", describe(bytes));
@@ -96,7 +99,8 @@ pub(crate) fn read_whole(file: &dyn VfsFile, limit: u64) -> io::Result<Vec<u8>> 
         content
     };
     if len.max(content.len() as u64) > limit {
-        let message = format!("it has more than {limit} bytes, and seems to be {}", describe(&content));
+        let message =
+            format!("it has more than {limit} bytes, and seems to be {}", describe(&content));
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(content)

@@ -4,8 +4,8 @@ use std::io;
 
 use crate::VfsFile;
 
-/// Copies the first `len` bytes of `from` into the empty file `to`, with their holes. Calls `advance` for each block,
-/// and fails if it returns false.
+/// Copies the first `len` bytes of `from` into the empty file `to`, with their holes. Calls
+/// `advance` for each block, and fails if it returns false.
 pub fn copy_content(
     from: &dyn VfsFile,
     to: &dyn VfsFile,
@@ -20,7 +20,9 @@ pub fn copy_content(
             let part = buffer.len().min((offset - start) as usize);
             from.read_exact_at(&mut buffer[..part], start)?;
             to.write_all_at(&buffer[..part], start)?;
-            advance().then_some(()).ok_or_else(|| io::Error::other("the copy is no longer needed"))?;
+            advance()
+                .then_some(())
+                .ok_or_else(|| io::Error::other("the copy is no longer needed"))?;
         }
     }
     to.set_len(len)

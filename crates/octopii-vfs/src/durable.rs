@@ -8,7 +8,8 @@ use crate::{FileKind, OpenMode, Vfs};
 
 /// Creates `path` and its missing parents, and makes their names durable.
 ///
-/// Also syncs the name of the last directory that exists, because a killed process can have created it.
+/// Also syncs the name of the last directory that exists, because a killed process can have created
+/// it.
 pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
     let mut missing = Vec::new();
     let mut at = path;
@@ -41,17 +42,22 @@ pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
 
 /// Syncs the parent of an existing directory.
 ///
-/// The parent can be closed to this user, or on a read-only file system above a mount point. [`create_dir_all_durable`] has
-/// then never succeeded in creating the directory.
+/// The parent can be closed to this user, or on a read-only file system above a mount point.
+/// [`create_dir_all_durable`] has then never succeeded in creating the directory.
 fn sync_existing_name(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
     match dir.file_name().map(|_| vfs.sync_dir(parent_or_dot(dir))) {
-        Some(Err(e)) if !matches!(e.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem) => Err(e),
+        Some(Err(e))
+            if !matches!(e.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem) =>
+        {
+            Err(e)
+        }
         _ => Ok(()),
     }
 }
 
-/// Reads a whole file, pipe or device. Fails with `FileTooLarge` if it is longer than `limit` bytes.
+/// Reads a whole file, pipe or device. Fails with `FileTooLarge` if it is longer than `limit`
+/// bytes.
 pub fn read_file(vfs: &dyn Vfs, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     read_whole(&*vfs.open(path, OpenMode::Read)?, limit)
 }
@@ -63,8 +69,8 @@ pub fn read_private_file(vfs: &dyn Vfs, path: &Path, limit: u64) -> io::Result<V
     read_whole(&*file, limit)
 }
 
-/// Replaces the content of `path` durably and atomically: after a crash the file holds the old bytes or the
-/// new ones.
+/// Replaces the content of `path` durably and atomically: after a crash the file holds the old
+/// bytes or the new ones.
 ///
 /// Writes and syncs `path` with `.tmp` appended, renames it over `path` and syncs the directory.
 pub fn write_file_durable(vfs: &dyn Vfs, path: &Path, data: &[u8]) -> io::Result<()> {
@@ -72,14 +78,14 @@ pub fn write_file_durable(vfs: &dyn Vfs, path: &Path, data: &[u8]) -> io::Result
     vfs.sync_dir(parent_or_dot(path))
 }
 
-/// Creates a file durably and atomically: after a crash the file is complete or does not exist. Its mode is
-/// 0600.
+/// Creates a file durably and atomically: after a crash the file is complete or does not exist. Its
+/// mode is 0600.
 ///
-/// Fails with `AlreadyExists` if `path` exists, and never replaces it. After any other error, removes the new
-/// file.
+/// Fails with `AlreadyExists` if `path` exists, and never replaces it. After any other error,
+/// removes the new file.
 ///
-/// The temporary file has the process id in its name, since two processes may create the same file at once. A
-/// crash can leave the temporary file behind.
+/// The temporary file has the process id in its name, since two processes may create the same file
+/// at once. A crash can leave the temporary file behind.
 pub fn create_file_durable(vfs: &dyn Vfs, path: &Path, data: &[u8]) -> io::Result<()> {
     let suffix = format!(".{}.tmp", std::process::id());
     write_and_rename(vfs, path, &suffix, data, |tmp| vfs.rename_no_replace(tmp, path))?;
@@ -89,7 +95,8 @@ pub fn create_file_durable(vfs: &dyn Vfs, path: &Path, data: &[u8]) -> io::Resul
     })
 }
 
-/// Writes and syncs a temporary file (`path` with `suffix` appended), then calls `name` to rename it.
+/// Writes and syncs a temporary file (`path` with `suffix` appended), then calls `name` to rename
+/// it.
 fn write_and_rename(
     vfs: &dyn Vfs,
     path: &Path,

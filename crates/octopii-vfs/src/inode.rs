@@ -4,7 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::io;
 
-/// A point in time as file systems store it: whole seconds since 1970, and nanoseconds after that second.
+/// A point in time as file systems store it: whole seconds since 1970, and nanoseconds after that
+/// second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp {
     /// Seconds since 1970-01-01 00:00 UTC; negative before.
@@ -91,15 +92,17 @@ pub enum SpecialFile {
 
 /// An inode of any kind that is open for changes of its metadata.
 ///
-/// All methods apply to this inode, even after a rename. For a symbolic link, they apply to the link itself.
-/// Changes are durable after a sync of the file.
+/// All methods apply to this inode, even after a rename. For a symbolic link, they apply to the
+/// link itself. Changes are durable after a sync of the file.
 ///
-/// On macOS, links, special files and unreadable files are reached by name. After a rename, their methods fail.
+/// On macOS, links, special files and unreadable files are reached by name. After a rename, their
+/// methods fail.
 pub trait VfsInode: Send + Sync + fmt::Debug {
     /// Returns the metadata.
     fn status(&self) -> io::Result<Status>;
 
-    /// Returns the extended attributes that this process can read. Empty if the file system has none.
+    /// Returns the extended attributes that this process can read. Empty if the file system has
+    /// none.
     fn extended_attributes(&self) -> io::Result<ExtendedAttributes>;
 
     /// Sets an extended attribute, or removes it if `value` is `None`.

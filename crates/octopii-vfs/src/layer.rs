@@ -1,5 +1,5 @@
-//! File systems that change some calls of another file system and forward the rest. Tests use them to delay,
-//! fail or record calls.
+//! File systems that change some calls of another file system and forward the rest. Tests use them
+//! to delay, fail or record calls.
 
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use crate::{
-    Attributes, DirEntry, DirHandle, ExtendedAttributes, FileHandle, FileVersion, LockGuard, Metadata, Names,
-    OpenMode, SpecialFile, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode,
+    Attributes, DirEntry, DirHandle, ExtendedAttributes, FileHandle, FileVersion, LockGuard,
+    Metadata, Names, OpenMode, SpecialFile, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode,
 };
 
-/// Defines a trait with methods that forward to `inner`, and implements the base trait with them. A method that begins
-/// with `at` has a path as its first argument, and forwards to the result of `locate`.
+/// Defines a trait with methods that forward to `inner`, and implements the base trait with them. A
+/// method that begins with `at` has a path as its first argument, and forwards to the result of
+/// `locate`.
 macro_rules! layer {
     (
         $(#[$doc:meta])* trait $layer:ident: [$($bound:tt)*] { $($own:tt)* }
@@ -60,14 +61,15 @@ layer! {
     /// A file system on top of another one. Every method that a layer does not override forwards to
     /// [`inner`](Self::inner). Every `VfsLayer` implements [`Vfs`].
     ///
-    /// Opened files belong to the file system beneath, unless the layer's [`open`](Self::open) wraps them in a
-    /// [`FileLayer`].
+    /// Opened files belong to the file system beneath, unless the layer's [`open`](Self::open)
+    /// wraps them in a [`FileLayer`].
     trait VfsLayer: [Send + Sync + fmt::Debug + 'static] {
         /// The file system that receives the forwarded calls.
         fn inner(&self) -> &dyn Vfs;
 
-        /// See [`Vfs::open_locked`]. Calls [`lock`](Self::lock) and [`open`](Self::open) of this layer, so that a layer
-        /// sees all files. A layer above a file system with mandatory locks must override it.
+        /// See [`Vfs::open_locked`]. Calls [`lock`](Self::lock) and [`open`](Self::open) of this
+        /// layer, so that a layer sees all files. A layer above a file system with mandatory locks
+        /// must override it.
         fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
             let lock = VfsLayer::lock(self, path)?;
             Ok((VfsLayer::open(self, path, OpenMode::ReadWrite)?, lock))
@@ -105,8 +107,8 @@ layer! {
         /// The file that receives the forwarded calls.
         fn inner(&self) -> &dyn VfsFile;
 
-        /// See [`VfsFile::sync_all`]. Calls [`sync_data`](Self::sync_data) of this layer, so that a layer sees all
-        /// syncs, and then `sync_all` of the file beneath.
+        /// See [`VfsFile::sync_all`]. Calls [`sync_data`](Self::sync_data) of this layer, so that a
+        /// layer sees all syncs, and then `sync_all` of the file beneath.
         fn sync_all(&self) -> io::Result<()> {
             FileLayer::sync_data(self)?;
             self.inner().sync_all()
@@ -130,8 +132,8 @@ layer! {
     fn read_at(buf: &mut [u8], offset: u64) -> usize;
     fn read_stream(limit: u64) -> Vec<u8>;
     fn write_all_at(data: &[u8], offset: u64) -> ();
-    /// Forwards to the file beneath, not to [`write_all_at`](Self::write_all_at): a layer that changes writes must
-    /// override both.
+    /// Forwards to the file beneath, not to [`write_all_at`](Self::write_all_at): a layer that
+    /// changes writes must override both.
     fn write_all_at_uncached(data: &[u8], offset: u64) -> ();
     fn len() -> u64;
     fn is_empty() -> bool;

@@ -1,20 +1,20 @@
 //! The file-system interface of Octopii.
 //!
-//! Octopii accesses all its files through [`Vfs`] and [`VfsFile`]. [`RealVfs`] implements them on the
-//! operating system's file system. With the feature `sim`, the module `sim` provides a disk for tests. It
-//! loses unsynced data, tears writes and fails calls.
+//! Octopii accesses all its files through [`Vfs`] and [`VfsFile`]. [`RealVfs`] implements them on
+//! the operating system's file system. With the feature `sim`, the module `sim` provides a disk for
+//! tests. It loses unsynced data, tears writes and fails calls.
 //!
 //! The traits guarantee no more than a POSIX file system does:
 //!
 //! - Data is durable after [`VfsFile::sync_data`].
 //! - A created, renamed or removed *name* is durable after [`Vfs::sync_dir`] of its directory.
 //!
-//! All calls block. This crate has no clock and no async code. Its only thread is that of a [`DirWatcher`] on
-//! macOS.
+//! All calls block. This crate has no clock and no async code. Its only thread is that of a
+//! [`DirWatcher`] on macOS.
 //!
-//! [`RealVfs`] has one back end for Linux, and one with the calls of POSIX for macOS. The feature `posix-switch` is
-//! for tests: with it, the environment variable `OCTOPII_VFS=posix` selects the second one on Linux. With
-//! `posix-watch`, that includes its watcher.
+//! [`RealVfs`] has one back end for Linux, and one with the calls of POSIX for macOS. The feature
+//! `posix-switch` is for tests: with it, the environment variable `OCTOPII_VFS=posix` selects the
+//! second one on Linux. With `posix-watch`, that includes its watcher.
 
 mod compat;
 mod content;
@@ -45,7 +45,9 @@ pub use dir::{DirHandle, NOTE, VfsDir};
 pub use durable::{
     create_dir_all_durable, create_file_durable, read_file, read_private_file, write_file_durable,
 };
-pub use inode::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode};
+pub use inode::{
+    Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode,
+};
 pub use layer::{DirLayer, FileLayer, VfsLayer};
 pub use names::Names;
 pub use real::RealVfs;
@@ -66,8 +68,8 @@ pub enum OpenMode {
     CreateNew,
 }
 
-/// Kind and length of a directory entry, returned by [`Vfs::metadata`] and [`Vfs::read_dir`]. A symbolic link
-/// is reported as itself.
+/// Kind and length of a directory entry, returned by [`Vfs::metadata`] and [`Vfs::read_dir`]. A
+/// symbolic link is reported as itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metadata {
     /// Kind of the entry.
@@ -87,8 +89,8 @@ pub enum FileKind {
     Other,
 }
 
-/// Metadata that changes with the content of a file. Comparing two versions detects a change without reading
-/// the file, unless a process hides the change on purpose.
+/// Metadata that changes with the content of a file. Comparing two versions detects a change
+/// without reading the file, unless a process hides the change on purpose.
 ///
 /// Fields that the file system does not report are 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -99,10 +101,11 @@ pub struct FileVersion {
     pub inode: u64,
     /// Length in bytes.
     pub len: u64,
-    /// Time of the last change of the content, in nanoseconds since 1970. Any process that may write the file
-    /// can set it.
+    /// Time of the last change of the content, in nanoseconds since 1970. Any process that may
+    /// write the file can set it.
     pub modified_ns: i128,
-    /// Time of the last change of content or metadata, in nanoseconds since 1970. No process can set it.
+    /// Time of the last change of content or metadata, in nanoseconds since 1970. No process can
+    /// set it.
     pub changed_ns: i128,
 }
 
@@ -120,20 +123,21 @@ pub trait LockGuard: Send + Sync + fmt::Debug {}
 
 /// A file system.
 ///
-/// Errors are [`io::Error`] with the kind that the operating system reports: `NotFound`, `AlreadyExists`,
-/// `StorageFull`, `PermissionDenied` and so on.
+/// Errors are [`io::Error`] with the kind that the operating system reports: `NotFound`,
+/// `AlreadyExists`, `StorageFull`, `PermissionDenied` and so on.
 pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     /// Opens or creates a file. A created name is durable after [`Vfs::sync_dir`] of its directory.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle>;
 
-    /// Renames `from` to `to` atomically, and replaces `to` if it exists. The rename is durable after
-    /// [`Vfs::sync_dir`] of both directories.
+    /// Renames `from` to `to` atomically, and replaces `to` if it exists. The rename is durable
+    /// after [`Vfs::sync_dir`] of both directories.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Renames `from` to `to` atomically. Fails with `AlreadyExists` and changes nothing if `to` exists.
+    /// Renames `from` to `to` atomically. Fails with `AlreadyExists` and changes nothing if `to`
+    /// exists.
     ///
-    /// Some file systems can neither refuse an existing name nor link files. There, the call can replace a file
-    /// that another process creates at the same moment.
+    /// Some file systems can neither refuse an existing name nor link files. There, the call can
+    /// replace a file that another process creates at the same moment.
     fn rename_no_replace(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes the name of a file. The removal is durable after [`Vfs::sync_dir`] of its directory.
@@ -146,7 +150,8 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
 
     /// Makes every earlier creation, rename and removal in directory `path` durable.
     ///
-    /// Fails with `InvalidInput` on a file system that has no such call, such as some SMB and FUSE mounts.
+    /// Fails with `InvalidInput` on a file system that has no such call, such as some SMB and FUSE
+    /// mounts.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
     /// Returns the entries of a directory, sorted by name, without `.` and `..`.
@@ -157,51 +162,55 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
 
     /// Takes an exclusive lock on the file at `path`, and creates the file if it is missing.
     ///
-    /// Fails at once with `WouldBlock` if the file is locked already, by this process or another one. The
-    /// lock ends when the guard is dropped or the process ends.
+    /// Fails at once with `WouldBlock` if the file is locked already, by this process or another
+    /// one. The lock ends when the guard is dropped or the process ends.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>>;
 
-    /// Takes a lock like [`lock`](Self::lock), and opens the locked file for reading and writing. Fails with
-    /// `NotFound` if the previous holder has removed the file meanwhile.
+    /// Takes a lock like [`lock`](Self::lock), and opens the locked file for reading and writing.
+    /// Fails with `NotFound` if the previous holder has removed the file meanwhile.
     ///
-    /// Use only the returned handle: locks on SMB are mandatory, so I/O through any other handle fails. On a file
-    /// system without locks, the lock excludes only this process.
+    /// Use only the returned handle: locks on SMB are mandatory, so I/O through any other handle
+    /// fails. On a file system without locks, the lock excludes only this process.
     ///
-    /// If the previous holder has left the file read-only, [`RealVfs`] gives it the mode 0600 again.
+    /// If the previous holder has left the file read-only, [`RealVfs`] gives it the mode 0600
+    /// again.
     fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
         let lock = self.lock(path)?;
         Ok((self.open(path, OpenMode::ReadWrite)?, lock))
     }
 
-    /// Returns the free bytes available to this user on the file system that holds `path`, or `u64::MAX` if it
-    /// reports no size.
+    /// Returns the free bytes available to this user on the file system that holds `path`, or
+    /// `u64::MAX` if it reports no size.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
 
-    /// Opens a directory, so that everything beneath it can be accessed without following links. Links in
-    /// `path` itself are followed. File systems that do not support this fail with `Unsupported`.
+    /// Opens a directory, so that everything beneath it can be accessed without following links.
+    /// Links in `path` itself are followed. File systems that do not support this fail with
+    /// `Unsupported`.
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
         let _ = path;
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the canonical form of `path`: absolute, without symbolic links, `.` or `..`. All paths to the
-    /// same directory have the same canonical form.
+    /// Returns the canonical form of `path`: absolute, without symbolic links, `.` or `..`. All
+    /// paths to the same directory have the same canonical form.
     fn canonicalize(&self, path: &Path) -> io::Result<std::path::PathBuf>;
 
-    /// Returns whether the files exist only in a simulation. A library that calls the operating system directly
-    /// cannot reach such files.
+    /// Returns whether the files exist only in a simulation. A library that calls the operating
+    /// system directly cannot reach such files.
     fn is_simulated(&self) -> bool {
         false
     }
 }
 
-/// An open file. All access is by offset, without a shared cursor, so several threads can use one handle.
+/// An open file. All access is by offset, without a shared cursor, so several threads can use one
+/// handle.
 pub trait VfsFile: Send + Sync + fmt::Debug {
     /// Reads up to `buf.len()` bytes at `offset` and returns their number; 0 means end of file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
-    /// Reads up to `limit` bytes of a file that reports the length 0, such as a pipe or a device. Only the first
-    /// call returns the content. Fails with `UnexpectedEof` if a pipe delivers nothing.
+    /// Reads up to `limit` bytes of a file that reports the length 0, such as a pipe or a device.
+    /// Only the first call returns the content. Fails with `UnexpectedEof` if a pipe delivers
+    /// nothing.
     ///
     /// File systems that have only regular files return no bytes.
     fn read_stream(&self, limit: u64) -> io::Result<Vec<u8>> {
@@ -209,15 +218,16 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
-    /// Writes all of `data` at `offset`, and extends the file if necessary. After an error, any part of
-    /// `data` may have been written.
+    /// Writes all of `data` at `offset`, and extends the file if necessary. After an error, any
+    /// part of `data` may have been written.
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Writes like [`VfsFile::write_all_at`], but bypasses the page cache where possible. Use it for large
-    /// data that will hardly be read soon.
+    /// Writes like [`VfsFile::write_all_at`], but bypasses the page cache where possible. Use it
+    /// for large data that will hardly be read soon.
     ///
-    /// The address of `data`, its length and `offset` must be multiples of 4 KiB for the bypass; other writes
-    /// go through the cache. Either way, the data is durable only after [`VfsFile::sync_data`].
+    /// The address of `data`, its length and `offset` must be multiples of 4 KiB for the bypass;
+    /// other writes go through the cache. Either way, the data is durable only after
+    /// [`VfsFile::sync_data`].
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.write_all_at(data, offset)
     }
@@ -230,33 +240,35 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
         Ok(self.len()? == 0)
     }
 
-    /// Returns the time of the last change of the content, or `None` if the file system does not record it.
+    /// Returns the time of the last change of the content, or `None` if the file system does not
+    /// record it.
     fn modified(&self) -> io::Result<Option<SystemTime>> {
         Ok(None)
     }
 
-    /// Sets the permission bits, and the modification time if given. File systems without these attributes
-    /// ignore the call and return `Ok`.
+    /// Sets the permission bits, and the modification time if given. File systems without these
+    /// attributes ignore the call and return `Ok`.
     fn set_attributes(&self, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
         let _ = (mode, modified);
         Ok(())
     }
 
-    /// Returns the permission bits, including the set-user-id, set-group-id and sticky bits, or `None` if the
-    /// file system does not record them.
+    /// Returns the permission bits, including the set-user-id, set-group-id and sticky bits, or
+    /// `None` if the file system does not record them.
     fn mode(&self) -> io::Result<Option<u32>> {
         Ok(None)
     }
 
-    /// Opens the file for changes of its owner and extended attributes. File systems without them fail with
-    /// `Unsupported`.
+    /// Opens the file for changes of its owner and extended attributes. File systems without them
+    /// fail with `Unsupported`.
     fn inode(&self) -> io::Result<Box<dyn VfsInode>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Returns metadata that identifies the current content without reading it.
     fn version(&self) -> io::Result<FileVersion> {
-        let modified = self.modified()?.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let modified =
+            self.modified()?.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
         let modified_ns = modified.map_or(0, |since| since.as_nanos() as i128);
         Ok(FileVersion { len: self.len()?, modified_ns, ..FileVersion::default() })
     }
@@ -264,60 +276,62 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// Truncates or extends the file to `len` bytes. The extension reads as zeroes.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Reserves disk space for the first `len` bytes. The length and the content of the file do not change.
+    /// Reserves disk space for the first `len` bytes. The length and the content of the file do not
+    /// change.
     ///
-    /// A full disk is thus reported here, as `StorageFull`, and not in the middle of a write. File systems
-    /// that cannot reserve space ignore the call and return `Ok`.
+    /// A full disk is thus reported here, as `StorageFull`, and not in the middle of a write. File
+    /// systems that cannot reserve space ignore the call and return `Ok`.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Returns the number of bytes that the file occupies on disk. Holes and transparent compression make it
-    /// smaller than the length, reserved space makes it larger. File systems that do not report it return the
-    /// length.
+    /// Returns the number of bytes that the file occupies on disk. Holes and transparent
+    /// compression make it smaller than the length, reserved space makes it larger. File systems
+    /// that do not report it return the length.
     fn allocated_bytes(&self) -> io::Result<u64> {
         self.len()
     }
 
-    /// Returns the next range at or after `offset` that may hold data. Bytes between `offset` and the start
-    /// of the range are a hole and read as zeroes.
+    /// Returns the next range at or after `offset` that may hold data. Bytes between `offset` and
+    /// the start of the range are a hole and read as zeroes.
     ///
-    /// Returns `None` if only a hole remains up to the end of the file, or if `offset` is at or past the end.
-    /// File systems that do not report holes return everything from `offset` on.
+    /// Returns `None` if only a hole remains up to the end of the file, or if `offset` is at or
+    /// past the end. File systems that do not report holes return everything from `offset` on.
     fn next_data_range(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
         let len = self.len()?;
         Ok((offset < len).then_some(offset..len))
     }
 
-    /// Makes the bytes from `offset` to `offset + len` read as zeroes. The length of the file does not
-    /// change: the call ignores the part of the range past the end.
+    /// Makes the bytes from `offset` to `offset + len` read as zeroes. The length of the file does
+    /// not change: the call ignores the part of the range past the end.
     ///
-    /// Frees all whole file-system blocks in the range, including reserved ones. File systems without holes
-    /// store zeroes instead.
+    /// Frees all whole file-system blocks in the range, including reserved ones. File systems
+    /// without holes store zeroes instead.
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
         write_zeroes(self, offset, offset.saturating_add(len).min(self.len()?))
     }
 
     /// Checks that only this process's user can read and write the file, as a private key needs it.
     ///
-    /// The file must belong to that user or to root. If it belongs to root, a group may read it: systems
-    /// hand keys to services that way. Fails with `PermissionDenied`, and a message that says how to continue.
-    /// File systems without owners succeed.
+    /// The file must belong to that user or to root. If it belongs to root, a group may read it:
+    /// systems hand keys to services that way. Fails with `PermissionDenied`, and a message that
+    /// says how to continue. File systems without owners succeed.
     fn check_private(&self) -> io::Result<()> {
         Ok(())
     }
 
     /// Makes everything written before the call durable, with the metadata needed to read it back.
     ///
-    /// After an error the state of earlier writes is unknown. Never retry: treat everything that depends on
-    /// the file as failed.
+    /// After an error the state of earlier writes is unknown. Never retry: treat everything that
+    /// depends on the file as failed.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Like [`sync_data`](Self::sync_data), and also makes owner, mode, time and extended attributes durable. A file
-    /// system that stores any of them must override the default.
+    /// Like [`sync_data`](Self::sync_data), and also makes owner, mode, time and extended
+    /// attributes durable. A file system that stores any of them must override the default.
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
     }
 
-    /// Returns the descriptor for [`clone_content`]. A layer has none, because a clone would bypass its writes.
+    /// Returns the descriptor for [`clone_content`]. A layer has none, because a clone would bypass
+    /// its writes.
     #[doc(hidden)]
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None

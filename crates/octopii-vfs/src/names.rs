@@ -3,7 +3,8 @@
 use std::ffi::{CStr, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-/// Iterator over the names in a directory, sorted by their bytes and without repetitions. A name takes 9 bytes and its length.
+/// Iterator over the names in a directory, sorted by their bytes and without repetitions. A name
+/// takes 9 bytes and its length.
 #[derive(Debug, Clone, Default)]
 pub struct Names {
     /// All names, each with a NUL at its end.
@@ -72,7 +73,8 @@ mod tests {
 
     #[test]
     fn repeated_names_count_once() {
-        let names: Names = ["a", "ab", "b", "a", "ab", "a"].map(OsString::from).into_iter().collect();
+        let names: Names =
+            ["a", "ab", "b", "a", "ab", "a"].map(OsString::from).into_iter().collect();
         assert_eq!(names.collect::<Vec<_>>(), ["a", "ab", "b"]);
     }
 }

@@ -29,8 +29,8 @@ pub use file::clone_content;
 use no_links::open_without_links;
 use system::system;
 
-/// The operating system's file system. Creates files with mode 0600 and directories with mode 0700, so that
-/// only the node's own user can read them.
+/// The operating system's file system. Creates files with mode 0600 and directories with mode 0700,
+/// so that only the node's own user can read them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealVfs;
 
@@ -49,7 +49,12 @@ impl Vfs for RealVfs {
         let writes = mode != OpenMode::Read;
         let is_new = mode == OpenMode::CreateNew;
         Ok(Arc::new(RealFile(
-            OpenOptions::new().read(true).write(writes).create_new(is_new).mode(0o600).open(path)?,
+            OpenOptions::new()
+                .read(true)
+                .write(writes)
+                .create_new(is_new)
+                .mode(0o600)
+                .open(path)?,
         )))
     }
 
@@ -91,7 +96,9 @@ impl Vfs for RealVfs {
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             match entry.metadata() {
-                Ok(m) => entries.push(DirEntry { name: entry.file_name(), metadata: metadata_of(&m) }),
+                Ok(m) => {
+                    entries.push(DirEntry { name: entry.file_name(), metadata: metadata_of(&m) })
+                }
                 // Another process removed the file during the listing.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(e),

@@ -1,4 +1,5 @@
-//! A disk in memory for tests. It loses unsynced data when the power fails, and fails calls on request.
+//! A disk in memory for tests. It loses unsynced data when the power fails, and fails calls on
+//! request.
 //!
 //! Needs the feature `sim`. This module can change in any release.
 
@@ -35,15 +36,20 @@ use vfs::SimVfs;
 ///
 /// It guarantees no more than [`Vfs`] requires:
 ///
-/// - Written bytes stay in memory until [`sync_data`](crate::VfsFile::sync_data). After a power cut, each
-///   sector of 512 B and the length of a file have any of their versions since the last sync.
-/// - A created, renamed or removed name stays in memory until [`Vfs::sync_dir`] of its directory. A power cut
-///   keeps or loses each change, but never splits a rename. That includes symbolic and hard links.
-/// - A mode or time that a call has set stays in memory until [`sync_all`](crate::VfsFile::sync_all), or the sync of
-///   the directory itself. It can survive without the content. Modes forbid nothing, as for root.
-/// - After a failed sync, the data can still be read. It may survive a power cut, but no later sync writes it.
+/// - Written bytes stay in memory until [`sync_data`](crate::VfsFile::sync_data). After a power
+///   cut, each sector of 512 B and the length of a file have any of their versions since the last
+///   sync.
+/// - A created, renamed or removed name stays in memory until [`Vfs::sync_dir`] of its directory. A
+///   power cut keeps or loses each change, but never splits a rename. That includes symbolic and
+///   hard links.
+/// - A mode or time that a call has set stays in memory until
+///   [`sync_all`](crate::VfsFile::sync_all), or the sync of the directory itself. It can survive
+///   without the content. Modes forbid nothing, as for root.
+/// - After a failed sync, the data can still be read. It may survive a power cut, but no later sync
+///   writes it.
 ///
-/// The seed determines every choice: the same calls on a disk with the same seed have the same result.
+/// The seed determines every choice: the same calls on a disk with the same seed have the same
+/// result.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -67,8 +73,12 @@ impl SimDisk {
         disk
     }
 
-    /// Creates an empty disk that passes the description and the data of every change to `observer`.
-    pub fn observed(seed: u64, observer: impl Fn(fmt::Arguments<'_>, &[u8]) + Send + 'static) -> Self {
+    /// Creates an empty disk that passes the description and the data of every change to
+    /// `observer`.
+    pub fn observed(
+        seed: u64,
+        observer: impl Fn(fmt::Arguments<'_>, &[u8]) + Send + 'static,
+    ) -> Self {
         let disk = Self::new(seed);
         disk.state.lock().observer = Some(Box::new(observer));
         disk
@@ -80,25 +90,25 @@ impl SimDisk {
         Arc::new(SimVfs::new(self.clone(), self.power()))
     }
 
-    /// Returns the power state of the current boot. Sockets and other resources check it to stop when the
-    /// boot ends.
+    /// Returns the power state of the current boot. Sockets and other resources check it to stop
+    /// when the boot ends.
     pub fn power(&self) -> Power {
         self.state.lock().power().clone()
     }
 
     /// Cuts the power and begins the next boot.
     ///
-    /// All handles of the current boot fail from now on, and its locks are released. Unsynced data is kept or
-    /// lost as described for [`SimDisk`].
+    /// All handles of the current boot fail from now on, and its locks are released. Unsynced data
+    /// is kept or lost as described for [`SimDisk`].
     ///
-    /// Call this *before* dropping the software of the machine, so that nothing written by a `Drop` reaches
-    /// the disk.
+    /// Call this *before* dropping the software of the machine, so that nothing written by a `Drop`
+    /// reaches the disk.
     pub fn crash(&self) {
         self.state.lock().crash();
     }
 
-    /// Ends the current boot without losing data, as if the process was killed and the operating system kept
-    /// running.
+    /// Ends the current boot without losing data, as if the process was killed and the operating
+    /// system kept running.
     pub fn kill(&self) {
         self.state.lock().kill();
     }
@@ -173,13 +183,14 @@ impl SimDisk {
         self.state.lock().faults.cancel_end();
     }
 
-    /// Makes syncs succeed without making anything durable. Use it to check a crash test: the test must fail
-    /// on such a disk, or it would miss a forgotten sync.
+    /// Makes syncs succeed without making anything durable. Use it to check a crash test: the test
+    /// must fail on such a disk, or it would miss a forgotten sync.
     pub fn ignore_syncs(&self) {
         self.state.lock().ignores_syncs = true;
     }
 
-    /// Reports the sync of the whole file system as unreliable, so that callers sync each file and directory.
+    /// Reports the sync of the whole file system as unreliable, so that callers sync each file and
+    /// directory.
     pub fn distrust_file_system_sync(&self) {
         self.state.lock().has_unreliable_syncfs = true;
     }
@@ -240,7 +251,8 @@ impl SimDisk {
         moment.after_crash(&units, &units.select(survivors))
     }
 
-    /// Returns a copy of the disk after the end of the process. Unsynced data is readable, but not durable.
+    /// Returns a copy of the disk after the end of the process. Unsynced data is readable, but not
+    /// durable.
     pub fn after_kill(&self) -> Self {
         self.moment().after_kill()
     }
@@ -252,7 +264,8 @@ impl SimDisk {
 }
 
 impl Moment {
-    /// Returns the disk after a power cut at this moment. `picks` selects the survivors among its `units`.
+    /// Returns the disk after a power cut at this moment. `picks` selects the survivors among its
+    /// `units`.
     pub fn after_crash(&self, units: &Units, picks: &[usize]) -> SimDisk {
         let mut state = State::at(self);
         state.lose_unsynced(units, picks);
@@ -265,7 +278,8 @@ impl Moment {
     }
 }
 
-/// Direct access to files. It counts as no call, and its changes are durable. A wrong path causes a panic.
+/// Direct access to files. It counts as no call, and its changes are durable. A wrong path causes a
+/// panic.
 impl SimDisk {
     /// Returns the paths and contents of all files, in the order of their paths.
     pub fn contents(&self) -> Vec<(PathBuf, Vec<u8>)> {
@@ -276,7 +290,8 @@ impl SimDisk {
     pub fn add(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.state.lock();
         let directory = state.create_dir_durable(path.parent().expect("a parent"));
-        let ino = state.create_file(directory, path.file_name().expect("a name")).expect("a directory");
+        let ino =
+            state.create_file(directory, path.file_name().expect("a name")).expect("a directory");
         state.file_mut(ino).expect("a file").replace(bytes);
         state.sync_directory(directory).expect("a directory");
     }

@@ -5,11 +5,12 @@ use std::path::Path;
 
 /// Start of the name of every staging directory.
 ///
-/// Other users can replace such a directory with a symbolic link. [`RealVfs`](crate::RealVfs) therefore follows
-/// no link at all when it opens or locks a file in one.
+/// Other users can replace such a directory with a symbolic link. [`RealVfs`](crate::RealVfs)
+/// therefore follows no link at all when it opens or locks a file in one.
 pub const STAGING_PREFIX: &str = ".octopii-staging-";
 
-/// Returns the name of this user's staging directories. Those of different users do not hinder each other.
+/// Returns the name of this user's staging directories. Those of different users do not hinder each
+/// other.
 pub fn staging_name() -> String {
     format!("{STAGING_PREFIX}{}", rustix::process::geteuid().as_raw())
 }

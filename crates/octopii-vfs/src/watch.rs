@@ -1,9 +1,10 @@
 //! Changes in a directory, as the operating system reports them.
 //!
-//! [`DirWatcher`] reports directories, not files. The caller reads these directories again, so the order of events
-//! does not matter.
+//! [`DirWatcher`] reports directories, not files. The caller reads these directories again, so the
+//! order of events does not matter.
 //!
-//! An event names only one of the hard links of a file. The watcher adds the directories of the others.
+//! An event names only one of the hard links of a file. The watcher adds the directories of the
+//! others.
 
 mod changed_dirs;
 mod hard_links;
@@ -23,8 +24,8 @@ type Ignored = Box<dyn Fn(&Path, bool) -> bool + Send + Sync>;
 
 /// Watches a directory and everything below it.
 ///
-/// Directories on other file systems below it are watched too. Changes through mounts that begin later, and
-/// through other machines of a network file system, are not reported.
+/// Directories on other file systems below it are watched too. Changes through mounts that begin
+/// later, and through other machines of a network file system, are not reported.
 pub struct DirWatcher {
     root: PathBuf,
     watcher: Box<dyn Watcher>,
@@ -37,8 +38,8 @@ trait Watcher: Send + Sync {
 }
 
 impl DirWatcher {
-    /// Starts to watch the directory at `root`. Reads the names in all directories below it, except in those
-    /// that `ignored` selects. Blocks.
+    /// Starts to watch the directory at `root`. Reads the names in all directories below it, except
+    /// in those that `ignored` selects. Blocks.
     ///
     /// Fails if the system does not allow as many watches as there are directories.
     pub fn new(
@@ -48,16 +49,18 @@ impl DirWatcher {
         Ok(Self { root: root.to_owned(), watcher: start(root, Box::new(ignored))? })
     }
 
-    /// Returns whether events wait for [`changes`](Self::changes). Takes a microsecond, and never blocks.
+    /// Returns whether events wait for [`changes`](Self::changes). Takes a microsecond, and never
+    /// blocks.
     pub fn has_events(&self) -> io::Result<bool> {
         self.watcher.has_events()
     }
 
-    /// Returns the directories that have changed since the last call. Does not wait for changes, but reads the
-    /// names in new directories. On macOS, a change is reported a moment after it has happened.
+    /// Returns the directories that have changed since the last call. Does not wait for changes,
+    /// but reads the names in new directories. On macOS, a change is reported a moment after it has
+    /// happened.
     ///
-    /// Returns `None` if changes are unknown: events were lost, or the root was moved or removed. Start again
-    /// with a new watcher then.
+    /// Returns `None` if changes are unknown: events were lost, or the root was moved or removed.
+    /// Start again with a new watcher then.
     pub fn changes(&mut self) -> io::Result<Option<ChangedDirs>> {
         self.watcher.changes()
     }
@@ -88,7 +91,8 @@ fn has_own_time(file: &fs::Metadata) -> bool {
     (file.mtime(), file.mtime_nsec()) != (file.ctime(), file.ctime_nsec())
 }
 
-/// Returns whether an entry was removed or replaced, or is unreadable. Reading it for a transfer reports the cause.
+/// Returns whether an entry was removed or replaced, or is unreadable. Reading it for a transfer
+/// reports the cause.
 fn is_missing(error: &io::Error) -> bool {
     use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
     matches!(error.kind(), NotFound | NotADirectory | PermissionDenied)

@@ -1,4 +1,5 @@
-//! Writes to two topics of one log. Run it several times: `cargo run -p octopii-wal --example two_topics`.
+//! Writes to two topics of one log. Run it several times:
+//! `cargo run -p octopii-wal --example two_topics`.
 #![expect(clippy::print_stdout, reason = "an example talks to its user")]
 
 use octopii_wal::{Options, WriteAheadLog};

@@ -6,12 +6,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Error of an operation on an open log. Cloning is cheap: all waiters of a failed commit get the same error.
+/// Error of an operation on an open log. Cloning is cheap: all waiters of a failed commit get the
+/// same error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A write or a sync failed, and the log stopped. Pending operations may or may not be on disk; opening
-    /// the log again shows which. Operations acknowledged before are unaffected.
+    /// A write or a sync failed, and the log stopped. Pending operations may or may not be on disk;
+    /// opening the log again shows which. Operations acknowledged before are unaffected.
     #[error(
         "the log stopped because the disk failed to {operation}: {reason}; operations not yet acknowledged may or \
          may not survive: check the disk, then open the log again"
@@ -22,8 +23,9 @@ pub enum Error {
         /// Error of the file system.
         reason: Arc<io::Error>,
     },
-    /// The disk has no space for the log. This operation and all others of its commit are not in the log.
-    /// Acknowledged operations are. Purging still works. Appending works again when there is space.
+    /// The disk has no space for the log. This operation and all others of its commit are not in
+    /// the log. Acknowledged operations are. Purging still works. Appending works again when there
+    /// is space.
     #[error("no space left for the log: {reason}; purge entries or free space, then try again")]
     StorageFull {
         /// Error of the file system.
@@ -45,8 +47,8 @@ pub enum Error {
         /// Largest allowed size in bytes.
         limit: usize,
     },
-    /// An argument has an invalid length. Names of topics and cursors and metadata keys have 1 to 255 bytes,
-    /// metadata values up to 64 KiB.
+    /// An argument has an invalid length. Names of topics and cursors and metadata keys have 1 to
+    /// 255 bytes, metadata values up to 64 KiB.
     #[error("{what} has {len} bytes, allowed are {allowed:?}")]
     InvalidLength {
         /// Description of the argument.
@@ -80,7 +82,8 @@ pub enum Error {
         /// Name of the cursor.
         cursor: String,
     },
-    /// Another open cursor with the same name has acknowledged some of these entries. Nothing changed.
+    /// Another open cursor with the same name has acknowledged some of these entries. Nothing
+    /// changed.
     #[error(
         "another cursor {cursor:?} of topic {topic:?} has acknowledged these entries; drop the results, then stop this \
          consumer or open its cursor again"
@@ -92,7 +95,9 @@ pub enum Error {
         cursor: String,
     },
     /// The topic belongs to the node that shares its log with the application. Nothing changed.
-    #[error("topic {topic:?} belongs to the node, which purges it by itself; use a topic with another name")]
+    #[error(
+        "topic {topic:?} belongs to the node, which purges it by itself; use a topic with another name"
+    )]
     ProtectedTopic {
         /// Name of the topic.
         topic: String,
@@ -124,8 +129,12 @@ impl Error {
     pub(crate) fn from_reading(error: OpenError) -> Self {
         match error {
             OpenError::Damaged(damage) => Self::Damaged(Arc::new(damage)),
-            OpenError::Io { operation, reason, .. } => Self::Io { operation, reason: Arc::new(reason) },
-            other => Self::Io { operation: "scan a segment", reason: Arc::new(io::Error::other(other)) },
+            OpenError::Io { operation, reason, .. } => {
+                Self::Io { operation, reason: Arc::new(reason) }
+            }
+            other => {
+                Self::Io { operation: "scan a segment", reason: Arc::new(io::Error::other(other)) }
+            }
         }
     }
 }
@@ -203,7 +212,12 @@ impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at byte {}: {}", self.segment.display(), self.offset, self.detail)?;
         for (topic, range) in &self.topics {
-            write!(f, "; topic {topic:?} entries {} to {}", range.start, range.end.saturating_sub(1))?;
+            write!(
+                f,
+                "; topic {topic:?} entries {} to {}",
+                range.start,
+                range.end.saturating_sub(1)
+            )?;
         }
         Ok(())
     }
@@ -228,7 +242,9 @@ impl Failure {
     pub(crate) fn into_error(self) -> Error {
         match self {
             Self::Full(reason) => Error::StorageFull { reason: Arc::new(reason) },
-            Self::Fatal(operation, reason) => Error::Poisoned { operation, reason: Arc::new(reason) },
+            Self::Fatal(operation, reason) => {
+                Error::Poisoned { operation, reason: Arc::new(reason) }
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests the commit queue under many thread schedules. Run it with `just shuttle`.
 //!
-//! If a waiter is never woken, the scheduler reports a deadlock. The test then fails with the schedule that
-//! caused it.
+//! If a waiter is never woken, the scheduler reports a deadlock. The test then fails with the
+//! schedule that caused it.
 
 use std::future::Future;
 use std::io;
@@ -13,8 +13,8 @@ use shuttle::future::block_on;
 use crate::sync::thread;
 use crate::{Committer, Durability, Error, Options, Ticket, Topic, WriteAheadLog};
 
-/// Runs `test` under many schedules: uniformly random ones, and ones with few context switches at unlikely
-/// points.
+/// Runs `test` under many schedules: uniformly random ones, and ones with few context switches at
+/// unlikely points.
 fn explore(test: impl Fn() + Send + Sync + Copy + 'static) {
     let times = std::env::var("OCTOPII_SCHEDULES").map_or(2000, |n| n.parse().unwrap());
     shuttle::check_random(test, times);
@@ -71,10 +71,17 @@ fn give_up_and_wait(ticket: Ticket, topic: &Topic) -> Result<(), Error> {
 }
 
 /// Runs `work` in `writers` threads. Each thread has its own topic.
-fn writers(log: &WriteAheadLog, writers: usize, work: impl Fn(usize, &Topic) + Copy + Send + Sync + 'static) {
+fn writers(
+    log: &WriteAheadLog,
+    writers: usize,
+    work: impl Fn(usize, &Topic) + Copy + Send + Sync + 'static,
+) {
     let topics: Vec<_> = (0..writers).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
-    let threads: Vec<_> =
-        topics.into_iter().enumerate().map(|(i, topic)| thread::spawn(move || work(i, &topic))).collect();
+    let threads: Vec<_> = topics
+        .into_iter()
+        .enumerate()
+        .map(|(i, topic)| thread::spawn(move || work(i, &topic)))
+        .collect();
     threads.into_iter().for_each(|t| t.join().unwrap());
 }
 
@@ -149,7 +156,8 @@ fn close_wakes_all_waiters() {
             }
             scope.spawn(|| log.close().unwrap());
         });
-        // An operation called before closing is durable, even if its waiter received `Error::Closed`.
+        // An operation called before closing is durable, even if its waiter received
+        // `Error::Closed`.
         for topic in &topics {
             assert_eq!(durable(&disk, topic.name()).len() as u64, topic.next_index());
         }

@@ -38,23 +38,24 @@ const LOCK_FILE: &str = "lock";
 ///
 /// # Costs
 ///
-/// - Disk: 32 bytes per entry, plus padding to 4 KiB per commit. In total, the log takes about twice its live
-///   entries, plus six segments and up to eight spare files.
-/// - Writes: in the long run at most twice the appended bytes, because the log moves live entries out of old
-///   segments.
-/// - Memory: 8 bytes per entry of the active segment, which is at most 22 MiB with the default size, plus about 100
-///   bytes per topic in each sealed segment. All metadata and cursors are in memory too. Pending operations take at
-///   most [`Options::max_pending_bytes`] plus two of the largest batches.
-/// - Opening: reads a few pages of each sealed segment, and the last segment completely. A segment with a damaged
-///   footer is scanned, and loses nothing.
+/// - Disk: 32 bytes per entry, plus padding to 4 KiB per commit. In total, the log takes about
+///   twice its live entries, plus six segments and up to eight spare files.
+/// - Writes: in the long run at most twice the appended bytes, because the log moves live entries
+///   out of old segments.
+/// - Memory: 8 bytes per entry of the active segment, which is at most 22 MiB with the default
+///   size, plus about 100 bytes per topic in each sealed segment. All metadata and cursors are in
+///   memory too. Pending operations take at most [`Options::max_pending_bytes`] plus two of the
+///   largest batches.
+/// - Opening: reads a few pages of each sealed segment, and the last segment completely. A segment
+///   with a damaged footer is scanned, and loses nothing.
 /// - Files: one open file per segment and per spare file.
 ///
 /// # A full disk
 ///
-/// Each segment reserves 8 to 64 KiB for purges, truncations, metadata and cursors. A purge that frees a segment
-/// therefore succeeds on a full disk. If only several purges together free a segment, put them into one batch. With
-/// [`Durability::Interval`] or [`Durability::None`], the log may still need space for a new segment after a power
-/// cut.
+/// Each segment reserves 8 to 64 KiB for purges, truncations, metadata and cursors. A purge that
+/// frees a segment therefore succeeds on a full disk. If only several purges together free a
+/// segment, put them into one batch. With [`Durability::Interval`] or [`Durability::None`], the log
+/// may still need space for a new segment after a power cut.
 #[derive(Debug, Clone)]
 pub struct WriteAheadLog {
     handle: Arc<Handle>,
@@ -83,11 +84,12 @@ pub struct Stats {
 impl WriteAheadLog {
     /// Opens the log in `dir` and recovers its content. Creates the directory if it is missing.
     ///
-    /// All acknowledged operations are recovered. All recovered operations are durable when this returns.
+    /// All acknowledged operations are recovered. All recovered operations are durable when this
+    /// returns.
     ///
     /// # Errors
-    /// [`OpenError::Locked`] if the log is already open, [`OpenError::Damaged`] if acknowledged data is
-    /// damaged. [`OpenError`] lists the other errors.
+    /// [`OpenError::Locked`] if the log is already open, [`OpenError::Damaged`] if acknowledged
+    /// data is damaged. [`OpenError`] lists the other errors.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self, OpenError> {
         check(&options)?;
         let dir = dir.as_ref();
@@ -99,23 +101,24 @@ impl WriteAheadLog {
             _ => OpenError::io("lock", &dir.join(LOCK_FILE))(e),
         })?;
 
-        let files =
-            recovery::list(&*vfs, &dir, |path, sequence| SegmentFile::open(&*vfs, path, sequence).map(Some))?;
+        let files = recovery::list(&*vfs, &dir, |path, sequence| {
+            SegmentFile::open(&*vfs, path, sequence).map(Some)
+        })?;
         let threads = match options.committer {
             Committer::Thread => recovery::threads(),
             Committer::Caller => 1,
         };
         let recovered = recovery::recover(files, threads)?;
-        // Write the tail again. After a process crash it may exist only in the page cache. After a failed
-        // sync the system may consider the cached pages clean and never write them. The bytes are the same,
-        // so a power cut during this write cannot tear them.
+        // Write the tail again. After a process crash it may exist only in the page cache. After a
+        // failed sync the system may consider the cached pages clean and never write them. The
+        // bytes are the same, so a power cut during this write cannot tear them.
         if let Some(last) = recovered.segments.last() {
             last.file
                 .rewrite(recovered.unsynced_from..last.end)
                 .map_err(OpenError::io("write again", &last.file.path))?;
-            // Erase an incomplete frame, because it would look like an interrupted write behind new frames.
-            // Complete frames behind a lost one stay: after a failed sync, the system reads zeroes here, but
-            // the disk still has the frames.
+            // Erase an incomplete frame, because it would look like an interrupted write behind new
+            // frames. Complete frames behind a lost one stay: after a failed sync, the system reads
+            // zeroes here, but the disk still has the frames.
             if let Some(incomplete_end) = recovered.incomplete_end {
                 last.file
                     .zero(last.end..incomplete_end)
@@ -126,9 +129,9 @@ impl WriteAheadLog {
         for obsolete in &recovered.obsolete {
             vfs.remove_file(&obsolete.path).map_err(OpenError::io("remove", &obsolete.path))?;
         }
-        // Make names durable that a killed process left to the system. An unused segment states the end of
-        // its predecessor and must not return after a power cut. A spare must not return as the segment that
-        // it was.
+        // Make names durable that a killed process left to the system. An unused segment states the
+        // end of its predecessor and must not return after a power cut. A spare must not return as
+        // the segment that it was.
         vfs.sync_dir(&dir).map_err(OpenError::io("sync", &dir))?;
 
         let spares = Spares::find(&*vfs, &dir, options.segment_size)?;
@@ -146,7 +149,8 @@ impl WriteAheadLog {
         shared.write_footers().map_err(|failure| {
             OpenError::io("write the footer of a segment in", &dir)(failure.into_reason())
         })?;
-        // A crash may have interrupted the log between a purge and the removal of the freed segments.
+        // A crash may have interrupted the log between a purge and the removal of the freed
+        // segments.
         shared.retire_obsolete();
         let thread = match committer {
             Committer::Caller => None,
@@ -157,7 +161,8 @@ impl WriteAheadLog {
         Ok(Self { handle: Handle::new(shared, thread), protected: None })
     }
 
-    /// Returns a handle that can neither change the entries or metadata of `topic`, nor close the log.
+    /// Returns a handle that can neither change the entries or metadata of `topic`, nor close the
+    /// log.
     #[doc(hidden)]
     #[must_use]
     pub fn protecting(&self, topic: &'static str) -> Self {
@@ -177,7 +182,8 @@ impl WriteAheadLog {
             return Ok(Topic::new(Arc::clone(&self.handle), *id, Arc::clone(name), is_protected));
         }
         let mut found = None;
-        // Later operations on the topic are durable only after its creation, so no wait is necessary.
+        // Later operations on the topic are durable only after its creation, so no wait is
+        // necessary.
         drop(self.handle.submit(&SpaceRequest::NONE, |state| {
             found = Some(define(state, name));
             Ok(None)
@@ -196,24 +202,26 @@ impl WriteAheadLog {
         Batch::default()
     }
 
-    /// Applies all changes of a batch, or none if it returns an error. After a crash either all of them
-    /// survive or none.
+    /// Applies all changes of a batch, or none if it returns an error. After a crash either all of
+    /// them survive or none.
     ///
-    /// Like [`Topic::append`], this blocks only while the limit on pending bytes is reached. The ticket
-    /// completes when the changes are durable.
+    /// Like [`Topic::append`], this blocks only while the limit on pending bytes is reached. The
+    /// ticket completes when the changes are durable.
     pub fn commit(&self, mut batch: Batch) -> Result<Ticket, Error> {
         batch.check(&self.handle)?;
         self.handle.submit(&batch.space_request(), |state| batch.run(state))
     }
 
-    /// Returns a ticket for all operations so far. It completes after a sync, with every [`Durability`].
+    /// Returns a ticket for all operations so far. It completes after a sync, with every
+    /// [`Durability`].
     pub fn sync(&self) -> Result<Ticket, Error> {
         let shared = &self.handle.shared;
         let mut state = shared.state();
         if let Some(error) = shared.refusal(&state) {
             return Err(error);
         }
-        // The sync has its own sequence number: operations written without a sync do not complete it.
+        // The sync has its own sequence number: operations written without a sync do not complete
+        // it.
         state.last += 1;
         state.sync_wanted = state.last;
         let lsn = state.last;
@@ -240,14 +248,14 @@ impl WriteAheadLog {
         }
     }
 
-    /// Returns the topics with entries in sealed segments, the oldest entries first. These topics keep the
-    /// log from shrinking. The log of a node omits the node's own topic.
+    /// Returns the topics with entries in sealed segments, the oldest entries first. These topics
+    /// keep the log from shrinking. The log of a node omits the node's own topic.
     ///
-    /// The effect is limited: if the segments take more than twice the size of their live entries, the log
-    /// moves the remaining entries of the oldest segment.
+    /// The effect is limited: if the segments take more than twice the size of their live entries,
+    /// the log moves the remaining entries of the oldest segment.
     ///
-    /// Each commit moves only about 8 MiB, so larger entries can delay the removal of a segment. Purge the entries
-    /// that you no longer need from the listed topics.
+    /// Each commit moves only about 8 MiB, so larger entries can delay the removal of a segment.
+    /// Purge the entries that you no longer need from the listed topics.
     pub fn lagging_topics(&self) -> Vec<LaggingTopic> {
         let mut topics = self.handle.shared.state().lagging_topics();
         topics.retain(|lagging| self.protected != Some(&lagging.topic));
@@ -263,12 +271,14 @@ impl WriteAheadLog {
         &self.handle
     }
 
-    /// Removes the files that the log keeps for reuse, to free their disk space. Blocks while a commit is in progress.
+    /// Removes the files that the log keeps for reuse, to free their disk space. Blocks while a
+    /// commit is in progress.
     pub fn remove_spare_files(&self) {
         self.handle.shared.writer().writer.release_spares();
     }
 
-    /// Makes all operations durable, stops the log for all handles and topics, and unlocks the directory.
+    /// Makes all operations durable, stops the log for all handles and topics, and unlocks the
+    /// directory.
     ///
     /// Dropping the last handle does the same, but discards errors. Closing a closed log succeeds.
     ///

@@ -1,8 +1,9 @@
-//! Recovery: rebuilds the state in memory from the segments. Only reads; the caller makes the result durable.
+//! Recovery: rebuilds the state in memory from the segments. Only reads; the caller makes the
+//! result durable.
 //!
-//! Recovery scans the last segment. Its first frame, the checkpoint, lists the entries that still exist. The
-//! footers of the sealed segments contain their locations. A sealed segment without a valid footer is scanned
-//! too.
+//! Recovery scans the last segment. Its first frame, the checkpoint, lists the entries that still
+//! exist. The footers of the sealed segments contain their locations. A sealed segment without a
+//! valid footer is scanned too.
 
 pub(crate) mod replay;
 pub(crate) mod scan;
@@ -28,8 +29,8 @@ use crate::sync::{Mutex, lock};
 pub enum Tail {
     /// No frame follows: only zeroes, the end of the file, or old bytes of a reused file.
     Clean,
-    /// Part of a write that a crash interrupted. It was never acknowledged as synced, and recovery ignores
-    /// it.
+    /// Part of a write that a crash interrupted. It was never acknowledged as synced, and recovery
+    /// ignores it.
     Incomplete {
         /// Start of the incomplete write in the last segment, in bytes.
         offset: u64,
@@ -71,8 +72,8 @@ pub(crate) struct Recovered {
     pub(crate) unsynced_from: u64,
     /// End of an incomplete write in the last segment, or the end of its frames if there is none.
     ///
-    /// `None` if complete frames follow a lost one. New frames then go to another segment. Otherwise, a new frame in
-    /// the place of the lost one would make the later frames valid again.
+    /// `None` if complete frames follow a lost one. New frames then go to another segment.
+    /// Otherwise, a new frame in the place of the lost one would make the later frames valid again.
     pub(crate) incomplete_end: Option<u64>,
     pub(crate) tail: Tail,
 }
@@ -104,16 +105,16 @@ pub(crate) struct Sorted {
 /// Separates the segments of the log from leftovers of a crash. `files` must be sorted by sequence.
 pub(crate) fn sort(mut files: Vec<SegmentFile>) -> Result<Sorted, OpenError> {
     let mut obsolete = Vec::new();
-    // The log syncs the header before it writes the first frame. A file without a valid header therefore
-    // never contained frames.
+    // The log syncs the header before it writes the first frame. A file without a valid header
+    // therefore never contained frames.
     if let Some(last) = files.pop_if(|last| last.header.is_none()) {
         if !last.unused && !Scanner::new(&last, 0).is_zero_from(PAGE)? {
             return Err(damaged(&last, 0, "the segment's header is not valid", Vec::new()));
         }
         obsolete.push(last);
     }
-    // The log removes purged segments from the oldest on, but a crash can restore some of them. If a segment
-    // is missing for another reason, recovery later finds its entries missing.
+    // The log removes purged segments from the oldest on, but a crash can restore some of them. If
+    // a segment is missing for another reason, recovery later finds its entries missing.
     let gap = files.windows(2).rposition(|pair| pair[0].sequence + 1 != pair[1].sequence);
     if let Some(gap) = gap {
         obsolete.extend(files.drain(..=gap));
@@ -148,7 +149,9 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
         stated_end = Some(header.predecessor_end);
         obsolete.push(file);
     }
-    let Some((file, header, Replayed { end, frames, unsynced_from, incomplete_end, topics })) = last else {
+    let Some((file, header, Replayed { end, frames, unsynced_from, incomplete_end, topics })) =
+        last
+    else {
         let position = LogPosition { next_segment: 1, predecessor_end: 0, next_frame: 1 };
         let topics = BTreeMap::new();
         let segments = Vec::new();
@@ -173,7 +176,8 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
     let successors: Vec<SegmentHeader> =
         segments.iter().skip(1).map(|(_, header)| *header).chain([header]).collect();
     let sealed: Vec<_> = segments.into_iter().zip(successors).collect();
-    let contents = in_parallel(&sealed, threads, |((file, header), next)| contents(file, header, next))?;
+    let contents =
+        in_parallel(&sealed, threads, |((file, header), next)| contents(file, header, next))?;
     let mut runs: BTreeMap<u32, Vec<Run>> = BTreeMap::new();
     let mut known = Vec::with_capacity(sealed.len() + 1);
     for (((file, header), next), contents) in sealed.into_iter().zip(contents) {
@@ -192,11 +196,23 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
     known.push(RecoveredSegment { file, header, end, frames, has_footer: false });
 
     let topics = merge(topics, runs, &known[0].file)?;
-    Ok(Recovered { topics, segments: known, obsolete, position, unsynced_from, incomplete_end, tail })
+    Ok(Recovered {
+        topics,
+        segments: known,
+        obsolete,
+        position,
+        unsynced_from,
+        incomplete_end,
+        tail,
+    })
 }
 
 /// Returns the end of an incomplete write after the last frame.
-fn incomplete_end(file: &SegmentFile, header: &SegmentHeader, replayed: &Replayed) -> Result<u64, OpenError> {
+fn incomplete_end(
+    file: &SegmentFile,
+    header: &SegmentHeader,
+    replayed: &Replayed,
+) -> Result<u64, OpenError> {
     // In a reused file, old bytes always follow the frames.
     if header.reused || Scanner::new(file, header.salt).is_zero_from(replayed.end)? {
         return Ok(replayed.incomplete_end);
@@ -212,7 +228,11 @@ struct Contents {
     has_footer: bool,
 }
 
-fn contents(file: &SegmentFile, header: &SegmentHeader, next: &SegmentHeader) -> Result<Contents, OpenError> {
+fn contents(
+    file: &SegmentFile,
+    header: &SegmentHeader,
+    next: &SegmentHeader,
+) -> Result<Contents, OpenError> {
     let contents = match footer(file, header, next)? {
         Some(summary) => Contents { frames: summary.frames, runs: summary.runs, has_footer: true },
         None => {
@@ -230,8 +250,8 @@ fn contents(file: &SegmentFile, header: &SegmentHeader, next: &SegmentHeader) ->
     Ok(contents)
 }
 
-/// Returns the footer of a sealed segment, if it exists and is valid. Without a footer the segment must be
-/// scanned; no data is lost.
+/// Returns the footer of a sealed segment, if it exists and is valid. Without a footer the segment
+/// must be scanned; no data is lost.
 pub(crate) fn footer(
     file: &SegmentFile,
     header: &SegmentHeader,
@@ -241,7 +261,10 @@ pub(crate) fn footer(
     let left = file.len.saturating_sub(at);
     let read = |len: usize| {
         let mut bytes = vec![0; len];
-        file.file.read_exact_at(&mut bytes, at).map(|()| bytes).map_err(OpenError::io("read", &file.path))
+        file.file
+            .read_exact_at(&mut bytes, at)
+            .map(|()| bytes)
+            .map_err(OpenError::io("read", &file.path))
     };
     if left < HEADER_LEN as u64 {
         return Ok(None);
@@ -256,14 +279,22 @@ pub(crate) fn footer(
     }))
 }
 
-/// Combines the runs of the sealed segments, in order, with those of the last segment in `topics`. Runs that
-/// remain in `sealed` belong to no known topic.
-pub(crate) fn combine(topics: &mut BTreeMap<u32, TopicState>, sealed: &mut BTreeMap<u32, Vec<Run>>) {
+/// Combines the runs of the sealed segments, in order, with those of the last segment in `topics`.
+/// Runs that remain in `sealed` belong to no known topic.
+pub(crate) fn combine(
+    topics: &mut BTreeMap<u32, TopicState>,
+    sealed: &mut BTreeMap<u32, Vec<Run>>,
+) {
     for (id, topic) in topics {
         let last = std::mem::take(&mut topic.written.entries);
         let entries = &mut topic.written.entries;
         let bounds = (last.first(), last.next());
-        sealed.remove(id).into_iter().flatten().chain(last.into_runs()).for_each(|run| entries.add_run(run));
+        sealed
+            .remove(id)
+            .into_iter()
+            .flatten()
+            .chain(last.into_runs())
+            .for_each(|run| entries.add_run(run));
         entries.clip(bounds.0, bounds.1);
         topic.revert_to_written();
     }
@@ -282,7 +313,12 @@ fn merge(
     });
     let holes: Vec<_> = holes.collect();
     if !sealed.is_empty() {
-        return Err(damaged(first, 0, "a topic with entries is missing in the checkpoint", Vec::new()));
+        return Err(damaged(
+            first,
+            0,
+            "a topic with entries is missing in the checkpoint",
+            Vec::new(),
+        ));
     }
     if !holes.is_empty() {
         return Err(damaged(first, 0, "segments before this one are missing", holes));
@@ -295,7 +331,8 @@ pub(crate) fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, |n| n.get().min(8))
 }
 
-/// Applies `work` to all `items`. Returns the results, or the first error, in the order of the items.
+/// Applies `work` to all `items`. Returns the results, or the first error, in the order of the
+/// items.
 pub(crate) fn in_parallel<T: Sync, R: Send, E: Send>(
     items: &[T],
     threads: usize,

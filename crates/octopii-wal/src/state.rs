@@ -53,12 +53,14 @@ pub(crate) struct Queued {
     pub(crate) operation: Operation,
     /// Whether this is the last operation of its batch.
     pub(crate) ends_batch: bool,
-    /// Bytes charged to the budget. 0 if `is_over_budget`: the batch was admitted beyond the budget.
+    /// Bytes charged to the budget. 0 if `is_over_budget`: the batch was admitted beyond the
+    /// budget.
     pub(crate) charge: usize,
     pub(crate) is_over_budget: bool,
 }
 
-/// State of a topic in two versions: after all *written* operations, and after all *called* operations.
+/// State of a topic in two versions: after all *written* operations, and after all *called*
+/// operations.
 ///
 /// Users see the second version. If queued operations fail on a full disk, it reverts to the first.
 #[derive(Debug, Default)]
@@ -133,8 +135,8 @@ impl TopicState {
         self.next - self.unwritten.len() as u64
     }
 
-    /// Returns the location of the entry at `index` and of its successors, at most `limit` entries. There may
-    /// be more.
+    /// Returns the location of the entry at `index` and of its successors, at most `limit` entries.
+    /// There may be more.
     pub(crate) fn find(&self, index: u64, limit: u64) -> Option<Source> {
         if index < self.first || index >= self.next {
             return None;
@@ -189,7 +191,9 @@ impl TopicState {
 
     /// Records that an operation was written. An entry is now at `location`.
     pub(crate) fn apply_written(&mut self, lsn: Lsn, operation: &Operation, location: Location) {
-        if operation.kind == RecordKind::Append && self.unwritten.front().is_some_and(|(l, _)| *l == lsn) {
+        if operation.kind == RecordKind::Append
+            && self.unwritten.front().is_some_and(|(l, _)| *l == lsn)
+        {
             self.unwritten.pop_front();
         }
         self.written.apply(operation, location);
@@ -218,7 +222,8 @@ impl Written {
     }
 }
 
-/// Splits the payload into key and value. The length of the key was checked when the operation was created.
+/// Splits the payload into key and value. The length of the key was checked when the operation was
+/// created.
 fn split_metadata(operation: &Operation) -> (Bytes, Bytes) {
     let at = (operation.index as usize).min(operation.payload.len());
     (operation.payload.slice(..at), operation.payload.slice(at..))
@@ -283,8 +288,8 @@ pub(crate) struct State {
     /// Number of the last operation for which a sync was requested explicitly.
     pub(crate) sync_wanted: Lsn,
     pub(crate) epoch: Arc<Epoch>,
-    /// Waiters by operation, to wake them in order. The second number distinguishes waiters for the same
-    /// operation.
+    /// Waiters by operation, to wake them in order. The second number distinguishes waiters for the
+    /// same operation.
     pub(crate) waiters: BTreeMap<(Lsn, u64), Waiter>,
     pub(crate) next_waiter: u64,
     /// Whether waiting cursors are woken when entries are appended, not when they are committed.
@@ -335,8 +340,8 @@ impl State {
         self.topics.get_mut(&id).expect("topics are never removed")
     }
 
-    /// Queues an operation and makes it visible. Returns its index; for an `Append` that is the topic's next
-    /// index. The caller must mark the end of the batch.
+    /// Queues an operation and makes it visible. Returns its index; for an `Append` that is the
+    /// topic's next index. The caller must mark the end of the batch.
     pub(crate) fn enqueue(&mut self, mut operation: Operation) -> u64 {
         let id = operation.topic;
         let topic = self.topics.get(&id).expect("topics are never removed");
@@ -351,7 +356,9 @@ impl State {
             operation.index = topic.next;
             match (topic.entry_waiters.is_empty(), self.wakes_on_append) {
                 (true, _) => {}
-                (false, true) => self.to_wake.extend(std::mem::take(&mut topic.entry_waiters).into_values()),
+                (false, true) => {
+                    self.to_wake.extend(std::mem::take(&mut topic.entry_waiters).into_values())
+                }
                 (false, false) => self.needs_commit = true,
             }
         }
@@ -359,7 +366,8 @@ impl State {
         topic.apply_called(lsn, &operation);
         self.pending_bytes += operation.len();
         let (charge, is_over_budget) = match operation.kind {
-            // The log moves entries itself, a few at a time. They must not reduce the budget of writers.
+            // The log moves entries itself, a few at a time. They must not reduce the budget of
+            // writers.
             RecordKind::Relocate => (0, false),
             _ => self.backpressure.charge(operation.len()),
         };
@@ -380,7 +388,8 @@ impl State {
         taken.drain(..).rev().for_each(|queued| self.queue.push_front(queued));
     }
 
-    /// Fails all unwritten operations with `error` and reverts the visible state to the written one.
+    /// Fails all unwritten operations with `error` and reverts the visible state to the written
+    /// one.
     pub(crate) fn fail_unwritten(&mut self, error: Error) -> Vec<Waiter> {
         self.relocation_failed();
         self.queue.clear();
@@ -408,7 +417,8 @@ impl State {
         // Keep the first error.
         self.epoch.failed.get_or_init(|| error);
         self.epoch = Epoch::starting_at(self.last);
-        let entry_waiters = self.topics.values_mut().map(|topic| std::mem::take(&mut topic.entry_waiters));
+        let entry_waiters =
+            self.topics.values_mut().map(|topic| std::mem::take(&mut topic.entry_waiters));
         let entry_waiters: Vec<_> = entry_waiters.flat_map(BTreeMap::into_values).collect();
         std::mem::take(&mut self.waiters).into_values().chain(entry_waiters).collect()
     }

@@ -43,11 +43,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let mut router = Router::new();
         orders::register(&mut router, Shop);
         router.intercept(authenticate);
-        let server = OctopiiNode::builder(configs[0].clone()).router(router).start(&runtime).await?;
+        let server =
+            OctopiiNode::builder(configs[0].clone()).router(router).start(&runtime).await?;
         let caller = OctopiiNode::start(configs[1].clone(), &runtime).await?;
 
-        let as_ann =
-            caller.rpc().intercept(|call| Ok(call.options_mut().metadata.set("token", "token-of-ann")?));
+        let as_ann = caller
+            .rpc()
+            .intercept(|call| Ok(call.options_mut().metadata.set("token", "token-of-ann")?));
         for rpc in [caller.rpc(), &as_ann] {
             match orders::Client::new(rpc, server.local_addr(), Duration::from_secs(5))
                 .place("tea".into())

@@ -1,4 +1,5 @@
-//! Replicates a custom state machine, a bank, on three nodes. `cargo run --example custom_state_machine`
+//! Replicates a custom state machine, a bank, on three nodes.
+//! `cargo run --example custom_state_machine`
 
 use octopii::{OctopiiNode, OctopiiRuntime, Replicated, testing};
 
@@ -11,7 +12,8 @@ impl Replicated for Bank {
 
     fn apply(&mut self, (from, to, amount): Self::Command) -> Self::Reply {
         let balance = self.0.get(&from).copied().unwrap_or_default();
-        let rest = balance.checked_sub(amount).ok_or(format!("{from} has {balance}, not {amount}"))?;
+        let rest =
+            balance.checked_sub(amount).ok_or(format!("{from} has {balance}, not {amount}"))?;
         self.0.insert(from, rest);
         *self.0.entry(to).or_default() += amount;
         Ok(rest)
@@ -24,7 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let mut banks = Vec::new();
         for config in configs.iter() {
             let initial = Bank([("ann".into(), 100)].into());
-            banks.push(OctopiiNode::builder(config.clone()).replicate(initial).start(&runtime).await?);
+            banks.push(
+                OctopiiNode::builder(config.clone()).replicate(initial).start(&runtime).await?,
+            );
         }
         banks[0].propose(("ann".into(), "bob".into(), 30)).await??;
         println!("refused: {:?}", banks[1].propose(("bob".into(), "ann".into(), 31)).await?);

@@ -1,4 +1,5 @@
-//! Replicates a registry of unique names with its state on disk. `cargo run --example disk_state_machine`
+//! Replicates a registry of unique names with its state on disk.
+//! `cargo run --example disk_state_machine`
 
 use octopii::raft::testing::{InMemory, check};
 use octopii::raft::{DiskStateMachine, MachineError, Rejected, StateView, StateWriter};
@@ -30,7 +31,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     check(|| InMemory::new(Names), &["ann", "bob", "ann"], &["ann", "bob"])?;
     let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(1));
     runtime.block_on(async {
-        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(Names).start(&runtime).await?;
+        let node = OctopiiNode::builder(configs[0].clone())
+            .disk_state_machine(Names)
+            .start(&runtime)
+            .await?;
         node.propose("ann").await?;
         println!("ann has the id {:?}", node.query(b"ann").await?);
         Ok(())

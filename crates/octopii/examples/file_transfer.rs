@@ -1,10 +1,13 @@
-//! Sends a file with progress, and receives it with a custom policy. `cargo run --example file_transfer`
+//! Sends a file with progress, and receives it with a custom policy.
+//! `cargo run --example file_transfer`
 #![allow(clippy::disallowed_methods, reason = "an application uses files as it likes")]
 
 use std::error::Error;
 use std::path::PathBuf;
 
-use octopii::transfer::{Destination, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal};
+use octopii::transfer::{
+    Destination, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal,
+};
 use octopii::{Config, OctopiiNode, OctopiiRuntime};
 
 /// Accepts reports of up to 1 GiB, and names each one after its sender.

@@ -1,5 +1,5 @@
-//! A service under `#[tokio::main]` whose handlers use their own node, and which stops in order on Ctrl-C, SIGTERM or a call.
-//! `cargo run --example graceful_service`
+//! A service under `#[tokio::main]` whose handlers use their own node, and which stops in order on
+//! Ctrl-C, SIGTERM or a call. `cargo run --example graceful_service`
 #![allow(clippy::disallowed_methods, reason = "an application spawns on its own runtime")]
 
 use std::error::Error;
@@ -23,8 +23,10 @@ async fn main() -> Result<(), Failure> {
 
     // The router is needed before the node exists, so the handlers wait for the node.
     let own = Arc::new(SetOnce::new());
-    let node = OctopiiNode::builder(configs[0].clone()).router(router(&own)).start(&runtime).await?;
-    // The node now owns a handle to itself, so no drop stops it. Every path, also that of an error, must reach `shutdown`.
+    let node =
+        OctopiiNode::builder(configs[0].clone()).router(router(&own)).start(&runtime).await?;
+    // The node now owns a handle to itself, so no drop stops it. Every path, also that of an error,
+    // must reach `shutdown`.
     own.set(node.clone())?;
 
     let user = tokio::spawn(use_service(configs[0].clone(), runtime.clone()));
@@ -57,7 +59,8 @@ fn router(own: &Arc<SetOnce<OctopiiNode>>) -> Router {
     router.register("stop", move |_: Context, (): ()| {
         let node = Arc::clone(&node);
         async move {
-            // A shutdown waits for the calls in progress. In a task of its own, it lets this call answer first.
+            // A shutdown waits for the calls in progress. In a task of its own, it lets this call
+            // answer first.
             let node = node.wait().await.clone();
             node.executor().clone().spawn(async move { node.shutdown().await });
             Ok(())
@@ -69,8 +72,11 @@ fn router(own: &Arc<SetOnce<OctopiiNode>>) -> Router {
 /// Stands for another program, which uses the service and then stops it.
 async fn use_service(service: Config, runtime: OctopiiRuntime) -> Result<(), Failure> {
     let home = tempfile::tempdir()?;
-    let config =
-        Config { identity: service.identity, consensus: false, ..Config::new(home.path().join("user")) };
+    let config = Config {
+        identity: service.identity,
+        consensus: false,
+        ..Config::new(home.path().join("user"))
+    };
     let node = OctopiiNode::start(config, &runtime).await?;
     let (peer, deadline) = (node.connect(service.bind).await?, Duration::from_secs(10));
     peer.send("hello").await?;

@@ -1,4 +1,5 @@
-//! A replicated queue: a client adds jobs, and whichever node leads runs them. `cargo run --example job_queue`
+//! A replicated queue: a client adds jobs, and whichever node leads runs them.
+//! `cargo run --example job_queue`
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 use octopii::identity::{PeerRole, Rights, local_authority};
 use octopii::vfs::RealVfs;
 use octopii::{
-    Client, ConsensusError, IdentitySource, OctopiiNode, OctopiiRuntime, Replica, Replicated, testing,
+    Client, ConsensusError, IdentitySource, OctopiiNode, OctopiiRuntime, Replica, Replicated,
+    testing,
 };
 use serde::{Deserialize, Serialize};
 
@@ -65,8 +67,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     runtime.block_on(async {
         let mut nodes = Vec::new();
         for config in configs.iter() {
-            let queue =
-                OctopiiNode::builder(config.clone()).replicate(Queue::default()).start(&runtime).await?;
+            let queue = OctopiiNode::builder(config.clone())
+                .replicate(Queue::default())
+                .start(&runtime)
+                .await?;
             queue.executor().spawn(schedule(queue.clone()));
             nodes.push(queue);
         }
@@ -74,7 +78,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let IdentitySource::LocalAuthority(dir) = &configs[0].identity else {
             return Err("no authority".into());
         };
-        let identity = local_authority(&RealVfs, dir)?.issue_with(9, PeerRole::Client, &Rights::default())?;
+        let identity =
+            local_authority(&RealVfs, dir)?.issue_with(9, PeerRole::Client, &Rights::default())?;
         let client = Client::new(
             &runtime,
             &identity,

@@ -14,11 +14,15 @@ use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime,
 
 fn main() -> Result<(), Box<dyn Error>> {
     let home = tempfile::tempdir()?;
-    // Same as `octopii cluster init`. The file permits the admission of nodes, so it has mode 0600. Store it
-    // on one well-guarded machine.
+    // Same as `octopii cluster init`. The file permits the admission of nodes, so it has mode 0600.
+    // Store it on one well-guarded machine.
     let authority = ClusterAuthority::generate()?;
     let file = home.path().join("authority.pem");
-    octopii::vfs::create_file_durable(&octopii::vfs::RealVfs, &file, authority.to_pem().as_bytes())?;
+    octopii::vfs::create_file_durable(
+        &octopii::vfs::RealVfs,
+        &file,
+        authority.to_pem().as_bytes(),
+    )?;
 
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
@@ -27,7 +31,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         router.register("whoami", |context: Context, (): ()| async move {
             match context.peer.role {
                 PeerRole::Member => Ok(context.peer.node_id),
-                role => Err(Status::new(Code::PermissionDenied, format!("the role {role} is not permitted"))),
+                role => Err(Status::new(
+                    Code::PermissionDenied,
+                    format!("the role {role} is not permitted"),
+                )),
             }
         });
         let issuing = Config {
@@ -40,7 +47,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         // An operator creates a token, as `octopii token create` does.
         let operator = authority.issue_as(1 << 61, PeerRole::Operator)?;
-        let operator = Client::new(&runtime, &operator, vec![issuing.local_addr()], Duration::from_secs(5))?;
+        let operator =
+            Client::new(&runtime, &operator, vec![issuing.local_addr()], Duration::from_secs(5))?;
         let request = TokenRequest {
             role: PeerRole::Member.to_string(),
             lifetime_secs: 600,
@@ -49,8 +57,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         };
         let token = operator.create_token(&request).await?;
 
-        // A node joins with the token, as `octopii node --join FILE` does. Its private key never leaves the
-        // node.
+        // A node joins with the token, as `octopii node --join FILE` does. Its private key never
+        // leaves the node.
         let joining = Config {
             identity: IdentitySource::Token(token.expose().parse()?),
             consensus: false,
@@ -81,8 +89,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     })
 }
 
-/// Repeats the call if the connection was closed during the first attempt. The next connection uses the
-/// current certificate.
+/// Repeats the call if the connection was closed during the first attempt. The next connection uses
+/// the current certificate.
 async fn ask(peer: &octopii::Peer) -> Result<u64, Status> {
     match peer.call("whoami", &(), Duration::from_secs(5)).await {
         Err(_) => peer.call("whoami", &(), Duration::from_secs(5)).await,

@@ -1,4 +1,5 @@
-//! A test that cuts a node off, and checks what the application sees. `cargo run --example partition_test`
+//! A test that cuts a node off, and checks what the application sees.
+//! `cargo run --example partition_test`
 //!
 //! In your own crate, mark such a function with `#[tokio::test]`.
 
@@ -13,7 +14,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     set_limit(lonely, "100").await?;
 
     testing::partition([lonely], cluster.iter());
-    // The other two nodes are a majority. If the lonely node was their leader, they elect a new one.
+    // The other two nodes are a majority. If the lonely node was their leader, they elect a new
+    // one.
     set_limit(other, "200").await?;
     // The lonely node fails instead of returning the old value.
     let status = lonely.kv().get("limit").await.expect_err("a read needs a majority");
@@ -33,7 +35,8 @@ async fn set_limit(node: &OctopiiNode, limit: &str) -> Result<u64, Status> {
     loop {
         match node.kv().put("limit", limit).await {
             Err(status)
-                if attempts < 5 && (status.code.is_retryable() || status.code.is_outcome_unknown()) =>
+                if attempts < 5
+                    && (status.code.is_retryable() || status.code.is_outcome_unknown()) =>
             {
                 attempts += 1;
             }

@@ -7,7 +7,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     runtime.block_on(async {
         let nodes = testing::cluster(3, &runtime).await?;
         let published = nodes[0].releases().put("docs", "docs").await?;
-        println!("a majority holds version {}, with {} files", published.version(), published.files());
+        println!(
+            "a majority holds version {}, with {} files",
+            published.version(),
+            published.files()
+        );
 
         // Without `once`, the follower keeps running, and switches to every later version.
         let follower = nodes[2].releases().follow("docs", site.path()).once();

@@ -1,5 +1,5 @@
-//! Calls a method repeatedly during a large transfer on the same connection. `cargo run --release --example
-//! rpc_beside_transfer`
+//! Calls a method repeatedly during a large transfer on the same connection.
+//! `cargo run --release --example rpc_beside_transfer`
 #![allow(clippy::disallowed_methods, reason = "an application asks the clock as it likes")]
 
 use std::error::Error;
@@ -35,7 +35,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         let (mut calls, mut slowest) = (0u64, Duration::ZERO);
         while !transfer.is_finished() {
             let begun = Instant::now();
-            let sum: u64 = peer.call("add", &Add { a: calls, b: 1 }, Duration::from_secs(5)).await?;
+            let sum: u64 =
+                peer.call("add", &Add { a: calls, b: 1 }, Duration::from_secs(5)).await?;
             assert_eq!(sum, calls + 1);
             (calls, slowest) = (calls + 1, slowest.max(begun.elapsed()));
         }

@@ -1,5 +1,5 @@
-//! Defines a service once for client and server, with unary and streaming calls, metadata, deadlines and
-//! retries. `cargo run --release --example rpc_service`
+//! Defines a service once for client and server, with unary and streaming calls, metadata,
+//! deadlines and retries. `cargo run --release --example rpc_service`
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -48,8 +48,8 @@ fn add(accounts: &Mutex<BTreeMap<String, u64>>, booking: Booking) -> u64 {
 
 impl bank::Service for Bank {
     async fn balance(&self, context: Context, account: String) -> Result<u64, Status> {
-        // The certificate identifies the calling node. The metadata contains additional values from the
-        // caller.
+        // The certificate identifies the calling node. The metadata contains additional values from
+        // the caller.
         let teller = context.metadata.get_str("teller").unwrap_or("nobody");
         println!("node {} asks for {account}, served by {teller}", context.peer.node_id);
         let accounts = self.accounts.lock().expect("no panic while held");
@@ -75,7 +75,11 @@ impl bank::Service for Bank {
         Ok(stream::iter(accounts.into_iter().map(booking)).boxed())
     }
 
-    async fn converse(&self, _: Context, bookings: Requests<Booking>) -> Result<ResponseStream<u64>, Status> {
+    async fn converse(
+        &self,
+        _: Context,
+        bookings: Requests<Booking>,
+    ) -> Result<ResponseStream<u64>, Status> {
         let accounts = self.accounts.clone();
         Ok(bookings.map(move |booking| Ok(add(&accounts, booking?))).boxed())
     }

@@ -9,7 +9,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let peers = nodes[1..].iter().map(OctopiiNode::local_addr);
         // The second call sends only the changes.
         for _ in 0..2 {
-            for (peer, outcome) in nodes[0].transfer_to_all("crates/octopii/src", peers.clone()).await {
+            for (peer, outcome) in
+                nodes[0].transfer_to_all("crates/octopii/src", peers.clone()).await
+            {
                 println!("{peer}: {} bytes of changes", outcome?.bytes);
             }
         }

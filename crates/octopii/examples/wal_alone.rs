@@ -1,7 +1,8 @@
-//! Uses the write-ahead log without a node, a network or async code. `cargo run --example wal_alone`
+//! Uses the write-ahead log without a node, a network or async code.
+//! `cargo run --example wal_alone`
 //!
-//! A program that needs only the log can depend on the crate `octopii-wal`, which does not depend on tokio or
-//! quinn.
+//! A program that needs only the log can depend on the crate `octopii-wal`, which does not depend
+//! on tokio or quinn.
 
 use std::error::Error;
 

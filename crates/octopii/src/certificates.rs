@@ -1,4 +1,5 @@
-//! The life of a certificate: issuing, joining, rotation and revocation. Tokens for HTTP stand in for certificates.
+//! The life of a certificate: issuing, joining, rotation and revocation. Tokens for HTTP stand in
+//! for certificates.
 
 pub(crate) mod http_tokens;
 pub(crate) mod issuing;

@@ -30,15 +30,17 @@ pub use self::failover::deny_if_revoked;
 use self::failover::{MemberConnections, RetryRule, is_for_issuer};
 use crate::certificates::http_tokens::{self, HttpTokenRequest};
 use crate::certificates::issuing::{
-    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN,
-    TOKEN_RIGHTS, TokenRequest, TokenSummary,
+    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS,
+    REVOKE_TOKEN, TOKEN_RIGHTS, TokenRequest, TokenSummary,
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
 use crate::release::exchange::transfers::Transfers;
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH};
-use crate::service::{CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member};
+use crate::service::{
+    CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member,
+};
 use crate::{OctopiiRuntime, Settings};
 
 /// Time limit for all parts of a list or a backup.
@@ -55,44 +57,52 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Client of a cluster, with a certificate from the cluster's authority. Cloning is cheap.
 ///
-/// The client sends each request to the node that answered last, and the first one to the first node given.
-/// If a node does not accept a connection within 100 ms, the client also dials the next one. If a node has
-/// received a request and does not answer, the next step depends on the request:
+/// The client sends each request to the node that answered last, and the first one to the first
+/// node given. If a node does not accept a connection within 100 ms, the client also dials the next
+/// one. If a node has received a request and does not answer, the next step depends on the request:
 ///
 /// - Read: after 500 ms, the client also asks the next node.
-/// - Command: if the node is gone or has lost its quorum, the client sends the command to the next node after
-///   750 ms. The cluster applies it once.
+/// - Command: if the node is gone or has lost its quorum, the client sends the command to the next
+///   node after 750 ms. The cluster applies it once.
 /// - Any other change: the call fails, and the error says whether the change may have been made.
 ///
-/// On Linux, the client does not wait for these times if the node's machine reports that its port is closed.
+/// On Linux, the client does not wait for these times if the node's machine reports that its port
+/// is closed.
 ///
-/// One address is enough, also that of a balancer. If its node goes silent or has no quorum, the client dials the address
-/// again from a new port. A request for the issuing node reaches it through any member.
+/// One address is enough, also that of a balancer. If its node goes silent or has no quorum, the
+/// client dials the address again from a new port. A request for the issuing node reaches it
+/// through any member.
 ///
-/// Only members answer for the cluster. The client skips other certificate holders at the given addresses. Each address
-/// of a host name counts as a node, up to eight. The client waits for a node that is starting.
+/// Only members answer for the cluster. The client skips other certificate holders at the given
+/// addresses. Each address of a host name counts as a node, up to eight. The client waits for a
+/// node that is starting.
 ///
-/// A client belongs to the first cluster that it accepts, also after a restore or a recovery. It skips the nodes of other
-/// clusters. If the cluster is formed anew, calls fail with [`Code::FailedPrecondition`], watches end, and leases and locks
-/// are lost. Create a new client then. Once it has reached a restored or recovered cluster, it skips the members that
-/// continue the old one.
+/// A client belongs to the first cluster that it accepts, also after a restore or a recovery. It
+/// skips the nodes of other clusters. If the cluster is formed anew, calls fail with
+/// [`Code::FailedPrecondition`], watches end, and leases and locks are lost. Create a new client
+/// then. Once it has reached a restored or recovered cluster, it skips the members that continue
+/// the old one.
 ///
-/// The client tells clusters apart by a random *formation id*, which a cluster gets when every member runs 0.1.2:
+/// The client tells clusters apart by a random *formation id*, which a cluster gets when every
+/// member runs 0.1.2:
 ///
-/// - The client takes its cluster as formed anew when more than half of its nodes answer with another id. With fewer
-///   such nodes, it reports an outage.
-/// - A new cluster of a single node can be a first node that has lost its data. Before a new client accepts it, the
-///   client gives its other nodes up to 2 s to answer, and prefers an established cluster.
-/// - A backup from before 0.1.2 has no id. The client therefore follows a cluster with another id if that cluster was
-///   restored after the client had started, and no member of its own cluster answers.
-/// - The client accepts nodes without an id. [`query_at`](Self::query_at) and [`status_of`](Self::status_of) ask the
-///   node that you name, whatever its cluster is.
+/// - The client takes its cluster as formed anew when more than half of its nodes answer with
+///   another id. With fewer such nodes, it reports an outage.
+/// - A new cluster of a single node can be a first node that has lost its data. Before a new client
+///   accepts it, the client gives its other nodes up to 2 s to answer, and prefers an established
+///   cluster.
+/// - A backup from before 0.1.2 has no id. The client therefore follows a cluster with another id
+///   if that cluster was restored after the client had started, and no member of its own cluster
+///   answers.
+/// - The client accepts nodes without an id. [`query_at`](Self::query_at) and
+///   [`status_of`](Self::status_of) ask the node that you name, whatever its cluster is.
 ///
 /// # Cancel safety
 ///
-/// Every future can be dropped. A read then has no effect. A command, also one of [`kv`](Self::kv), is applied before the
-/// later commands of this client and its clones, or never. That also holds after an error. Any other change may still be
-/// made. After a dropped [`close`](Self::close), call it again.
+/// Every future can be dropped. A read then has no effect. A command, also one of [`kv`](Self::kv),
+/// is applied before the later commands of this client and its clones, or never. That also holds
+/// after an error. Any other change may still be made. After a dropped [`close`](Self::close), call
+/// it again.
 ///
 /// # Example
 ///
@@ -117,9 +127,11 @@ pub struct Client {
     pub(crate) nodes: Vec<Address>,
     pub(crate) timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
-    /// Nodes that have broken off a list or a backup, with the time until which the next ones ask them last.
+    /// Nodes that have broken off a list or a backup, with the time until which the next ones ask
+    /// them last.
     avoided: Arc<Mutex<Vec<(Address, Instant)>>>,
-    /// Time before which the client does not look for another node behind its only address. A search holds the lock.
+    /// Time before which the client does not look for another node behind its only address. A
+    /// search holds the lock.
     next_search: Arc<tokio::sync::Mutex<Option<Instant>>>,
     belonging: Arc<Mutex<belonging::Belonging>>,
     proposer: Arc<Proposer>,
@@ -131,7 +143,8 @@ pub struct Client {
     is_closed: watch::Sender<bool>,
     feed: Arc<Feed>,
     pub(crate) transfers: Arc<OnceLock<Transfers>>,
-    /// Time for which a node holds back its answer on purpose. The next node is asked that much later.
+    /// Time for which a node holds back its answer on purpose. The next node is asked that much
+    /// later.
     pub(crate) hold: Duration,
     /// Whether a node uses this client to ask itself.
     pub(crate) is_own_node: bool,
@@ -140,8 +153,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client for the cluster with the given nodes. Each operation takes at most `timeout`. The client
-    /// keeps `runtime` alive.
+    /// Creates a client for the cluster with the given nodes. Each operation takes at most
+    /// `timeout`. The client keeps `runtime` alive.
     pub fn new(
         runtime: &OctopiiRuntime,
         identity: &Identity,
@@ -151,8 +164,8 @@ impl Client {
         Self::with_settings(runtime, identity, nodes, timeout, &Settings::default())
     }
 
-    /// Creates a client like [`new`](Self::new), with [`Settings::client`], [`Settings::endpoint`] and
-    /// [`Settings::watches`].
+    /// Creates a client like [`new`](Self::new), with [`Settings::client`], [`Settings::endpoint`]
+    /// and [`Settings::watches`].
     pub fn with_settings(
         runtime: &OctopiiRuntime,
         identity: &Identity,
@@ -162,7 +175,8 @@ impl Client {
     ) -> Result<Self, BindError> {
         identity.check_as_client()?;
         let nodes: Vec<Address> = nodes.into_iter().map(Into::into).collect();
-        let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
+        let options =
+            EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
         settings.endpoint.select_paths(&endpoint);
@@ -210,16 +224,17 @@ impl Client {
     /// [`Code::Unavailable`] means that the command was not applied. [`Code::Unknown`] and
     /// [`Code::DeadlineExceeded`] mean that it may have been applied, or may still be.
     ///
-    /// If a command has no reply after 250 ms, the client asks its node to confirm a quorum. Without a confirmation
-    /// in 500 ms, it also sends the command to the next node. Lists, backups and changes of the membership begin with
-    /// this question.
+    /// If a command has no reply after 250 ms, the client asks its node to confirm a quorum.
+    /// Without a confirmation in 500 ms, it also sends the command to the next node. Lists, backups
+    /// and changes of the membership begin with this question.
     ///
-    /// Before its first command, and after 10 s without a reply, the client needs one more round trip: it asks for a
-    /// position in the log, by which the members recognize late copies of a command.
+    /// Before its first command, and after 10 s without a reply, the client needs one more round
+    /// trip: it asks for a position in the log, by which the members recognize late copies of a
+    /// command.
     ///
-    /// After a command was dropped or has failed, a later command waits for the commands that began before the
-    /// abandoned one. It waits at most 2 s or half of the timeout, and those commands can then fail with
-    /// [`Code::Unknown`].
+    /// After a command was dropped or has failed, a later command waits for the commands that began
+    /// before the abandoned one. It waits at most 2 s or half of the timeout, and those commands
+    /// can then fail with [`Code::Unknown`].
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
         self.propose_until(self.executor().deadline(self.timeout), command).await
     }
@@ -233,11 +248,14 @@ impl Client {
         self.ask_until(end, QUERY, query, RetryRule::ReadOnly).await
     }
 
-    /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has another state machine.
+    /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has
+    /// another state machine.
     pub(crate) async fn check_store(&self) -> Result<Instant, Status> {
         let end = self.executor().deadline(self.timeout);
         if !self.has_store.load(Ordering::Relaxed) {
-            match Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly)).await {
+            match Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly))
+                .await
+            {
                 // A node of an earlier release cannot tell.
                 Err(status) if status.code != Code::Unimplemented => return Err(status),
                 _ => self.has_store.store(true, Ordering::Relaxed),
@@ -246,8 +264,8 @@ impl Client {
         Ok(end)
     }
 
-    /// Like [`query`](Self::query), but asks only this node. The node answers linearizably from its own
-    /// state.
+    /// Like [`query`](Self::query), but asks only this node. The node answers linearizably from its
+    /// own state.
     pub async fn query_at(&self, node: impl Into<Address>, query: Bytes) -> Result<Bytes, Status> {
         self.ask_one(&node.into(), QUERY, query).await
     }
@@ -268,20 +286,23 @@ impl Client {
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
-    /// Looks for a member that reaches a quorum, also behind a balancer. The next request goes there. Returns whether there is one.
+    /// Looks for a member that reaches a quorum, also behind a balancer. The next request goes
+    /// there. Returns whether there is one.
     #[doc(hidden)]
     pub async fn prefer_quorum(&self) -> bool {
         let search = (self.timeout / 3).min(QUORUM_SEARCH);
         self.find_quorum(self.executor().deadline(search)).await.is_ok()
     }
 
-    /// Creates a join token on the first node that issues certificates. Requires the role `operator`.
+    /// Creates a join token on the first node that issues certificates. Requires the role
+    /// `operator`.
     pub async fn create_token(&self, request: &TokenRequest) -> Result<JoinToken, Status> {
         self.create_token_with(request, &Rights::default()).await
     }
 
-    /// Like [`create_token`](Self::create_token), for a certificate with these rights. Only the role `client` can have
-    /// limits. An issuing node before 0.1.2 refuses them with [`Code::Unimplemented`].
+    /// Like [`create_token`](Self::create_token), for a certificate with these rights. Only the
+    /// role `client` can have limits. An issuing node before 0.1.2 refuses them with
+    /// [`Code::Unimplemented`].
     pub async fn create_token_with(
         &self,
         request: &TokenRequest,
@@ -289,10 +310,13 @@ impl Client {
     ) -> Result<JoinToken, Status> {
         let rule = RetryRule::OnlyIfNotExecuted;
         let text: String = match rights.is_limited() {
-            true => self.ask_typed(CREATE_LIMITED_TOKEN, &(request, rights.to_string()), rule).await?,
+            true => {
+                self.ask_typed(CREATE_LIMITED_TOKEN, &(request, rights.to_string()), rule).await?
+            }
             false => self.ask_typed(CREATE_TOKEN, request, rule).await?,
         };
-        text.parse().map_err(|e: octopii_transport::TokenError| Status::new(Code::DataLoss, e.to_string()))
+        text.parse()
+            .map_err(|e: octopii_transport::TokenError| Status::new(Code::DataLoss, e.to_string()))
     }
 
     /// Returns the join tokens of the first node that issues certificates.
@@ -306,9 +330,12 @@ impl Client {
         self.ask_typed(REVOKE_TOKEN, &id, RetryRule::Idempotent).await
     }
 
-    /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster receives only the hash of the
-    /// secret. Requires the role `operator`.
-    pub async fn create_http_token(&self, request: &HttpTokenRequest) -> Result<(String, HttpToken), Status> {
+    /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster receives
+    /// only the hash of the secret. Requires the role `operator`.
+    pub async fn create_http_token(
+        &self,
+        request: &HttpTokenRequest,
+    ) -> Result<(String, HttpToken), Status> {
         let (secret, token) = request.generate()?;
         let () = self.ask_typed(http_tokens::CREATE, &token, RetryRule::Idempotent).await?;
         Ok((secret, token))
@@ -319,24 +346,27 @@ impl Client {
         self.ask_typed(http_tokens::LIST, &(), RetryRule::ReadOnly).await
     }
 
-    /// Revokes the HTTP token with this id. Returns whether it existed. Requires the role `operator`.
+    /// Revokes the HTTP token with this id. Returns whether it existed. Requires the role
+    /// `operator`.
     pub async fn revoke_http_token(&self, id: u64) -> Result<bool, Status> {
         self.ask_typed(http_tokens::REVOKE, &id, RetryRule::OnlyIfNotExecuted).await
     }
 
-    /// Revokes a node or a certificate. On return, the revocation is durable and in force on the node that
-    /// answered. It reaches all other nodes within moments.
+    /// Revokes a node or a certificate. On return, the revocation is durable and in force on the
+    /// node that answered. It reaches all other nodes within moments.
     ///
-    /// Requires the role `operator`. A member can only forward a revocation that the authority has signed.
+    /// Requires the role `operator`. A member can only forward a revocation that the authority has
+    /// signed.
     ///
     /// [`Code::Unavailable`] means that this call has revoked nothing. [`Code::Unknown`] and
-    /// [`Code::DeadlineExceeded`] mean that the revocation may have been made. It is safe to repeat the call.
+    /// [`Code::DeadlineExceeded`] mean that the revocation may have been made. It is safe to repeat
+    /// the call.
     pub async fn revoke(&self, request: &RevokeRequest) -> Result<(), Status> {
         self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
     }
 
-    /// Gives a signed revocation to a receiver or a share of any role. Refuses a node of a cluster, where a revocation
-    /// can end the quorum.
+    /// Gives a signed revocation to a receiver or a share of any role. Refuses a node of a cluster,
+    /// where a revocation can end the quorum.
     #[doc(hidden)]
     pub async fn revoke_at(&self, peer: &Address, request: &RevokeRequest) -> Result<(), Status> {
         let status: NodeStatus = self.rpc.call(peer.clone(), STATUS, &(), self.timeout).await?;
@@ -352,12 +382,14 @@ impl Client {
         self.ask_typed(LIST_REVOKED, &(), RetryRule::ReadOnly).await
     }
 
-    /// Returns the certificates that the first issuing node has issued: those of `node`, or all of them.
+    /// Returns the certificates that the first issuing node has issued: those of `node`, or all of
+    /// them.
     pub async fn issued(&self, node: Option<NodeId>) -> Result<IssuedList, Status> {
         self.ask_typed(LIST_ISSUED, &node, RetryRule::ReadOnly).await
     }
 
-    /// Returns the rights of those [issued](Self::issued) certificates that have limits, by their hash.
+    /// Returns the rights of those [issued](Self::issued) certificates that have limits, by their
+    /// hash.
     pub async fn issued_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
         self.ask_rights(ISSUED_RIGHTS).await
     }
@@ -368,20 +400,22 @@ impl Client {
     }
 
     async fn ask_rights(&self, method: &str) -> Result<BTreeMap<String, Rights>, Status> {
-        let texts: BTreeMap<String, String> = match self.ask_typed(method, &(), RetryRule::ReadOnly).await {
-            // A node of an earlier release issues no such certificates.
-            Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
-            answer => answer?,
-        };
+        let texts: BTreeMap<String, String> =
+            match self.ask_typed(method, &(), RetryRule::ReadOnly).await {
+                // A node of an earlier release issues no such certificates.
+                Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
+                answer => answer?,
+            };
         let parsed: Result<_, IdentityError> =
             texts.into_iter().map(|(hash, text)| Ok((hash, text.parse()?))).collect();
         parsed.map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
-    /// Replaces the key and certificate of one node. The node requests the certificate from `issuer`. `None`
-    /// works only for a node that issues certificates itself.
+    /// Replaces the key and certificate of one node. The node requests the certificate from
+    /// `issuer`. `None` works only for a node that issues certificates itself.
     ///
-    /// Returns the hash of the new certificate, as reported by the node. The node need not be a member.
+    /// Returns the hash of the new certificate, as reported by the node. The node need not be a
+    /// member.
     pub async fn rotate_identity_of(
         &self,
         node: impl Into<Address>,
@@ -391,11 +425,15 @@ impl Client {
         let end = self.executor().deadline(self.timeout);
         let connected = self.executor().timeout(self.timeout, self.endpoint.connect(&node)).await;
         let unreachable = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested();
-        self.wait_for_start(&connected.ok_or_else(|| no_answer(&node))?.map_err(unreachable)?, end).await?;
-        self.rpc.call(node, ROTATE, &issuer, end.saturating_duration_since(self.executor().now())).await
+        self.wait_for_start(&connected.ok_or_else(|| no_answer(&node))?.map_err(unreachable)?, end)
+            .await?;
+        self.rpc
+            .call(node, ROTATE, &issuer, end.saturating_duration_since(self.executor().now()))
+            .await
     }
 
-    /// Returns the RPC client, for the application's own methods. Its clones keep working after this client is dropped.
+    /// Returns the RPC client, for the application's own methods. Its clones keep working after
+    /// this client is dropped.
     pub fn rpc(&self) -> &RpcClient {
         &self.rpc
     }
@@ -423,8 +461,9 @@ impl Client {
         &self.nodes
     }
 
-    /// Closes the connections of this client, and ends its calls, watches and renewals. Idempotent. A dropped wait for a lock,
-    /// or a lock that is [released on drop](crate::kv::Lock::release_on_drop), first gets up to a second.
+    /// Closes the connections of this client, and ends its calls, watches and renewals. Idempotent.
+    /// A dropped wait for a lock, or a lock that is [released on
+    /// drop](crate::kv::Lock::release_on_drop), first gets up to a second.
     pub async fn close(&self) {
         self.executor().timeout(CLOSE_DELAY, self.closing.closed()).await;
         self.is_closed.send_replace(true);
@@ -469,7 +508,8 @@ impl Client {
         request: &(impl serde::Serialize + Sync),
     ) -> Result<LongRead, Status> {
         self.find_quorum(self.executor().deadline(self.timeout)).await?;
-        let malformed = || Status::new(Code::DataLoss, "the node has sent its responses in a wrong order");
+        let malformed =
+            || Status::new(Code::DataLoss, "the node has sent its responses in a wrong order");
         let mut first_error = None;
         let mut connections = MemberConnections::new(self, self.executor().deadline(self.timeout));
         self.avoided.lock().retain(|(_, until)| self.executor().now() < *until);
@@ -481,18 +521,20 @@ impl Client {
             }
             let opening = async {
                 let addr = connection.remote_addr();
-                let mut parts = self.rpc.server_stream(addr, method, request, LONG_READ_TIMEOUT).await?;
+                let mut parts =
+                    self.rpc.server_stream(addr, method, request, LONG_READ_TIMEOUT).await?;
                 let Some(Part::Revision(revision)) = parts.next().await.transpose()? else {
                     return Err(malformed());
                 };
                 // The read owns a client, which keeps its connection open.
                 let client = self.clone();
                 let node = node.clone();
-                let content =
-                    move |part: Result<_, _>| match part.map_err(|status| client.leave(&node, status))? {
-                        Part::Content(content) => Ok(Bytes::from(content)),
-                        Part::Revision(_) => Err(malformed()),
-                    };
+                let content = move |part: Result<_, _>| match part
+                    .map_err(|status| client.leave(&node, status))?
+                {
+                    Part::Content(content) => Ok(Bytes::from(content)),
+                    Part::Revision(_) => Err(malformed()),
+                };
                 Ok((revision, parts.map(content).boxed()))
             };
             match self
@@ -502,7 +544,9 @@ impl Client {
                 .unwrap_or_else(|| Err(no_answer(&node)))
             {
                 Err(_) if self.successor(&connection).is_some() => connections.repeat(node),
-                Err(status) if status.code == Code::Unavailable => first_error = first_error.or(Some(status)),
+                Err(status) if status.code == Code::Unavailable => {
+                    first_error = first_error.or(Some(status))
+                }
                 opened => return opened,
             }
             connections.end = self.executor().deadline(self.timeout);
@@ -512,7 +556,9 @@ impl Client {
 
     /// Avoids a node that has broken off a long read. Returns the error of that read.
     fn leave(&self, node: &Address, status: Status) -> Status {
-        if self.is_closed() || (status.code != Code::Unavailable && !status.code.is_outcome_unknown()) {
+        if self.is_closed()
+            || (status.code != Code::Unavailable && !status.code.is_outcome_unknown())
+        {
             return status;
         }
         self.avoided.lock().push((node.clone(), self.executor().deadline(AVOIDED_FOR)));
@@ -539,7 +585,12 @@ impl Client {
     }
 
     /// Sends a request that changes nothing to one node only.
-    pub(crate) async fn ask_one(&self, node: &Address, method: &str, body: Bytes) -> Result<Bytes, Status> {
+    pub(crate) async fn ask_one(
+        &self,
+        node: &Address,
+        method: &str,
+        body: Bytes,
+    ) -> Result<Bytes, Status> {
         let executor = self.endpoint.executor();
         let end = executor.deadline(self.timeout);
         let connecting = executor.timeout(self.timeout, connect_to_member(&self.endpoint, node));
@@ -552,8 +603,10 @@ impl Client {
     fn in_order(&self) -> VecDeque<Address> {
         let mut nodes: VecDeque<Address> = self.nodes.iter().cloned().collect();
         let answered = self.answered.lock().clone();
-        // An address of a host name is valid as long as its connection. After that, the name is looked up again.
-        let is_connected = |node| self.endpoint.cached_connection(node).is_some_and(|open| !open.is_closed());
+        // An address of a host name is valid as long as its connection. After that, the name is
+        // looked up again.
+        let is_connected =
+            |node| self.endpoint.cached_connection(node).is_some_and(|open| !open.is_closed());
         if let Some(answered) =
             answered.as_ref().filter(|node| self.nodes.contains(node) || is_connected(node))
         {
@@ -568,8 +621,8 @@ impl Client {
     }
 }
 
-/// Returns a local address for a client that dials only `addresses`. The port is 0, so the system chooses a
-/// free one. The IP address is a loopback address if all of `addresses` are.
+/// Returns a local address for a client that dials only `addresses`. The port is 0, so the system
+/// chooses a free one. The IP address is a loopback address if all of `addresses` are.
 pub fn client_bind_address<A: Clone + Into<Address>>(addresses: &[A]) -> SocketAddr {
     let addresses: Vec<Address> = addresses.iter().cloned().map(Into::into).collect();
     let every = |is: fn(SocketAddr) -> bool| addresses.iter().all(|a| a.ip().is_some_and(is));

@@ -1,35 +1,37 @@
-//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
-//! documentation.
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from
+//! the documentation.
 
 use std::ops::Deref;
 use std::path::PathBuf;
 
 #[doc(hidden)]
 pub use octopii_raft::{
-    BootstrapError, KvCommand, KvQuery, KvResponse, KvStore, MembershipError, Missing, PeerProgress,
-    ProposeError, QueryError, RaftConfig, Rejected, Role, SnapshotSource, StateMachine,
-    Status as ConsensusStatus,
+    BootstrapError, KvCommand, KvQuery, KvResponse, KvStore, MembershipError, Missing,
+    PeerProgress, ProposeError, QueryError, RaftConfig, Rejected, Role, SnapshotSource,
+    StateMachine, Status as ConsensusStatus,
 };
 #[doc(hidden)]
 pub use octopii_rpc::{
-    Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Codec, CodecError, Context, Encoding,
-    FieldInfo, Json, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo, Requests,
-    ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, Sender, ServerOptions, TraceContext,
-    TypeInfo, Upload, VariantContent, VariantInfo,
+    Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Codec, CodecError, Context,
+    Encoding, FieldInfo, Json, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo,
+    Requests, ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, Sender,
+    ServerOptions, TraceContext, TypeInfo, Upload, VariantContent, VariantInfo,
 };
 #[doc(hidden)]
 pub use octopii_transfer::{
     AckLevel, Destination, Digest, Distribution, EntryFailure, EntryFn, EntryOutcome, ExistingTree,
-    FailureCode, InboxPolicy, Links, Location, NotDone, Offer, Phase, Progress, ProgressFn, ProgressStream,
-    ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SendOptions, SourceError, Topology, Transfer,
-    TransferId, TransferOptions, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreeOptions, TreePolicy,
-    TreeProgress, TreeProgressFn, TreeReport, UndoneEntry, shown_path,
+    FailureCode, InboxPolicy, Links, Location, NotDone, Offer, Phase, Progress, ProgressFn,
+    ProgressStream, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SendOptions, SourceError,
+    Topology, Transfer, TransferId, TransferOptions, TreeDestination, TreeInbox, TreeLimits,
+    TreeOffer, TreeOptions, TreePolicy, TreeProgress, TreeProgressFn, TreeReport, UndoneEntry,
+    shown_path,
 };
 #[doc(hidden)]
 pub use octopii_transport::{
-    BindError, CertificateHash, ClusterAuthority, ClusterId, ConnectError, DatagramSocket, Executor, Health,
-    Identity, IdentityError, JoinError, JoinRefusal, JoinToken, Limits, NameRules, NotAnAddress,
-    PeerIdentity, PeerRole, PeerStats, Profile, Resolve, Revocation, RevokeError, Revoked, TokenError,
+    BindError, CertificateHash, ClusterAuthority, ClusterId, ConnectError, DatagramSocket,
+    Executor, Health, Identity, IdentityError, JoinError, JoinRefusal, JoinToken, Limits,
+    NameRules, NotAnAddress, PeerIdentity, PeerRole, PeerStats, Profile, Resolve, Revocation,
+    RevokeError, Revoked, TokenError,
 };
 #[doc(hidden)]
 pub use octopii_vfs::{RealVfs, Vfs, create_file_durable};
@@ -38,8 +40,9 @@ pub use octopii_wal::{Durability, Topic};
 
 #[doc(hidden)]
 pub use crate::identity::{
-    ExternalIdentity, IssuedBy, IssuedList, IssuedSummary, JoinClusterError, RevokeRequest, RevokedSummary,
-    RotateError, TokenRequest, TokenState, TokenSummary, local_authority, read_authority, read_identity,
+    ExternalIdentity, IssuedBy, IssuedList, IssuedSummary, JoinClusterError, RevokeRequest,
+    RevokedSummary, RotateError, TokenRequest, TokenState, TokenSummary, local_authority,
+    read_authority, read_identity,
 };
 #[doc(hidden)]
 pub use crate::network::client_bind_address as bind_for;
@@ -53,7 +56,8 @@ use crate::{Peer, TransferError};
 
 #[doc(hidden)]
 pub fn state_dir() -> PathBuf {
-    crate::identity::state_dir().unwrap_or_else(|_| std::env::temp_dir().join(".local/state/octopii"))
+    crate::identity::state_dir()
+        .unwrap_or_else(|_| std::env::temp_dir().join(".local/state/octopii"))
 }
 
 #[doc(hidden)]

@@ -15,7 +15,9 @@ use std::time::Duration;
 use octopii_raft::RaftConfig;
 use octopii_rpc::{MessengerOptions, ServerOptions};
 use octopii_transfer::{Existing, TransferOptions};
-use octopii_transport::{Address, EndpointOptions, Identity, JoinToken, Limits, NameRules, NodeId, Profile};
+use octopii_transport::{
+    Address, EndpointOptions, Identity, JoinToken, Limits, NameRules, NodeId, Profile,
+};
 
 pub use self::settings::{
     EndpointSettings, HttpSettings, ReleaseSettings, Settings, WalSettings, WatchSettings,
@@ -28,40 +30,45 @@ pub use self::value::{expand_home, parse_duration, parse_list, parse_size};
 /// [`Config::load`]. The node validates it at start. Further settings are in [`Settings`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Directory for all data of the node: identity, log, snapshots, inbox and lock. Every node needs its own
-    /// directory.
+    /// Directory for all data of the node: identity, log, snapshots, inbox and lock. Every node
+    /// needs its own directory.
     pub data_dir: PathBuf,
-    /// UDP address to listen on. The default `127.0.0.1:0` selects the address of the last start. At the
-    /// first start it selects any free port on loopback.
+    /// UDP address to listen on. The default `127.0.0.1:0` selects the address of the last start.
+    /// At the first start it selects any free port on loopback.
     pub bind: SocketAddr,
-    /// Node id. Default: the id in the certificate or in the data directory. A new node gets a random id.
+    /// Node id. Default: the id in the certificate or in the data directory. A new node gets a
+    /// random id.
     pub node_id: Option<NodeId>,
     /// Source of the certificate. Default: [`IdentitySource::Auto`].
     pub identity: IdentitySource,
-    /// PEM file with the key of the authority, created by `octopii cluster init`. With this file, the node
-    /// issues certificates for join tokens. It also issues its own certificate if it has none. Default: none.
+    /// PEM file with the key of the authority, created by `octopii cluster init`. With this file,
+    /// the node issues certificates for join tokens. It also issues its own certificate if it has
+    /// none. Default: none.
     ///
-    /// Read access to this file is sufficient to admit nodes. Store it on one node, or on a few well-guarded
-    /// ones.
+    /// Read access to this file is sufficient to admit nodes. Store it on one node, or on a few
+    /// well-guarded ones.
     pub authority: Option<PathBuf>,
-    /// Initial members of a new cluster, including this node. Use the same map on every member. Ignored once
-    /// the node belongs to a cluster.
+    /// Initial members of a new cluster, including this node. Use the same map on every member.
+    /// Ignored once the node belongs to a cluster.
     ///
-    /// If the map is empty (the default), the node uses the members of its last start. Without those, it runs
-    /// alone or waits until a cluster adds it.
+    /// If the map is empty (the default), the node uses the members of its last start. Without
+    /// those, it runs alone or waits until a cluster adds it.
     ///
     /// The membership keeps host names as written, and every new connection resolves them.
     pub members: BTreeMap<NodeId, Address>,
-    /// Whether the node takes part in consensus and has a write-ahead log. Without consensus, it still
-    /// transfers files, sends messages and answers RPC. Default: true.
+    /// Whether the node takes part in consensus and has a write-ahead log. Without consensus, it
+    /// still transfers files, sends messages and answers RPC. Default: true.
     pub consensus: bool,
-    /// Time that [`Peer::send`](crate::Peer::send) waits for the receiving application. Default: 10 s.
+    /// Time that [`Peer::send`](crate::Peer::send) waits for the receiving application. Default:
+    /// 10 s.
     pub call_timeout: Duration,
     /// Maximum number of received chunks that wait for
-    /// [`Peer::recv_chunk_verified`](crate::Peer::recv_chunk_verified). Beyond it, the peer with the most chunks
-    /// loses its oldest one. The file stays in the inbox, and the next call logs a warning. Default: 1,024.
+    /// [`Peer::recv_chunk_verified`](crate::Peer::recv_chunk_verified). Beyond it, the peer with
+    /// the most chunks loses its oldest one. The file stays in the inbox, and the next call logs a
+    /// warning. Default: 1,024.
     pub chunk_queue: usize,
-    /// Treatment of received files and directories whose name exists in the inbox. Default: keep both.
+    /// Treatment of received files and directories whose name exists in the inbox. Default: keep
+    /// both.
     pub existing: Existing,
     /// Directories that all peers with a certificate of the cluster can read, see
     /// [`NodeBuilder::share`](crate::NodeBuilder::share). Default: none.
@@ -73,8 +80,8 @@ pub struct Config {
     pub limits: Limits,
     /// Timeouts and limits of consensus.
     pub raft: RaftConfig,
-    /// Limits of transfers. Here the default of [`min_free_space`](TransferOptions::min_free_space) is 512 MiB:
-    /// received files leave this disk space to the log and the snapshots of consensus.
+    /// Limits of transfers. Here the default of [`min_free_space`](TransferOptions::min_free_space)
+    /// is 512 MiB: received files leave this disk space to the log and the snapshots of consensus.
     pub transfer: TransferOptions,
     /// Limits of messages.
     pub messages: MessengerOptions,
@@ -85,10 +92,10 @@ pub struct Config {
 /// Source of a node's certificate.
 #[derive(Debug, Clone, Default)]
 pub enum IdentitySource {
-    /// The certificate in the data directory. If there is none, a node on a loopback address gets one from an
-    /// authority that all local nodes of this user share. The authority lies in
-    /// [`state_dir`](crate::identity::state_dir) and is created when it is first needed. A node on any other
-    /// address fails to start.
+    /// The certificate in the data directory. If there is none, a node on a loopback address gets
+    /// one from an authority that all local nodes of this user share. The authority lies in
+    /// [`state_dir`](crate::identity::state_dir) and is created when it is first needed. A node on
+    /// any other address fails to start.
     #[default]
     Auto,
     /// Like `Auto`, with the shared authority in this directory.
@@ -100,13 +107,14 @@ pub enum IdentitySource {
     /// PEM files from an external authority, such as cert-manager or SPIFFE.
     External(ExternalIdentity),
     /// The certificate in the data directory. If there is none, the node exchanges this token for a
-    /// certificate and stores it there. A new token for the same id also replaces a client's certificate that has an end.
+    /// certificate and stores it there. A new token for the same id also replaces a client's
+    /// certificate that has an end.
     Token(JoinToken),
 }
 
 /// Files of an external certificate, and the rules for its names. The node reads the files again on
-/// [`OctopiiNode::reload_identity`](crate::OctopiiNode::reload_identity), or when the `octopii` command
-/// receives SIGHUP.
+/// [`OctopiiNode::reload_identity`](crate::OctopiiNode::reload_identity), or when the `octopii`
+/// command receives SIGHUP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalIdentity {
     /// The node's certificate and its intermediate certificates (`tls.crt`).
@@ -147,8 +155,8 @@ impl Config {
         Self { data_dir: data_dir.into(), ..Self::default() }
     }
 
-    /// Sets [`profile`](Self::profile), [`limits`](Self::limits) and the timeouts in [`raft`](Self::raft) for
-    /// a type of network.
+    /// Sets [`profile`](Self::profile), [`limits`](Self::limits) and the timeouts in
+    /// [`raft`](Self::raft) for a type of network.
     #[must_use]
     pub fn with_profile(mut self, profile: Profile) -> Self {
         self.set_profile(profile);

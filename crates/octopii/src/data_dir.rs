@@ -20,14 +20,15 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use self::record::LastStart;
 pub(crate) use self::record::NodeRecord;
 use crate::data_dir::identity_files::{
-    MAX_FILE, authority_at, check_identity, protect_own_key, read_external, read_identity, write_identity,
+    MAX_FILE, authority_at, check_identity, protect_own_key, read_external, read_identity,
+    write_identity,
 };
 use crate::data_dir::local_authority::{local_authority, state_dir};
 use crate::error::{DataDirError, StartError, io_error};
 use crate::{Config, IdentitySource};
 
-/// Data directory of this node. Its lock lasts until [`release`](Self::release), or until this value is
-/// dropped.
+/// Data directory of this node. Its lock lasts until [`release`](Self::release), or until this
+/// value is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
@@ -44,8 +45,9 @@ type Locked = Option<Box<dyn LockGuard>>;
 /// Writers into the directory hold it for reading. The release takes it for writing.
 type Lock = RwLock<Locked>;
 
-/// Protects background writes into the directory. A write that has begun ends under the directory's lock. No
-/// write begins after the release, because the directory may belong to another node by then.
+/// Protects background writes into the directory. A write that has begun ends under the directory's
+/// lock. No write begins after the release, because the directory may belong to another node by
+/// then.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WriteLease(Option<Weak<Lock>>);
 
@@ -54,7 +56,10 @@ impl WriteLease {
     pub(crate) fn begin_write(&self) -> io::Result<Option<OwnedRwLockReadGuard<Locked>>> {
         let Some(lock) = &self.0 else { return Ok(None) };
         // Also fails while the release waits for other writes.
-        let held = lock.upgrade().and_then(|lock| lock.try_read_owned().ok()).filter(|held| held.is_some());
+        let held = lock
+            .upgrade()
+            .and_then(|lock| lock.try_read_owned().ok())
+            .filter(|held| held.is_some());
         held.map(Some).ok_or_else(|| io::Error::other("the node has been stopped"))
     }
 }
@@ -101,8 +106,12 @@ pub(crate) struct CheckedDir {
 }
 
 impl DataDir {
-    /// Locks and reads the directory. Completes `config` with the address and the members of the last start.
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, config: &mut Config) -> Result<CheckedDir, DataDirError> {
+    /// Locks and reads the directory. Completes `config` with the address and the members of the
+    /// last start.
+    pub(crate) fn open(
+        vfs: &Arc<dyn Vfs>,
+        config: &mut Config,
+    ) -> Result<CheckedDir, DataDirError> {
         let vfs = &**vfs;
         let dir = config.data_dir.clone();
         create_dir_all_durable(vfs, &dir).map_err(|source| io_error(&dir, source))?;
@@ -135,7 +144,8 @@ impl DataDir {
             protect_own_key(vfs, &dir, path);
         }
         // The file can be a pipe, so it is read only once.
-        let authority = config.authority.as_deref().inspect(|path| protect_own_key(vfs, &dir, path));
+        let authority =
+            config.authority.as_deref().inspect(|path| protect_own_key(vfs, &dir, path));
         let authority = authority.map(|path| authority_at(vfs, path)).transpose()?;
         let (identity, issued) = find_identity(vfs, config, authority.as_ref(), record.as_ref())?;
         check_identity(&identity, &identity_file)?;
@@ -147,17 +157,18 @@ impl DataDir {
 }
 
 impl DataDir {
-    /// Opens the write-ahead log and verifies that it belongs to this node. After its first start with a log,
-    /// a node never starts with another one.
+    /// Opens the write-ahead log and verifies that it belongs to this node. After its first start
+    /// with a log, a node never starts with another one.
     ///
-    /// The log syncs its incarnation before `node.toml` records it. If the node stops in between, the next
-    /// start reads the incarnation from the log and records it then.
+    /// The log syncs its incarnation before `node.toml` records it. If the node stops in between,
+    /// the next start reads the incarnation from the log and records it then.
     pub(crate) fn open_log(&mut self, options: LogOptions) -> Result<WriteAheadLog, StartError> {
         let path = self.path.join("wal");
         let vfs = Arc::clone(&options.vfs);
         let failed = |source| io_error(&path, source);
         let lost = || DataDirError::LogLost { path: path.clone(), node: self.record.node_id };
-        // Opening would create a new log. It would also hide the right one if its volume is not mounted.
+        // Opening would create a new log. It would also hide the right one if its volume is not
+        // mounted.
         if self.record.in_log && is_empty(&*vfs, &path).map_err(failed)? {
             return Err(lost().into());
         }
@@ -180,10 +191,11 @@ impl DataDir {
         self.record.last_start.as_ref().map_or(bind.port(), |last| last.port_for(bind))
     }
 
-    /// Records the settings of this start for the next one. `port` is the port that the node listens on.
+    /// Records the settings of this start for the next one. `port` is the port that the node
+    /// listens on.
     pub(crate) fn record_start(&mut self, vfs: &dyn Vfs, config: &Config, port: u16) {
-        // If another program uses the node's port this time, keep the recorded port, because the peers still
-        // use it.
+        // If another program uses the node's port this time, keep the recorded port, because the
+        // peers still use it.
         let port = Some(self.port_for(config.bind)).filter(|port| *port != 0).unwrap_or(port);
         let start = Some(LastStart::new(config, port));
         if self.record.last_start == start {
@@ -206,24 +218,28 @@ impl DataDir {
         LeasedFile { vfs: Arc::clone(vfs), path: self.path.join(name), lease: self.lease() }
     }
 
-    /// Releases the directory after the current writes. Waits up to `limit`, because a disk may hang.
-    /// Idempotent.
+    /// Releases the directory after the current writes. Waits up to `limit`, because a disk may
+    /// hang. Idempotent.
     pub(crate) async fn release(&self, executor: &Executor, limit: Duration) {
         let lock = Arc::clone(&self.lock);
         let releasing = executor.spawn(async move { drop(lock.write_owned().await.take()) });
         if executor.timeout(limit, releasing).await.is_none() {
-            tracing::warn!("{} remains in use until a pending write has ended", self.path.display());
+            tracing::warn!(
+                "{} remains in use until a pending write has ended",
+                self.path.display()
+            );
         }
     }
 
-    /// Returns the secret in `reset.key`, and creates the file if it is missing. With this secret, a
-    /// restarted node can end the connections of its previous process.
+    /// Returns the secret in `reset.key`, and creates the file if it is missing. With this secret,
+    /// a restarted node can end the connections of its previous process.
     pub(crate) fn reset_secret(&self, vfs: &dyn Vfs) -> Result<[u8; 32], DataDirError> {
         let path = self.path.join("reset.key");
         match read_file(vfs, &path, MAX_FILE) {
             Ok(bytes) => match bytes.try_into() {
                 Ok(secret) => return Ok(secret),
-                // After a change of the secret, peers only have to wait until old connections time out.
+                // After a change of the secret, peers only have to wait until old connections time
+                // out.
                 Err(_) => tracing::warn!("replaced the damaged file {}", path.display()),
             },
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -253,7 +269,8 @@ impl CheckedDir {
     pub(crate) fn assign_to_node(self, vfs: &Arc<dyn Vfs>) -> Result<DataDir, DataDirError> {
         let Self { path: dir, identity, authority, issued, record, lock } = self;
         let cluster = identity.cluster().to_string();
-        // This check precedes every write: the directory must not receive the identity of another node.
+        // This check precedes every write: the directory must not receive the identity of another
+        // node.
         match &record {
             Some(record) if (record.node_id, &record.cluster) != (identity.node_id(), &cluster) => {
                 let found = describe(record.node_id, &record.cluster);
@@ -274,13 +291,21 @@ impl CheckedDir {
                 record
             }
         };
-        // Beside a certificate with an end, the key can belong to a renewal that the next start completes.
-        if vfs.metadata(&dir.join("identity.pem")).is_ok() && identity.rights().expires().is_none() {
-            // A joining node may have been killed before it removed this file. `identity.pem` contains the
-            // same key.
+        // Beside a certificate with an end, the key can belong to a renewal that the next start
+        // completes.
+        if vfs.metadata(&dir.join("identity.pem")).is_ok() && identity.rights().expires().is_none()
+        {
+            // A joining node may have been killed before it removed this file. `identity.pem`
+            // contains the same key.
             remove_join_key(&**vfs, &dir)?;
         }
-        Ok(DataDir { path: dir, identity, authority, record, lock: Arc::new(RwLock::new(Some(lock))) })
+        Ok(DataDir {
+            path: dir,
+            identity,
+            authority,
+            record,
+            lock: Arc::new(RwLock::new(Some(lock))),
+        })
     }
 }
 
@@ -320,8 +345,8 @@ fn is_empty(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Fails if the directory contains a log but no `node.toml`. That file was synced before the log was created,
-/// so it has been lost.
+/// Fails if the directory contains a log but no `node.toml`. That file was synced before the log
+/// was created, so it has been lost.
 fn check_no_log(vfs: &dyn Vfs, dir: &Path) -> Result<(), DataDirError> {
     if vfs.metadata(&dir.join("wal")).is_err() {
         return Ok(());
@@ -330,7 +355,8 @@ fn check_no_log(vfs: &dyn Vfs, dir: &Path) -> Result<(), DataDirError> {
     Err(DataDirError::Damaged { path: dir.join("node.toml"), reason })
 }
 
-/// Fails if the directory lacks only the identity of its node. No other node may use such a directory.
+/// Fails if the directory lacks only the identity of its node. No other node may use such a
+/// directory.
 pub(crate) fn check_unowned(vfs: &dyn Vfs, dir: &Path) -> Result<(), DataDirError> {
     match NodeRecord::read(vfs, dir)? {
         Some(record) => Err(DataDirError::IdentityLost {
@@ -352,7 +378,8 @@ fn find_identity(
         IdentitySource::Identity(identity) => return Ok((identity.clone(), false)),
         IdentitySource::External(external) => return Ok((read_external(vfs, external)?, false)),
         IdentitySource::File(path) => {
-            let missing = || io_error(path, io::Error::new(io::ErrorKind::NotFound, "no such file"));
+            let missing =
+                || io_error(path, io::Error::new(io::ErrorKind::NotFound, "no such file"));
             return Ok((read_identity(vfs, path)?.ok_or_else(missing)?, false));
         }
         // The token has been exchanged for `identity.pem` before this call.
@@ -365,13 +392,18 @@ fn find_identity(
     }
     let authority = match authority {
         Some(authority) => authority,
-        None if !config.bind.ip().is_loopback() => return Err(DataDirError::NoIdentity(config.bind.into())),
+        None if !config.bind.ip().is_loopback() => {
+            return Err(DataDirError::NoIdentity(config.bind.into()));
+        }
         None => &local_authority(vfs, &authority_dir.map_or_else(state_dir, Ok)?)?,
     };
     // People type and read ids, so the random number is short.
-    let id =
-        record.map(|r| r.node_id).or(config.node_id).unwrap_or_else(|| rand::random_range(1_000..1_000_000));
-    let identity = authority.issue(id).map_err(|source| DataDirError::Identity { path: own, source })?;
+    let id = record
+        .map(|r| r.node_id)
+        .or(config.node_id)
+        .unwrap_or_else(|| rand::random_range(1_000..1_000_000));
+    let identity =
+        authority.issue(id).map_err(|source| DataDirError::Identity { path: own, source })?;
     Ok((identity, true))
 }
 

@@ -166,8 +166,8 @@ pub enum DataDirError {
          `octopii cluster issue` (--identity)"
     )]
     NoIdentity(Address),
-    /// The configuration contains no identity, and the environment determines no directory for the local
-    /// authority. See [`state_dir`](crate::identity::state_dir).
+    /// The configuration contains no identity, and the environment determines no directory for the
+    /// local authority. See [`state_dir`](crate::identity::state_dir).
     #[error(
         "no identity, and no home directory for the shared authority of local nodes: provide an identity (--identity or --join), \
          or set OCTOPII_STATE_DIR to a directory that only this user can write"
@@ -214,7 +214,8 @@ pub enum DataDirError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinClusterError {
-    /// The data directory cannot be used. The token stays valid for this directory until it expires.
+    /// The data directory cannot be used. The token stays valid for this directory until it
+    /// expires.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     /// The node did not get a certificate.
@@ -235,7 +236,8 @@ pub enum JoinClusterError {
         /// Path of the directory.
         dir: String,
     },
-    /// The token was for another node than the one in the data directory. It is used now, and the identity is unchanged.
+    /// The token was for another node than the one in the data directory. It is used now, and the
+    /// identity is unchanged.
     #[error(
         "the token was for node {found}, and is used now: create one for this node (`octopii token create --role client --id {expected}`)"
     )]
@@ -247,8 +249,8 @@ pub enum JoinClusterError {
     },
 }
 
-/// Formats an error of the log. A member that has lost acknowledged entries must not vote again, so the
-/// message for a damaged log names the next steps.
+/// Formats an error of the log. A member that has lost acknowledged entries must not vote again, so
+/// the message for a damaged log names the next steps.
 fn log_failure(error: &OpenError) -> String {
     match error {
         OpenError::Damaged(damage) => {

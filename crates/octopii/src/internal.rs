@@ -1,9 +1,12 @@
-//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every
+//! version.
 
 pub use octopii_raft::internal::Survey;
 pub use octopii_raft::internal::releases::check_name;
 pub use octopii_rpc::internal::describe;
-pub use octopii_transfer::internal::{CopyLinks, MIXED, OWN_COPY, ViewError, is_unsafe_link, rules};
+pub use octopii_transfer::internal::{
+    CopyLinks, MIXED, OWN_COPY, ViewError, is_unsafe_link, rules,
+};
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
 pub use octopii_vfs::write_file_durable;

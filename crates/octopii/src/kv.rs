@@ -43,20 +43,21 @@ pub use crate::config::WatchSettings;
 use crate::service::{explain, nested_query_status};
 use crate::{Client, OctopiiNode};
 
-/// Handle to the key-value store of a cluster, from [`OctopiiNode::kv`] or [`Client::kv`]. Cloning is cheap.
+/// Handle to the key-value store of a cluster, from [`OctopiiNode::kv`] or [`Client::kv`]. Cloning
+/// is cheap.
 ///
-/// Reads are linearizable: they reflect every change that any node has acknowledged before. When a method
-/// returns `Ok`, its change is durable on a majority of the voters.
+/// Reads are linearizable: they reflect every change that any node has acknowledged before. When a
+/// method returns `Ok`, its change is durable on a majority of the voters.
 ///
 /// After an error, check [`Status::code`]. With [`Code::Unavailable`], the change was not made. If
-/// [`Code::is_outcome_unknown`] returns true, the change may have been made, or may still be. A handler can pass
-/// the errors on with `?`: they are [nested](Status::nested).
+/// [`Code::is_outcome_unknown`] returns true, the change may have been made, or may still be. A
+/// handler can pass the errors on with `?`: they are [nested](Status::nested).
 ///
 /// # Cancel safety
 ///
-/// Every future of the store can be dropped, for example by a timeout. A read then has no effect. A change is made before
-/// the later changes of the same node or client, or never. That also holds after an error. The methods for leases and locks
-/// say what remains of them.
+/// Every future of the store can be dropped, for example by a timeout. A read then has no effect. A
+/// change is made before the later changes of the same node or client, or never. That also holds
+/// after an error. The methods for leases and locks say what remains of them.
 #[derive(Debug, Clone)]
 pub struct Kv {
     store: Store,
@@ -82,7 +83,9 @@ impl Kv {
     /// Returns the current revision of the store, and `key` with its revisions.
     pub async fn entry(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<KvEntry>), Status> {
         match self.query(&KvQuery::Entry(key.as_ref().to_vec())).await? {
-            KvReply { revision, response: KvResponse::Found(mut entries) } => Ok((revision, entries.pop())),
+            KvReply { revision, response: KvResponse::Found(mut entries) } => {
+                Ok((revision, entries.pop()))
+            }
             _ => Err(other_machine()),
         }
     }
@@ -93,7 +96,11 @@ impl Kv {
     }
 
     /// Sets `key` and returns the revision of the change.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<u64, Status> {
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<u64, Status> {
         Ok(self.transaction().put(key, value).commit().await?.revision)
     }
 
@@ -102,8 +109,8 @@ impl Kv {
         self.replace(KvCommand::Delete { key: key.as_ref().to_vec() }).await
     }
 
-    /// Sets `key` to `value` if its current value is `expected`. Returns whether the value was set. In both
-    /// arguments, `None` means that the key does not exist.
+    /// Sets `key` to `value` if its current value is `expected`. Returns whether the value was set.
+    /// In both arguments, `None` means that the key does not exist.
     pub async fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
@@ -166,7 +173,9 @@ impl Kv {
                     consensus.propose(command).await.map_err(|e| explain(consensus, e.into()))
                 }
             },
-            Store::Remote(client) => client.propose_until(client.check_store().await?, command).await,
+            Store::Remote(client) => {
+                client.propose_until(client.check_store().await?, command).await
+            }
         }
     }
 
@@ -178,7 +187,10 @@ impl Kv {
         decode(&match &self.store {
             Store::Node(node) => {
                 let consensus = store_of(node).await?;
-                consensus.query(&query).await.map_err(|e| explain(consensus, nested_query_status(e)))?
+                consensus
+                    .query(&query)
+                    .await
+                    .map_err(|e| explain(consensus, nested_query_status(e)))?
             }
             Store::Remote(client) => client.query_until(client.check_store().await?, query).await?,
         })
@@ -186,20 +198,21 @@ impl Kv {
 }
 
 impl OctopiiNode {
-    /// Returns a handle to the replicated key-value store. If the cluster replicates another state machine, its
-    /// methods fail, and that machine does not get their requests.
+    /// Returns a handle to the replicated key-value store. If the cluster replicates another state
+    /// machine, its methods fail, and that machine does not get their requests.
     ///
-    /// The error is then [`Code::FailedPrecondition`]. A state machine of your own can still pass requests on to
-    /// [`KvStore`](crate::raft::KvStore). To detect that, the node sends it `KvQuery::Revision` and a `KvQuery::Get`
-    /// at the first use of the handle. The machine must answer one of them.
+    /// The error is then [`Code::FailedPrecondition`]. A state machine of your own can still pass
+    /// requests on to [`KvStore`](crate::raft::KvStore). To detect that, the node sends it
+    /// `KvQuery::Revision` and a `KvQuery::Get` at the first use of the handle. The machine must
+    /// answer one of them.
     pub fn kv(&self) -> Kv {
         Kv { store: Store::Node(self.clone()), holder: None }
     }
 }
 
 impl Client {
-    /// Returns a handle to the replicated key-value store. If the cluster replicates another state machine, its
-    /// methods fail, and that machine does not get their requests.
+    /// Returns a handle to the replicated key-value store. If the cluster replicates another state
+    /// machine, its methods fail, and that machine does not get their requests.
     pub fn kv(&self) -> Kv {
         Kv { store: Store::Remote(self.clone().into()), holder: None }
     }
@@ -220,7 +233,8 @@ impl Client {
     }
 }
 
-/// Returns the consensus of a node, if its state machine is the store. After an error, nothing has been proposed.
+/// Returns the consensus of a node, if its state machine is the store. After an error, nothing has
+/// been proposed.
 async fn store_of(node: &OctopiiNode) -> Result<&Consensus, Status> {
     let consensus = node.consensus().map_err(nested_query_status)?;
     if node.parts.stopped.initialized() {

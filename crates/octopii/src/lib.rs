@@ -1,9 +1,10 @@
 //! A toolkit for distributed services over QUIC: file transfer, RPC, a write-ahead log and
 //! consensus.
 //!
-//! A node runs on its own threads and verifies the certificate of every peer. By default, it acknowledges
-//! data only after the data is durable. Every queue and buffer has a limit, and calls have a deadline. Streams,
-//! pipes and fetches can last for any time, and so can the wait for a message or a lock.
+//! A node runs on its own threads and verifies the certificate of every peer. By default, it
+//! acknowledges data only after the data is durable. Every queue and buffer has a limit, and calls
+//! have a deadline. Streams, pipes and fetches can last for any time, and so can the wait for a
+//! message or a lock.
 //!
 //! | task | begin with | more |
 //! |---|---|---|
@@ -18,7 +19,8 @@
 //! | monitor a node | [`OctopiiNode::metrics`], [`OctopiiNode::check_ready`] | [`metrics`] |
 //! | write a test with a whole cluster | [`testing::cluster`] | [`testing`] |
 //!
-//! In the repository, `docs/API.md` is the guide, and the crate's directory `examples/` contains longer programs.
+//! In the repository, `docs/API.md` is the guide, and the crate's directory `examples/` contains
+//! longer programs.
 //!
 //! # Copy files
 //!
@@ -46,8 +48,8 @@
 //!
 //! # Share state
 //!
-//! The key-value store and [`Replicated`] state need a cluster. [`testing::cluster`] starts one on this
-//! machine:
+//! The key-value store and [`Replicated`] state need a cluster. [`testing::cluster`] starts one on
+//! this machine:
 //!
 //! ```no_run
 //! use octopii::{OctopiiRuntime, testing};
@@ -66,8 +68,9 @@
 //!
 //! # Connect machines
 //!
-//! `Config::new` is sufficient between nodes of one user on one machine. Between machines, each node also
-//! needs an address and an identity. For shared state, it needs the members of its cluster:
+//! `Config::new` is sufficient between nodes of one user on one machine. Between machines, each
+//! node also needs an address and an identity. For shared state, it needs the members of its
+//! cluster:
 //!
 //! ```no_run
 //! use octopii::{Config, IdentitySource};
@@ -111,8 +114,8 @@ pub use client::Client;
 #[doc(hidden)]
 pub use compat::*;
 pub use config::{
-    Config, ConfigError, HttpSettings, IdentitySource, Settings, expand_home, parse_duration, parse_list,
-    parse_size,
+    Config, ConfigError, HttpSettings, IdentitySource, Settings, expand_home, parse_duration,
+    parse_list, parse_size,
 };
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
@@ -129,8 +132,8 @@ pub use runtime::{OctopiiRuntime, RuntimeOptions};
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///
-/// An [`rpc::Router`] contains the handlers of a node. [`service!`] defines the methods for both sides,
-/// so that the compiler checks their types.
+/// An [`rpc::Router`] contains the handlers of a node. [`service!`] defines the methods for both
+/// sides, so that the compiler checks their types.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -154,15 +157,16 @@ pub use runtime::{OctopiiRuntime, RuntimeOptions};
 /// ```
 pub mod rpc {
     pub use octopii_rpc::{
-        Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Code, Codec, CodecError, Context,
-        Encoding, FieldInfo, Json, LocalCall, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo,
-        Requests, ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, SelfDescribing, Sender,
-        ServerOptions, Status, TraceContext, TypeInfo, Upload, VariantContent, VariantInfo, service,
+        Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Code, Codec, CodecError,
+        Context, Encoding, FieldInfo, Json, LocalCall, METHODS, MessengerOptions, Metadata,
+        MetadataError, MethodInfo, Requests, ResponseMetadata, ResponseStream, Responses,
+        RetryPolicy, Router, SelfDescribing, Sender, ServerOptions, Status, TraceContext, TypeInfo,
+        Upload, VariantContent, VariantInfo, service,
     };
 
     pub use octopii_rpc::{
-        Body, Call, Cancellation, Channel, HandlerService, MAX_METADATA_BYTES, MAX_METADATA_ENTRIES,
-        NotATraceparent, Reply, Request, Shape,
+        Body, Call, Cancellation, Channel, HandlerService, MAX_METADATA_BYTES,
+        MAX_METADATA_ENTRIES, NotATraceparent, Reply, Request, Shape,
     };
 
     pub use octopii_rpc::{Extensions, Servers, middleware};
@@ -170,16 +174,19 @@ pub mod rpc {
     pub use crate::service::ECHO;
 }
 
-/// The replicated state machine: state of your own, the key-value store's commands, members and their
-/// status. [`Replicated`] has an example.
+/// The replicated state machine: state of your own, the key-value store's commands, members and
+/// their status. [`Replicated`] has an example.
 pub mod raft {
     pub use octopii_raft::{
-        BootstrapError, ConsensusError, DiskStateMachine, Entries, KvCommand, KvQuery, KvReply, KvResponse,
-        KvStore, KvTransaction, MachineError, PeerProgress, RaftConfig, Rejected, Role, SnapshotSource,
-        StateMachine, StateView, StateWriter, Status as ConsensusStatus, Survivor, UnreachableMember,
+        BootstrapError, ConsensusError, DiskStateMachine, Entries, KvCommand, KvQuery, KvReply,
+        KvResponse, KvStore, KvTransaction, MachineError, PeerProgress, RaftConfig, Rejected, Role,
+        SnapshotSource, StateMachine, StateView, StateWriter, Status as ConsensusStatus, Survivor,
+        UnreachableMember,
     };
 
-    pub use crate::cluster::backup::{Backup, Recovery, RestoreError, restore, restored_http_tokens};
+    pub use crate::cluster::backup::{
+        Backup, Recovery, RestoreError, restore, restored_http_tokens,
+    };
     pub use crate::cluster::leader::LeaderChanges;
     pub use crate::replicated::{Migration, Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
@@ -192,8 +199,8 @@ pub mod raft {
     }
 }
 
-/// Certificates, join tokens, revocation and renewal. The program `examples/join_and_revoke.rs` shows all of
-/// them.
+/// Certificates, join tokens, revocation and renewal. The program `examples/join_and_revoke.rs`
+/// shows all of them.
 pub mod identity {
     pub use octopii_raft::internal::HttpToken;
     pub use octopii_transport::{
@@ -216,16 +223,17 @@ pub mod identity {
 
 /// Connections: addresses, limits, profiles, statistics, and the parts that a test can replace.
 ///
-/// - After a failed dial, the next one waits 50 ms, and later ones up to 2 s. For an unknown host name, the log
-///   repeats the error every 30 s.
-/// - A host name is looked up for each new connection, and the node tries up to eight of its addresses. For a member,
-///   it connects only to an address where the right node id answers.
-/// - A silent connection is pinged after 2 s, and lost after 10 s. After a shorter cut, it continues within moments.
+/// - After a failed dial, the next one waits 50 ms, and later ones up to 2 s. For an unknown host
+///   name, the log repeats the error every 30 s.
+/// - A host name is looked up for each new connection, and the node tries up to eight of its
+///   addresses. For a member, it connects only to an address where the right node id answers.
+/// - A silent connection is pinged after 2 s, and lost after 10 s. After a shorter cut, it
+///   continues within moments.
 /// - Connections survive a change of the peer's address.
 pub mod network {
     pub use octopii_transport::{
-        Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId,
-        NotAnAddress, PeerStats, Profile, Resolve, Transport, Tunnels,
+        Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits,
+        NodeId, NotAnAddress, PeerStats, Profile, Resolve, Transport, Tunnels,
     };
 
     pub use crate::client::client_bind_address;
@@ -235,17 +243,18 @@ pub mod network {
 /// The file system that a node uses, which a test can replace.
 pub mod vfs {
     pub use octopii_vfs::{
-        RealVfs, Vfs, create_file_durable, decode_text, describe_content, read_file, read_private_file,
+        RealVfs, Vfs, create_file_durable, decode_text, describe_content, read_file,
+        read_private_file,
     };
 }
 
 /// The write-ahead log, for use without a node.
 pub mod wal {
     pub use octopii_wal::{
-        AppendFuture, Batch, Committer, Cursor, Damage, DumpItem, DumpedChange, DumpedRecord, Durability,
-        Error, Inspection, LaggingTopic, OpenError, Options, ReadyFuture, Salvage, SalvageError,
-        SalvagedTopic, SegmentInfo, Stats, Tail, Ticket, Topic, TopicInfo, Verification, WriteAheadLog, dump,
-        inspect, salvage, verify,
+        AppendFuture, Batch, Committer, Cursor, Damage, DumpItem, DumpedChange, DumpedRecord,
+        Durability, Error, Inspection, LaggingTopic, OpenError, Options, ReadyFuture, Salvage,
+        SalvageError, SalvagedTopic, SegmentInfo, Stats, Tail, Ticket, Topic, TopicInfo,
+        Verification, WriteAheadLog, dump, inspect, salvage, verify,
     };
     // Earlier names, which stay like those in `compat.rs`.
     #[doc(hidden)]

@@ -1,6 +1,7 @@
 //! Figures, events and readiness of a node.
 //!
-//! The crate `octopii-http` serves them to Prometheus and to a status page. `docs/operations/monitoring.md` describes both.
+//! The crate `octopii-http` serves them to Prometheus and to a status page.
+//! `docs/operations/monitoring.md` describes both.
 //!
 //! ```no_run
 //! # async fn example(node: octopii::OctopiiNode) {
@@ -54,7 +55,8 @@ pub struct Metrics {
     pub calls: ServerStats,
     /// Transfers in both directions.
     pub transfers: TransferStats,
-    /// Bytes of transfers that the node has sent over [bulk connections](crate::network::EndpointSettings::bulk_tcp).
+    /// Bytes of transfers that the node has sent over [bulk
+    /// connections](crate::network::EndpointSettings::bulk_tcp).
     pub bulk_tcp_sent: u64,
     /// Bytes that it has received over them.
     pub bulk_tcp_received: u64,
@@ -85,7 +87,8 @@ pub struct ConsensusMetrics {
     pub stats: ConsensusStats,
     /// Watches of keys that this node serves.
     pub watches: WatchStats,
-    /// The releases, as this member knows them. `None` if the disk has not answered, or if there is no store to read.
+    /// The releases, as this member knows them. `None` if the disk has not answered, or if there is
+    /// no store to read.
     pub releases: Option<Vec<ReleaseMetrics>>,
 }
 
@@ -93,9 +96,11 @@ pub struct ConsensusMetrics {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct DiskMetrics {
-    /// Free bytes on the file system of the data directory. `None` if the system does not report them.
+    /// Free bytes on the file system of the data directory. `None` if the system does not report
+    /// them.
     pub data_free: Option<u64>,
-    /// Free bytes on the fullest file system that receives files. `None` if no directory of a policy exists.
+    /// Free bytes on the fullest file system that receives files. `None` if no directory of a
+    /// policy exists.
     pub inbox_free: Option<u64>,
     /// Counters of the write-ahead log. `None` without consensus.
     pub log: Option<LogStats>,
@@ -120,7 +125,9 @@ pub enum NotReady {
     )]
     NoMember,
     /// The node listens on another address than the members dial.
-    #[error("the members expect this node at {0}, but it listens elsewhere: start it with that address")]
+    #[error(
+        "the members expect this node at {0}, but it listens elsewhere: start it with that address"
+    )]
     Unreachable(Address),
     /// The node has had no contact with a leader or a majority for some seconds.
     #[error(
@@ -133,16 +140,23 @@ pub enum NotReady {
 }
 
 impl OctopiiNode {
-    /// Returns the figures of this node. Sends no requests, and waits at most a second for the disk. Cancel-safe.
+    /// Returns the figures of this node. Sends no requests, and waits at most a second for the
+    /// disk. Cancel-safe.
     pub async fn metrics(&self) -> Metrics {
         let parts = &self.parts;
         let disk = self.disk_metrics().await;
-        let report =
-            Report::new(&parts.endpoint, self.consensus().ok(), disk.and_then(|disk| disk.data_free));
+        let report = Report::new(
+            &parts.endpoint,
+            self.consensus().ok(),
+            disk.and_then(|disk| disk.data_free),
+        );
         let releases = async {
             // Each read from a disk that hangs would occupy a thread.
             let consensus = self.consensus().ok().filter(|_| disk.is_some())?;
-            self.executor().timeout(DISK_TIMEOUT, crate::release::metrics::read(consensus)).await?.ok()
+            self.executor()
+                .timeout(DISK_TIMEOUT, crate::release::metrics::read(consensus))
+                .await?
+                .ok()
         };
         let (report, releases) = Box::pin(join(report, releases)).await;
         let consensus = self.consensus().ok().map(|consensus| ConsensusMetrics {
@@ -175,13 +189,14 @@ impl OctopiiNode {
         }
     }
 
-    /// Returns the monitor, which has the latest [events](Monitor::events). The application can count its own limits there.
+    /// Returns the monitor, which has the latest [events](Monitor::events). The application can
+    /// count its own limits there.
     pub fn monitor(&self) -> &Arc<Monitor> {
         self.parts.endpoint.monitor()
     }
 
-    /// Checks that this node can serve requests now. With consensus, the check is a linearizable read, which takes at most
-    /// `limit`. Cancel-safe.
+    /// Checks that this node can serve requests now. With consensus, the check is a linearizable
+    /// read, which takes at most `limit`. Cancel-safe.
     ///
     /// A node with a full disk is ready, because it still serves reads and deletions.
     pub async fn check_ready(&self, limit: Duration) -> Result<(), NotReady> {
@@ -191,7 +206,9 @@ impl OctopiiNode {
         let Ok(consensus) = self.consensus() else { return Ok(()) };
         let status = consensus.status();
         match status.role {
-            Role::Stopped => return Err(status.stopped.map_or(NotReady::ShuttingDown, NotReady::Stopped)),
+            Role::Stopped => {
+                return Err(status.stopped.map_or(NotReady::ShuttingDown, NotReady::Stopped));
+            }
             Role::Removed => return Err(NotReady::Removed),
             _ if status.members.iter().all(|member| member.id != status.node_id) => {
                 return Err(NotReady::NoMember);

@@ -14,11 +14,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_raft::internal::watch::{Feed, Publisher};
-use octopii_raft::{BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus};
+use octopii_raft::{
+    BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus,
+};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
 use octopii_transfer::Transfer as TransferService;
 use octopii_transport::{
-    Address, CertificateHash, Endpoint, Executor, Identity, NodeId, PeerStats, Revocation, RevokeError,
+    Address, CertificateHash, Endpoint, Executor, Identity, NodeId, PeerStats, Revocation,
+    RevokeError,
 };
 use octopii_wal::WriteAheadLog;
 use tokio::sync::{OnceCell, watch};
@@ -38,15 +41,15 @@ use crate::{Config, OctopiiRuntime};
 
 /// Handle to a running node. Clones refer to the same node.
 ///
-/// The methods can be awaited on any executor, such as another tokio runtime or the `block_on` of a plain
-/// thread. The work runs on the threads of the node's [`OctopiiRuntime`].
+/// The methods can be awaited on any executor, such as another tokio runtime or the `block_on` of a
+/// plain thread. The work runs on the threads of the node's [`OctopiiRuntime`].
 ///
-/// [`shutdown`](Self::shutdown) stops the node in order. Dropping the last handle stops it immediately,
-/// without a loss of acknowledged data.
+/// [`shutdown`](Self::shutdown) stops the node in order. Dropping the last handle stops it
+/// immediately, without a loss of acknowledged data.
 ///
-/// A [`Peer`](crate::Peer), a [`Kv`](crate::Kv), a transfer and a watch count as handles, and keep the node running.
-/// A clone of [`rpc`](Self::rpc) does not: its calls fail once the node is dropped. After the drop of the last
-/// handle, the port is free within 100 ms.
+/// A [`Peer`](crate::Peer), a [`Kv`](crate::Kv), a transfer and a watch count as handles, and keep
+/// the node running. A clone of [`rpc`](Self::rpc) does not: its calls fail once the node is
+/// dropped. After the drop of the last handle, the port is free within 100 ms.
 #[derive(Clone)]
 pub struct OctopiiNode {
     pub(crate) parts: Arc<Parts>,
@@ -55,8 +58,8 @@ pub struct OctopiiNode {
 /// Outcome of the attempt to join the cluster. `None` while it lasts.
 type Joined = watch::Receiver<Option<Result<(), BootstrapError>>>;
 
-// Fields are dropped in this order: each one before the fields that it uses, and the lock of the directory
-// last.
+// Fields are dropped in this order: each one before the fields that it uses, and the lock of the
+// directory last.
 pub(crate) struct Parts {
     pub(crate) config: Config,
     pub(crate) advertised: Option<Address>,
@@ -99,8 +102,8 @@ impl Drop for Parts {
     fn drop(&mut self) {
         self.joining.abort();
         self.replicator.iter().for_each(|(_, task)| task.abort());
-        // Request handlers hold handles to the endpoint, and live as long as the connection of a peer.
-        // Without this call, the endpoint would never close.
+        // Request handlers hold handles to the endpoint, and live as long as the connection of a
+        // peer. Without this call, the endpoint would never close.
         self.endpoint.close_now();
     }
 }
@@ -128,7 +131,8 @@ async fn close(executor: &Executor, wal: Option<&WriteAheadLog>) {
 
 impl OctopiiNode {
     /// Starts a node with the key-value store and without RPC handlers of the application. Use
-    /// [`builder`](Self::builder) for other options. [`NodeBuilder::start`] describes the cancel safety.
+    /// [`builder`](Self::builder) for other options. [`NodeBuilder::start`] describes the cancel
+    /// safety.
     pub async fn start(config: Config, runtime: &OctopiiRuntime) -> Result<Self, StartError> {
         Self::builder(config).start(runtime).await
     }
@@ -148,8 +152,8 @@ impl OctopiiNode {
         self.parts.endpoint.local_addr()
     }
 
-    /// Returns the address of this node in the membership if the node does not listen there. No member can
-    /// reach the node in this case. Restart it with that address as [`Config::bind`].
+    /// Returns the address of this node in the membership if the node does not listen there. No
+    /// member can reach the node in this case. Restart it with that address as [`Config::bind`].
     pub fn unreachable_member_address(&self) -> Option<Address> {
         let advertised = self.parts.advertised.as_ref();
         unreachable_member_address(self.parts.consensus.as_ref()?, self.local_addr(), advertised)
@@ -165,14 +169,17 @@ impl OctopiiNode {
         self.data_dir().join("inbox")
     }
 
-    /// Replaces the key and certificate of this node, and returns the hash of the new certificate. An issuing
-    /// node issues the certificate itself. Any other node requests it from `issuer`.
+    /// Replaces the key and certificate of this node, and returns the hash of the new certificate.
+    /// An issuing node issues the certificate itself. Any other node requests it from `issuer`.
     ///
-    /// The node stores the new identity durably, then uses it for new connections. Existing connections
-    /// continue. The old certificate remains valid until it is revoked.
+    /// The node stores the new identity durably, then uses it for new connections. Existing
+    /// connections continue. The old certificate remains valid until it is revoked.
     ///
     /// If the future is dropped, the change either completes or does not happen.
-    pub async fn rotate_identity(&self, issuer: Option<Address>) -> Result<CertificateHash, RotateError> {
+    pub async fn rotate_identity(
+        &self,
+        issuer: Option<Address>,
+    ) -> Result<CertificateHash, RotateError> {
         self.parts.rotation.rotate(issuer).await
     }
 
@@ -187,7 +194,8 @@ impl OctopiiNode {
         self.parts.endpoint.set_bulk_route(route);
     }
 
-    /// Lets each transfer wait for a bulk connection once it exceeds `offset` bytes, on any path. For tests.
+    /// Lets each transfer wait for a bulk connection once it exceeds `offset` bytes, on any path.
+    /// For tests.
     #[doc(hidden)]
     pub fn force_bulk_from(&self, offset: u64) {
         self.parts.endpoint.force_bulk_from(offset);
@@ -199,8 +207,9 @@ impl OctopiiNode {
         &self.parts.transfer
     }
 
-    /// Stops all transfers now, before a [`shutdown`](Self::shutdown) that would let them finish. Neither this node nor its
-    /// peers begin another removal or replacement. Partial files stay, unlike those of a dropped transfer.
+    /// Stops all transfers now, before a [`shutdown`](Self::shutdown) that would let them finish.
+    /// Neither this node nor its peers begin another removal or replacement. Partial files stay,
+    /// unlike those of a dropped transfer.
     #[doc(hidden)]
     pub fn abort_transfers(&self) {
         self.parts.transfer.abort();
@@ -212,11 +221,11 @@ impl OctopiiNode {
         self.parts.endpoint.connections()
     }
 
-    /// Applies a revocation that the authority has signed. On return, it is durable and in force on this
-    /// node. From here it spreads to all nodes.
+    /// Applies a revocation that the authority has signed. On return, it is durable and in force on
+    /// this node. From here it spreads to all nodes.
     ///
-    /// Does not change the membership of consensus; see [`remove_member`](Self::remove_member). Dropping the future
-    /// does not cancel the revocation.
+    /// Does not change the membership of consensus; see [`remove_member`](Self::remove_member).
+    /// Dropping the future does not cancel the revocation.
     pub async fn revoke(&self, revocation: &Revocation) -> Result<(), RevokeError> {
         self.parts.endpoint.revoke(revocation).await
     }
@@ -226,8 +235,9 @@ impl OctopiiNode {
         self.parts.endpoint.revocations()
     }
 
-    /// Reads this node's identity from its file again, and uses it for new connections. Returns whether it
-    /// has changed. If the future is dropped, the node uses either identity: call this again.
+    /// Reads this node's identity from its file again, and uses it for new connections. Returns
+    /// whether it has changed. If the future is dropped, the node uses either identity: call this
+    /// again.
     pub async fn reload_identity(&self) -> Result<bool, RotateError> {
         self.parts.rotation.reload().await
     }
@@ -242,17 +252,20 @@ impl OctopiiNode {
         self.parts.endpoint.executor()
     }
 
-    /// Returns the write-ahead log, for additional topics of the application. `None` without consensus.
+    /// Returns the write-ahead log, for additional topics of the application. `None` without
+    /// consensus.
     ///
     /// The topic `raft` belongs to consensus. You can read it, but changes fail with
-    /// [`ProtectedTopic`](crate::wal::Error::ProtectedTopic). Only [`shutdown`](Self::shutdown) closes this log.
-    /// If you only drop the node, your topics and cursors keep the log open and locked.
+    /// [`ProtectedTopic`](crate::wal::Error::ProtectedTopic). Only [`shutdown`](Self::shutdown)
+    /// closes this log. If you only drop the node, your topics and cursors keep the log open and
+    /// locked.
     pub fn wal(&self) -> Option<&WriteAheadLog> {
         self.parts.lent_wal.as_ref()
     }
 
-    /// Proposes a command to the replicated state machine and returns its reply. Works on every node. A reply
-    /// means that the command is durable on a majority of the voters and was applied exactly once.
+    /// Proposes a command to the replicated state machine and returns its reply. Works on every
+    /// node. A reply means that the command is durable on a majority of the voters and was applied
+    /// exactly once.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
         self.consensus()?.propose(command).await
     }
@@ -262,17 +275,18 @@ impl OctopiiNode {
         self.consensus()?.query(query).await
     }
 
-    /// Waits until the cluster uses the newest formats and types of this program. The leader switches to them by itself
-    /// when every member supports them; this call asks it to try now.
+    /// Waits until the cluster uses the newest formats and types of this program. The leader
+    /// switches to them by itself when every member supports them; this call asks it to try now.
     ///
-    /// Returns [`ConsensusError::Refused`] with a member that lacks them or does not answer. If the future is dropped,
-    /// the upgrade may still happen.
+    /// Returns [`ConsensusError::Refused`] with a member that lacks them or does not answer. If the
+    /// future is dropped, the upgrade may still happen.
     pub async fn upgrade(&self) -> Result<(), ConsensusError> {
         self.consensus()?.upgrade().await
     }
 
-    /// Returns whether this node is the leader. A leader says no once no majority has answered it for five election timeouts, or 2 s if
-    /// that is longer. Another node can lead before that, so work that must never overlap needs a command or a lock.
+    /// Returns whether this node is the leader. A leader says no once no majority has answered it
+    /// for five election timeouts, or 2 s if that is longer. Another node can lead before that, so
+    /// work that must never overlap needs a command or a lock.
     pub fn is_leader(&self) -> bool {
         self.parts.consensus.as_ref().is_some_and(Consensus::is_leader)
     }
@@ -282,8 +296,9 @@ impl OctopiiNode {
         self.parts.consensus.as_ref().map(Consensus::status)
     }
 
-    /// Waits until consensus has stopped, for example after a failed write, and returns the reason. The node is then
-    /// useless for its cluster until it restarts. Without consensus, waits for the shutdown. Cancel-safe.
+    /// Waits until consensus has stopped, for example after a failed write, and returns the reason.
+    /// The node is then useless for its cluster until it restarts. Without consensus, waits for the
+    /// shutdown. Cancel-safe.
     pub async fn consensus_stopped(&self) -> String {
         match &self.parts.consensus {
             Some(consensus) => consensus.stopped().await,
@@ -299,18 +314,23 @@ impl OctopiiNode {
         self.parts.consensus.as_ref().map(Consensus::peer_progress).unwrap_or_default()
     }
 
-    /// Waits until this node belongs to its cluster. Fails if the node cannot join, or has been shut down. Cancel-safe.
+    /// Waits until this node belongs to its cluster. Fails if the node cannot join, or has been
+    /// shut down. Cancel-safe.
     ///
-    /// Without initial members, only checks that the node has not been removed, which takes up to a second.
+    /// Without initial members, only checks that the node has not been removed, which takes up to a
+    /// second.
     pub async fn joined(&self) -> Result<(), BootstrapError> {
         let mut joined = self.parts.joined.clone();
         match joined.wait_for(Option::is_some).await {
-            Ok(outcome) if !self.parts.stopped.initialized() => outcome.clone().expect("waited for some"),
+            Ok(outcome) if !self.parts.stopped.initialized() => {
+                outcome.clone().expect("waited for some")
+            }
             _ => Err(BootstrapError::Stopped(SHUT_DOWN.to_owned())),
         }
     }
 
-    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if consensus has stopped. Cancel-safe.
+    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if
+    /// consensus has stopped. Cancel-safe.
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
         self.parts.consensus.as_ref()?.wait_for_leader(timeout).await
     }
@@ -319,22 +339,24 @@ impl OctopiiNode {
     ///
     /// 1. RPC: new calls fail, so that clients use another node. Calls in progress have
     ///    [`ServerOptions::drain_timeout`](crate::rpc::ServerOptions::drain_timeout) to end.
-    /// 2. Consensus, after up to 2 s for locks that are [released by a drop](crate::kv::Lock::release_on_drop). A leader first hands over
-    ///    to another voter.
+    /// 2. Consensus, after up to 2 s for locks that are [released by a
+    ///    drop](crate::kv::Lock::release_on_drop). A leader first hands over to another voter.
     /// 3. Incoming transfers: those that end within 2 s are acknowledged.
     /// 4. Connections: the peers are notified.
     /// 5. The write-ahead log, which is synced.
     ///
-    /// On return, the port and the data directory are free, even if other handles and [`Peer`](crate::Peer)s still exist.
-    /// Their calls, transfers and streams end, and later ones fail. Only [`recv`](Self::recv) keeps waiting. Idempotent.
-    /// Takes a few seconds only if calls or transfers are in progress.
+    /// On return, the port and the data directory are free, even if other handles and
+    /// [`Peer`](crate::Peer)s still exist. Their calls, transfers and streams end, and later ones
+    /// fail. Only [`recv`](Self::recv) keeps waiting. Idempotent. Takes a few seconds only if calls
+    /// or transfers are in progress.
     ///
-    /// Call this before [`OctopiiRuntime::shutdown`]. Without its runtime, the node frees the port and the directory only when
-    /// its last handle is dropped.
+    /// Call this before [`OctopiiRuntime::shutdown`]. Without its runtime, the node frees the port
+    /// and the directory only when its last handle is dropped.
     ///
-    /// Once the future has been polled, the shutdown completes even if the future is dropped. A handler of this node can
-    /// therefore call it. Step 1 then waits for that handler and interrupts it, so its caller gets no answer. To answer,
-    /// let the handler spawn the shutdown on the [`executor`](Self::executor).
+    /// Once the future has been polled, the shutdown completes even if the future is dropped. A
+    /// handler of this node can therefore call it. Step 1 then waits for that handler and
+    /// interrupts it, so its caller gets no answer. To answer, let the handler spawn the shutdown
+    /// on the [`executor`](Self::executor).
     pub async fn shutdown(&self) {
         let node = self.clone();
         let stopping = async move {
@@ -359,7 +381,8 @@ impl OctopiiNode {
         }
         let mut releases = &self.parts.releasing;
         if cut_off > 0 && !self.parts.releasable.is_closed() {
-            // A handler is dropped with its connection. Its lock can be released only while consensus runs, which dials again.
+            // A handler is dropped with its connection. Its lock can be released only while
+            // consensus runs, which dials again.
             self.parts.transfer.drain(DRAIN_TIMEOUT).await;
             self.connections().iter().for_each(|peer| self.parts.endpoint.disconnect(peer.remote));
             releases = &self.parts.releasable;
@@ -375,12 +398,15 @@ impl OctopiiNode {
     }
 
     pub(crate) fn consensus(&self) -> Result<&Consensus, ConsensusError> {
-        self.parts.consensus.as_ref().ok_or_else(|| ConsensusError::Stopped(NO_CONSENSUS.to_owned()))
+        self.parts
+            .consensus
+            .as_ref()
+            .ok_or_else(|| ConsensusError::Stopped(NO_CONSENSUS.to_owned()))
     }
 }
 
-/// Returns the address of this node in the membership if a node that listens on `local` cannot be reached
-/// there.
+/// Returns the address of this node in the membership if a node that listens on `local` cannot be
+/// reached there.
 fn unreachable_member_address(
     consensus: &Consensus,
     local: SocketAddr,
@@ -391,20 +417,22 @@ fn unreachable_member_address(
     (!is_reachable_at(local, &listed, advertised)).then_some(listed)
 }
 
-/// Returns whether other nodes can reach a node that listens on `local` at the address `listed`. A host name
-/// can resolve to any address, and a provider may translate a public address. Only an `advertised` address
-/// can have another port.
+/// Returns whether other nodes can reach a node that listens on `local` at the address `listed`. A
+/// host name can resolve to any address, and a provider may translate a public address. Only an
+/// `advertised` address can have another port.
 fn is_reachable_at(local: SocketAddr, listed: &Address, advertised: Option<&Address>) -> bool {
     if advertised == Some(listed) {
         return true;
     }
     let same_side = |listed: SocketAddr| listed.ip().is_loopback() == local.ip().is_loopback();
-    listed.port() == local.port() && (local.ip().is_unspecified() || listed.ip().is_none_or(same_side))
+    listed.port() == local.port()
+        && (local.ip().is_unspecified() || listed.ip().is_none_or(same_side))
 }
 
 const SHUT_DOWN: &str = "the node has been shut down";
 
-const NO_CONSENSUS: &str = "this node was configured without consensus: reach the cluster through a `Client`";
+const NO_CONSENSUS: &str =
+    "this node was configured without consensus: reach the cluster through a `Client`";
 
 /// Time for incoming transfers to end. Later ones are interrupted and can be sent again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -412,8 +440,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time to release the locks that were dropped. After that, they end with their leases.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for writes in progress to end. After that, `shutdown` returns although the directory is still in use.
+/// Time for writes in progress to end. After that, `shutdown` returns although the directory is
+/// still in use.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for peers to confirm the end of their connections. A peer that responds needs one round trip.
+/// Time for peers to confirm the end of their connections. A peer that responds needs one round
+/// trip.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);

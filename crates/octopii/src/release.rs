@@ -1,7 +1,8 @@
 //! Releases: versions of a directory that the cluster keeps and machines follow.
 //!
-//! [`Releases::put`] returns when a majority of the voters holds the new version. [`Releases::follow`] keeps the link
-//! `current` in a directory at one complete, verified version. `docs/guides/releases.md` is the guide.
+//! [`Releases::put`] returns when a majority of the voters holds the new version.
+//! [`Releases::follow`] keeps the link `current` in a directory at one complete, verified version.
+//! `docs/guides/releases.md` is the guide.
 //!
 //! ```no_run
 //! # async fn example(client: octopii::Client) -> Result<(), octopii::Status> {
@@ -15,13 +16,13 @@
 //! # }
 //! ```
 
-// `local` has the versions on one disk, and `exchange` moves them between machines. Neither knows consensus. `protocol`
-// and `requests` connect a client with the `replicator` of a member. The other modules are the API. The records are in
-// `kv/releases` of `octopii-raft`.
+// `local` has the versions on one disk, and `exchange` moves them between machines. Neither knows
+// consensus. `protocol` and `requests` connect a client with the `replicator` of a member. The
+// other modules are the API. The records are in `kv/releases` of `octopii-raft`.
 //
-// The *head* of a record is the version that followers switch to, and a *staged* one is only fetched and checked. An *order*
-// is a put, use or undo that sets one of them, or that begins or ends a rollout.
-// `follow/run.rs` has the steps of a switch.
+// The *head* of a record is the version that followers switch to, and a *staged* one is only
+// fetched and checked. An *order* is a put, use or undo that sets one of them, or that begins or
+// ends a rollout. `follow/run.rs` has the steps of a switch.
 
 mod copies;
 pub(crate) mod direct;

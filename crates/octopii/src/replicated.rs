@@ -1,7 +1,8 @@
 //! Replicated state as a serde type.
 //!
-//! The types of a `Replicated` are part of the cluster version. An upgraded member writes only the parts that the
-//! cluster has agreed on. All members migrate their state at one position of the log.
+//! The types of a `Replicated` are part of the cluster version. An upgraded member writes only the
+//! parts that the cluster has agreed on. All members migrate their state at one position of the
+//! log.
 
 mod client;
 mod definition;
@@ -28,7 +29,8 @@ pub use self::migration::Migration;
 use self::state::{Form, Of, State};
 use crate::{NodeBuilder, OctopiiNode, OctopiiRuntime, StartError};
 
-/// A node that replicates a `T`. Dereferences to its [`OctopiiNode`]. Clones refer to the same node.
+/// A node that replicates a `T`. Dereferences to its [`OctopiiNode`]. Clones refer to the same
+/// node.
 #[derive(Clone)]
 pub struct Replica<T> {
     node: OctopiiNode,
@@ -52,11 +54,11 @@ struct Shared<T> {
 }
 
 impl<T: Replicated> Replica<T> {
-    /// Replicates and applies a command, and returns its result. Works on every node. A result means that the
-    /// command is durable on a majority of the voters and was applied exactly once.
+    /// Replicates and applies a command, and returns its result. Works on every node. A result
+    /// means that the command is durable on a majority of the voters and was applied exactly once.
     ///
-    /// Returns [`ConsensusError::Rejected`] if the command does not decode as it was encoded, or if a member
-    /// still lacks one of its variants or fields.
+    /// Returns [`ConsensusError::Rejected`] if the command does not decode as it was encoded, or if
+    /// a member still lacks one of its variants or fields.
     ///
     /// While the members have different types, a proposal can need several requests, each within
     /// [`request_timeout`](crate::raft::RaftConfig::request_timeout).
@@ -79,29 +81,35 @@ impl<T: Replicated> Replica<T> {
             let obstacle = self.obstacle().await?;
             if Arc::ptr_eq(&agreed, &machine.agreed()) {
                 let explain = |obstacle| {
-                    Rejected::new(format!("{}. Upgrade every member first: {obstacle}", rejected.reason()))
+                    Rejected::new(format!(
+                        "{}. Upgrade every member first: {obstacle}",
+                        rejected.reason()
+                    ))
                 };
                 return Err(obstacle.map(explain).unwrap_or(rejected).into());
             }
         }
     }
 
-    /// Reads the state on this node, linearizably: `read` sees the effect of every command acknowledged
-    /// before this call. Commands wait while `read` runs, so it should be fast.
+    /// Reads the state on this node, linearizably: `read` sees the effect of every command
+    /// acknowledged before this call. Commands wait while `read` runs, so it should be fast.
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         self.node.query(&[]).await?;
         // A command that panics during this call leaves a part of its changes.
         let state = self.shared.machine.state.read();
-        let state = state.map_err(|_| ConsensusError::Stopped("the state machine panicked".to_owned()))?;
+        let state =
+            state.map_err(|_| ConsensusError::Stopped("the state machine panicked".to_owned()))?;
         // Without the lock, a command would copy the whole state.
         let newest = state.newest();
         Ok(read(&newest))
     }
 
-    /// Waits until this node applies a command or a snapshot. Returns at once if that has happened since the last call on this
-    /// handle, so a loop of [`read`](Self::read) and `changed` misses nothing. Give each consumer a clone of its own.
+    /// Waits until this node applies a command or a snapshot. Returns at once if that has happened
+    /// since the last call on this handle, so a loop of [`read`](Self::read) and `changed` misses
+    /// nothing. Give each consumer a clone of its own.
     ///
-    /// Every command counts, also one that leaves the state as it was. Fails when the node stops or is removed. Cancel-safe.
+    /// Every command counts, also one that leaves the state as it was. Fails when the node stops or
+    /// is removed. Cancel-safe.
     pub async fn changed(&self) -> Result<(), ConsensusError> {
         let consensus = self.node.consensus()?;
         let seen = self.seen.0.load(Ordering::Relaxed);
@@ -118,8 +126,9 @@ impl<T: Replicated> Replica<T> {
         let machine = &self.shared.machine;
         let consensus = self.node.consensus()?;
         let codec = machine.codec(agreed);
-        let encode =
-            |form| encoding::decode(whole, false).and_then(|command| codec.encode_command(command, form));
+        let encode = |form| {
+            encoding::decode(whole, false).and_then(|command| codec.encode_command(command, form))
+        };
         let (reply, is_typed) = if agreed.is_typed() {
             let command = match machine.is_newest(agreed) {
                 true => machine.wrap(agreed, whole, true),
@@ -166,16 +175,18 @@ impl<T> fmt::Debug for Replica<T> {
 impl NodeBuilder {
     /// Replicates `initial`, a serde type with its own commands, instead of the key-value store.
     ///
-    /// **Every member needs the same `initial`**, also one that joins years later. Members do not compare it, so their states
-    /// would differ without an error. Use a constant such as `T::default()`, and add data with commands.
+    /// **Every member needs the same `initial`**, also one that joins years later. Members do not
+    /// compare it, so their states would differ without an error. Use a constant such as
+    /// `T::default()`, and add data with commands.
     ///
-    /// A data directory keeps the value with which it entered its cluster, and ignores another one at a restart. That needs
-    /// an encoding of at most 64 KiB, and misses a change of only the order of a list.
+    /// A data directory keeps the value with which it entered its cluster, and ignores another one
+    /// at a restart. That needs an encoding of at most 64 KiB, and misses a change of only the
+    /// order of a list.
     ///
     /// The node warns about an ignored value, unless it has a snapshot.
     ///
-    /// Initial members with incompatible types form no cluster, and [`OctopiiNode::joined`] names the difference.
-    /// Correct the wrong program, and start all members again.
+    /// Initial members with incompatible types form no cluster, and [`OctopiiNode::joined`] names
+    /// the difference. Correct the wrong program, and start all members again.
     #[must_use]
     pub fn replicate<T: Replicated>(self, initial: T) -> ReplicaBuilder<T> {
         ReplicaBuilder { builder: self, initial, previous: None, rejects_undecodable: false }
@@ -191,19 +202,19 @@ pub struct ReplicaBuilder<T> {
 }
 
 impl<T: Replicated> ReplicaBuilder<T> {
-    /// Lets this node run in a cluster that still has the previous version of the type. A later program can drop
-    /// the migration, once [`OctopiiNode::upgrade`] has succeeded on every member.
+    /// Lets this node run in a cluster that still has the previous version of the type. A later
+    /// program can drop the migration, once [`OctopiiNode::upgrade`] has succeeded on every member.
     #[must_use]
     pub fn migration<Old: Replicated>(mut self, migration: Migration<Old, T>) -> Self {
         self.previous = Some(Box::new(Of::previous_version(migration)));
         self
     }
 
-    /// Lets the node start although commands from Octopii 0.1.0 in its log do not decode. It rejects them, as that
-    /// release did.
+    /// Lets the node start although commands from Octopii 0.1.0 in its log do not decode. It
+    /// rejects them, as that release did.
     ///
-    /// Use this only if the types are unchanged and a client has proposed invalid bytes. After a change of the
-    /// types, it would drop acknowledged commands.
+    /// Use this only if the types are unchanged and a client has proposed invalid bytes. After a
+    /// change of the types, it would drop acknowledged commands.
     #[must_use]
     pub fn reject_undecodable_commands(mut self) -> Self {
         self.rejects_undecodable = true;
@@ -215,7 +226,8 @@ impl<T: Replicated> ReplicaBuilder<T> {
         let mut machine = Machine::new(self.initial, self.previous);
         machine.rejects_undecodable = self.rejects_undecodable;
         let machine = Arc::new(machine);
-        let builder = self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
+        let builder =
+            self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
         let shared = Arc::new(Shared { machine, has_asked: AtomicBool::new(false) });
         let node = builder.start(runtime).await?;
         let seen = Seen(AtomicU64::new(*shared.machine.changes.borrow()));
@@ -223,8 +235,9 @@ impl<T: Replicated> ReplicaBuilder<T> {
     }
 }
 
-/// Checks the rules of [`Replicated`] with your commands, like [`check`](octopii_raft::testing::check). `show`
-/// returns a text that is equal for equal states, such as the `Debug` output of sorted collections.
+/// Checks the rules of [`Replicated`] with your commands, like
+/// [`check`](octopii_raft::testing::check). `show` returns a text that is equal for equal states,
+/// such as the `Debug` output of sorted collections.
 ///
 /// # Panics
 ///

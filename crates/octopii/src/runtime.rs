@@ -19,14 +19,14 @@ use tokio::time::Instant;
 
 /// Threads for the work of nodes, isolated from those of the application.
 ///
-/// Clones refer to the same threads. A node holds a clone, so the threads live as long as the node. Dropping
-/// the last clone ends the threads without waiting. This is safe everywhere: in async functions, on plain
-/// threads, and on the runtime's own threads.
+/// Clones refer to the same threads. A node holds a clone, so the threads live as long as the node.
+/// Dropping the last clone ends the threads without waiting. This is safe everywhere: in async
+/// functions, on plain threads, and on the runtime's own threads.
 ///
 /// No method panics when called inside another tokio runtime.
 ///
-/// A node has a few threads beside these. Its log has one. Its store has one for writes, one for compactions, and a
-/// third while it verifies its files after the start.
+/// A node has a few threads beside these. Its log has one. Its store has one for writes, one for
+/// compactions, and a third while it verifies its files after the start.
 #[derive(Debug, Clone)]
 pub struct OctopiiRuntime {
     threads: Arc<Threads>,
@@ -38,8 +38,8 @@ pub struct OctopiiRuntime {
 pub struct RuntimeOptions {
     /// Number of worker threads, at least one. Default: 2.
     pub threads: usize,
-    /// Maximum number of additional threads for blocking work, such as disk access and hashing. They start
-    /// when needed and end after ten idle seconds. Default: 64.
+    /// Maximum number of additional threads for blocking work, such as disk access and hashing.
+    /// They start when needed and end after ten idle seconds. Default: 64.
     pub blocking_threads: usize,
     /// Prefix of the thread names. A hyphen and a number follow it. Default: `octopii`.
     pub name: String,
@@ -47,8 +47,8 @@ pub struct RuntimeOptions {
 }
 
 impl RuntimeOptions {
-    /// Sets a function that every thread calls when it starts. For example, it can set the priority or the
-    /// CPU affinity of the thread.
+    /// Sets a function that every thread calls when it starts. For example, it can set the priority
+    /// or the CPU affinity of the thread.
     #[must_use]
     pub fn on_thread_start(mut self, prepare: impl Fn() + Send + Sync + 'static) -> Self {
         self.prepare = Some(Arc::new(prepare));
@@ -58,7 +58,12 @@ impl RuntimeOptions {
 
 impl Default for RuntimeOptions {
     fn default() -> Self {
-        Self { threads: 2, blocking_threads: MAX_BLOCKING_THREADS, name: "octopii".to_owned(), prepare: None }
+        Self {
+            threads: 2,
+            blocking_threads: MAX_BLOCKING_THREADS,
+            name: "octopii".to_owned(),
+            prepare: None,
+        }
     }
 }
 
@@ -81,25 +86,28 @@ struct Threads {
 /// Default of [`RuntimeOptions::blocking_threads`].
 const MAX_BLOCKING_THREADS: usize = 64;
 
-/// Longest sleep of `block_on` inside a runtime. tokio leaves the wake-up of `yield_now` to the blocked scheduler.
+/// Longest sleep of `block_on` inside a runtime. tokio leaves the wake-up of `yield_now` to the
+/// blocked scheduler.
 const DEFERRED_WAKE: Duration = Duration::from_millis(10);
 
-/// How long a runtime may have no free thread before the handlers that block too many of them give up.
+/// How long a runtime may have no free thread before the handlers that block too many of them give
+/// up.
 const MAX_STALL: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// Present if an [`OctopiiRuntime`] has started this thread. A handler with a permit may block for any time.
+    /// Present if an [`OctopiiRuntime`] has started this thread. A handler with a permit may block
+    /// for any time.
     static BLOCKING_PERMITS: OnceCell<Arc<Semaphore>> = const { OnceCell::new() };
 }
 
 impl OctopiiRuntime {
-    /// Starts `threads` worker threads, at least one, with the names `octopii-0` and so on. Up to 64
-    /// additional threads start when needed for blocking work.
+    /// Starts `threads` worker threads, at least one, with the names `octopii-0` and so on. Up to
+    /// 64 additional threads start when needed for blocking work.
     ///
     /// # Panics
     ///
-    /// Panics if the operating system cannot start the threads. [`try_new`](Self::try_new) returns an error
-    /// instead.
+    /// Panics if the operating system cannot start the threads. [`try_new`](Self::try_new) returns
+    /// an error instead.
     pub fn new(threads: usize) -> Self {
         Self::try_new(threads).expect("the operating system can start threads")
     }
@@ -129,8 +137,8 @@ impl OctopiiRuntime {
         Ok(Self { threads: Arc::new(Threads { owned: Mutex::new(Some(runtime)) }), executor })
     }
 
-    /// Uses the threads of another tokio runtime. The owner of that runtime is responsible for isolation and
-    /// shutdown.
+    /// Uses the threads of another tokio runtime. The owner of that runtime is responsible for
+    /// isolation and shutdown.
     pub fn from_handle(handle: Handle) -> Self {
         Self::from_executor(Executor::new(handle))
     }
@@ -140,18 +148,22 @@ impl OctopiiRuntime {
         Self { threads: Arc::new(Threads { owned: Mutex::new(None) }), executor }
     }
 
-    /// Runs `future` to completion and blocks the calling thread. The calling thread polls the future, so the
-    /// future may borrow. Spawned tasks and the work of nodes run on this runtime's threads.
+    /// Runs `future` to completion and blocks the calling thread. The calling thread polls the
+    /// future, so the future may borrow. Spawned tasks and the work of nodes run on this runtime's
+    /// threads.
     ///
-    /// Inside async code of another runtime, this blocks one of that runtime's threads, so `future` must not wait for
-    /// tasks of that runtime. This includes nodes on a runtime [from its handle](Self::from_handle). Prefer `.await`
-    /// there. In a handler, another thread takes over the work of the blocked one.
+    /// Inside async code of another runtime, this blocks one of that runtime's threads, so `future`
+    /// must not wait for tasks of that runtime. This includes nodes on a runtime [from its
+    /// handle](Self::from_handle). Prefer `.await` there. In a handler, another thread takes over
+    /// the work of the blocked one.
     ///
     /// # Panics
     ///
-    /// Each handler that blocks here occupies one of the [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by
-    /// default. If about that many do so at once, no thread is left for the work that they wait for. After five seconds
-    /// without a free thread, the handlers beyond half of that number panic, which fails their calls and frees the runtime.
+    /// Each handler that blocks here occupies one of the
+    /// [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by default. If about that many do
+    /// so at once, no thread is left for the work that they wait for. After five seconds without a
+    /// free thread, the handlers beyond half of that number panic, which fails their calls and
+    /// frees the runtime.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let outer = Handle::try_current().ok();
         let is_nested = outer.is_some();
@@ -161,7 +173,8 @@ impl OctopiiRuntime {
         let _entered = self.executor.handle().enter();
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut cx = Context::from_waker(&waker);
-        // The cooperative budget of a calling task is refilled only when that task yields, which it cannot do now.
+        // The cooperative budget of a calling task is refilled only when that task yields, which it
+        // cannot do now.
         let mut future = pin!(unconstrained(future));
         let mut run = || loop {
             match future.as_mut().poll(&mut cx) {
@@ -186,21 +199,23 @@ impl OctopiiRuntime {
         self.executor.spawn(future)
     }
 
-    /// Ends the threads. Waits up to `limit` for tasks to reach their next `.await` and for blocking work to
-    /// end.
+    /// Ends the threads. Waits up to `limit` for tasks to reach their next `.await` and for
+    /// blocking work to end.
     ///
-    /// Works everywhere, and blocks the caller even in async code. Idempotent. Does nothing for a runtime
-    /// from a handle or an executor. Shut down the nodes first, because this call drops their tasks.
+    /// Works everywhere, and blocks the caller even in async code. Idempotent. Does nothing for a
+    /// runtime from a handle or an executor. Shut down the nodes first, because this call drops
+    /// their tasks.
     pub fn shutdown(&self, limit: Duration) {
         let Some(runtime) = self.threads.take() else { return };
         // tokio adds the limit to the current time, which must not overflow.
         let limit = limit.min(Executor::LONGEST);
-        // tokio does not permit this wait on a thread that runs async code, so a separate thread waits.
+        // tokio does not permit this wait on a thread that runs async code, so a separate thread
+        // waits.
         let waiting = thread::Builder::new()
             .name("octopii-shutdown".to_owned())
             .spawn(move || runtime.shutdown_timeout(limit));
-        // If the thread could not start, the runtime was dropped together with the closure. A panic of the
-        // thread needs no further handling.
+        // If the thread could not start, the runtime was dropped together with the closure. A panic
+        // of the thread needs no further handling.
         if let Ok(waiting) = waiting {
             let _ = waiting.join();
         }
@@ -225,15 +240,16 @@ impl Drop for Threads {
     }
 }
 
-/// Returns whether this thread runs async tasks, as opposed to blocking work. tokio has no stable function for that,
-/// but only a worker keeps the waker of `yield_now` for later.
+/// Returns whether this thread runs async tasks, as opposed to blocking work. tokio has no stable
+/// function for that, but only a worker keeps the waker of `yield_now` for later.
 fn is_worker() -> bool {
     let unpark = Arc::new(Unpark(thread::current()));
     let _ = pin!(yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&unpark))));
     Arc::strong_count(&unpark) > 1
 }
 
-/// Returns a function to call repeatedly. It panics if `runtime` has had no free thread for [`MAX_STALL`].
+/// Returns a function to call repeatedly. It panics if `runtime` has had no free thread for
+/// [`MAX_STALL`].
 fn stall_check(runtime: Handle) -> impl FnMut() {
     let mut probe: Option<(Instant, JoinHandle<()>)> = None;
     move || {
@@ -263,8 +279,9 @@ mod tests {
     #[test]
     fn tasks_run_on_the_runtime_threads() {
         let runtime = OctopiiRuntime::new(2);
-        let name = runtime
-            .block_on(async { runtime.spawn(async { thread::current().name().map(str::to_owned) }).await });
+        let name = runtime.block_on(async {
+            runtime.spawn(async { thread::current().name().map(str::to_owned) }).await
+        });
         let name = name.expect("the task ran").expect("the thread has a name");
         assert!(name.starts_with("octopii-"), "{name}");
     }
@@ -300,7 +317,8 @@ mod tests {
         runtime.spawn(async move {
             tokio::time::sleep(Duration::from_millis(50)).await;
             drop(handle);
-            // The test reaches this line only if dropping the last handle on its own thread does not panic.
+            // The test reaches this line only if dropping the last handle on its own thread does
+            // not panic.
             let _ = done.send(());
         });
         drop(runtime);

@@ -1,5 +1,5 @@
-//! RPC methods of every node: access to the replicated state machine, and status and membership of the
-//! cluster.
+//! RPC methods of every node: access to the replicated state machine, and status and membership of
+//! the cluster.
 
 pub(crate) mod builtins;
 pub(crate) mod commands;
@@ -30,12 +30,14 @@ use self::builtins::Builtins;
 /// Method that returns its request. Use it to check a connection or to measure the round trip.
 pub const ECHO: &str = "octopii.echo";
 pub(crate) const PROPOSE: &str = "octopii.propose";
-/// Like [`PROPOSE`], for a command that a client has numbered. The client may send it to several nodes.
+/// Like [`PROPOSE`], for a command that a client has numbered. The client may send it to several
+/// nodes.
 pub(crate) const PROPOSE_NUMBERED: &str = "octopii.propose_numbered";
 pub(crate) const QUERY: &str = "octopii.query";
 /// Returns nothing, as soon as a quorum has confirmed that the state of the node is current.
 pub(crate) const QUORUM: &str = "octopii.quorum";
-/// Returns nothing if the state machine is the key-value store, and fails otherwise. Needs no quorum.
+/// Returns nothing if the state machine is the key-value store, and fails otherwise. Needs no
+/// quorum.
 pub(crate) const CHECK_STORE: &str = "octopii.check_store";
 /// Returns the [`Formation`] of the node's cluster. Needs no quorum.
 pub(crate) const FORMATION: &str = "octopii.formation";
@@ -60,8 +62,8 @@ pub struct NodeStatus {
     pub addr: SocketAddr,
     /// Version of Octopii that the node runs.
     pub version: String,
-    /// Role in consensus: `leader`, `follower`, `candidate`, `learner`, `no member`, `removed` or `stopped`.
-    /// `none` without consensus.
+    /// Role in consensus: `leader`, `follower`, `candidate`, `learner`, `no member`, `removed` or
+    /// `stopped`. `none` without consensus.
     pub role: String,
     /// Current term of the node.
     pub term: u64,
@@ -141,7 +143,8 @@ pub enum MembershipChange {
         /// Address at which the member runs now.
         addr: Address,
     },
-    /// Adds the calling node as a learner, with the IP address that it calls from, and its port. Does nothing for a member.
+    /// Adds the calling node as a learner, with the IP address that it calls from, and its port.
+    /// Does nothing for a member.
     AddCaller,
 }
 
@@ -183,7 +186,9 @@ fn register_requests(router: &mut Builtins, consensus: &Consensus) {
         let consensus = consensus.clone();
         router.require(method, right).register_raw(method, move |context: Context, body: Bytes| {
             let caller = StoreCaller::new(consensus.clone(), &context);
-            async move { handler(&caller, body).await.map_err(|status| explain(&caller.consensus, status)) }
+            async move {
+                handler(&caller, body).await.map_err(|status| explain(&caller.consensus, status))
+            }
         });
     };
     register_raw(PROPOSE, Right::Write, |caller, command| {
@@ -217,7 +222,9 @@ fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &C
     router.add(INCARNATIONS, Right::Connect, consensus, async |consensus, _, (): ()| {
         Ok(consensus.incarnations())
     });
-    router.add(FORMATION, Right::Connect, consensus, async |consensus, _, (): ()| Ok(consensus.formation()));
+    router.add(FORMATION, Right::Connect, consensus, async |consensus, _, (): ()| {
+        Ok(consensus.formation())
+    });
     router.add(CHECK_COMMIT, Right::Connect, consensus, async |consensus, context, (): ()| {
         // A reader must not make the log grow.
         match context.rights.check(Right::Write) {
@@ -263,8 +270,13 @@ fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &C
         .describe_response::<()>(CHECK_COMMIT);
 }
 
-/// Adds the calling node as a learner, with the IP address that it calls from, and the port that it listens on.
-async fn add_caller(consensus: &Consensus, endpoint: &Endpoint, context: &Context) -> Result<(), Status> {
+/// Adds the calling node as a learner, with the IP address that it calls from, and the port that it
+/// listens on.
+async fn add_caller(
+    consensus: &Consensus,
+    endpoint: &Endpoint,
+    context: &Context,
+) -> Result<(), Status> {
     let mut addr = endpoint.listening_addr(context.remote_addr);
     // Address translation gives a call a temporary source port, so only the caller knows its own.
     let rpc = RpcClient::new(endpoint, StreamKind::Rpc);
@@ -275,8 +287,9 @@ async fn add_caller(consensus: &Consensus, endpoint: &Endpoint, context: &Contex
     consensus.add_learner(context.peer.node_id, addr).await.map_err(|error| {
         let mut status = change_status(error);
         if addr != context.remote_addr {
-            status.message +=
-                &format!("; if the members cannot reach this node at {addr}, start it with --advertise");
+            status.message += &format!(
+                "; if the members cannot reach this node at {addr}, start it with --advertise"
+            );
         }
         status
     })
@@ -291,8 +304,8 @@ pub(crate) fn require_administrator(context: &Context) -> Result<(), Status> {
     Err(Status::new(Code::PermissionDenied, message))
 }
 
-/// Permits only operators. This applies to every request that the authority's key signs: otherwise an
-/// attacker on one member could revoke all others, or become an operator.
+/// Permits only operators. This applies to every request that the authority's key signs: otherwise
+/// an attacker on one member could revoke all others, or become an operator.
 pub(crate) fn require_operator(context: &Context) -> Result<(), Status> {
     if context.peer.role == PeerRole::Operator {
         return Ok(());
@@ -325,8 +338,8 @@ impl From<DialError> for Status {
 }
 
 /// Connects to the member at `addr`. Fails if the peer there has another role: a client also has a
-/// certificate, but must not answer for the cluster. An error is `Unavailable`, because no request was
-/// sent, unless the own certificate has expired.
+/// certificate, but must not answer for the cluster. An error is `Unavailable`, because no request
+/// was sent, unless the own certificate has expired.
 pub(crate) async fn connect_to_member(
     endpoint: &Endpoint,
     addr: impl Into<Address>,
@@ -344,7 +357,10 @@ pub(crate) fn expect_member(
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
     let connection = connected.map_err(|error| {
         let status = dial_status(endpoint, &error).nested();
-        DialError { claims_revocation: status.code == Code::Unavailable && claims_revocation(&error), status }
+        DialError {
+            claims_revocation: status.code == Code::Unavailable && claims_revocation(&error),
+            status,
+        }
     })?;
     let peer = connection.peer();
     if peer.role != PeerRole::Member {
@@ -357,7 +373,8 @@ pub(crate) fn expect_member(
     Ok(connection)
 }
 
-/// Sends a request to one member after the other, until one of them carries it out. Returns the last error.
+/// Sends a request to one member after the other, until one of them carries it out. Returns the
+/// last error.
 pub(crate) async fn ask_any_member<R: DeserializeOwned>(
     endpoint: &Endpoint,
     rpc: &RpcClient,
@@ -367,10 +384,17 @@ pub(crate) async fn ask_any_member<R: DeserializeOwned>(
     timeout: Duration,
 ) -> Result<R, Status> {
     let request = Bytes::from(Bincode::encode(request)?);
-    let mut result = Err(Status::new(Code::InvalidArgument, "name at least one member of the cluster"));
+    let mut result =
+        Err(Status::new(Code::InvalidArgument, "name at least one member of the cluster"));
     for member in members {
         let asking = async {
-            rpc.call_on(&connect_to_member(endpoint, member).await?, method, request.clone(), timeout).await
+            rpc.call_on(
+                &connect_to_member(endpoint, member).await?,
+                method,
+                request.clone(),
+                timeout,
+            )
+            .await
         };
         result = asking.await;
         if result.is_ok() {
@@ -380,7 +404,11 @@ pub(crate) async fn ask_any_member<R: DeserializeOwned>(
     Bincode::decode(&result?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
 }
 
-pub(crate) fn status(node_id: NodeId, addr: SocketAddr, consensus: Option<&Consensus>) -> NodeStatus {
+pub(crate) fn status(
+    node_id: NodeId,
+    addr: SocketAddr,
+    consensus: Option<&Consensus>,
+) -> NodeStatus {
     let status = consensus.map(Consensus::status);
     let progress = consensus.map(Consensus::peer_progress).unwrap_or_default();
     let status = status.as_ref();
@@ -423,16 +451,18 @@ pub(crate) fn explain(consensus: &Consensus, mut error: Status) -> Status {
     let status = consensus.status();
     if error.code == Code::Unavailable && status.members.is_empty() && status.stopped.is_none() {
         let remedy = "set `members` and start all of them, or let it join a cluster";
-        let cause =
-            consensus.bootstrap_obstacle().map_or_else(|| remedy.to_owned(), |cause| cause.to_string());
+        let cause = consensus
+            .bootstrap_obstacle()
+            .map_or_else(|| remedy.to_owned(), |cause| cause.to_string());
         error.message =
             format!("node {} belongs to no cluster, so it has no leader: {cause}", status.node_id);
     }
     error
 }
 
-/// Converts the error of a change, for a handler that does nothing else. Clients ask the next node after
-/// `Unavailable`, so the code must reach them. The advice would be false for their other nodes.
+/// Converts the error of a change, for a handler that does nothing else. Clients ask the next node
+/// after `Unavailable`, so the code must reach them. The advice would be false for their other
+/// nodes.
 pub(crate) fn change_status(e: ConsensusError) -> Status {
     Status::from(e).into_own().with_advice(Advice::Default)
 }
@@ -442,7 +472,8 @@ pub(crate) fn query_status(e: ConsensusError) -> Status {
     nested_query_status(e).into_own().with_advice(Advice::Default)
 }
 
-/// Converts the error of a read, for the application. A read changes nothing, so another attempt is always safe.
+/// Converts the error of a read, for the application. A read changes nothing, so another attempt is
+/// always safe.
 pub(crate) fn nested_query_status(e: ConsensusError) -> Status {
     let code = match &e {
         ConsensusError::Rejected(_) => Code::FailedPrecondition,

@@ -12,8 +12,8 @@ use tempfile::TempDir;
 use crate::replicated::Replica;
 use crate::{Address, Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, StartError};
 
-/// Configurations for the members of a new cluster on loopback, with free ports, temporary data directories
-/// and a separate authority. Dereferences to a slice, in the order of the ids 1, 2, ….
+/// Configurations for the members of a new cluster on loopback, with free ports, temporary data
+/// directories and a separate authority. Dereferences to a slice, in the order of the ids 1, 2, ….
 ///
 /// Dropping this value removes the directories, so keep it while the nodes run.
 pub struct Configs {
@@ -21,8 +21,8 @@ pub struct Configs {
     _dir: TempDir,
 }
 
-/// Returns configurations for `count` members. Start a node from each one, with its own handlers, state
-/// machine or policies if necessary.
+/// Returns configurations for `count` members. Start a node from each one, with its own handlers,
+/// state machine or policies if necessary.
 ///
 /// # Panics
 ///
@@ -61,8 +61,8 @@ pub struct Cluster {
     configs: Configs,
 }
 
-/// Starts a cluster of `count` nodes with the key-value store and waits until it has a leader. Dropping the future
-/// stops the nodes and removes their directories.
+/// Starts a cluster of `count` nodes with the key-value store and waits until it has a leader.
+/// Dropping the future stops the nodes and removes their directories.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -89,10 +89,11 @@ pub async fn cluster(count: usize, runtime: &OctopiiRuntime) -> Result<Cluster, 
     Ok(cluster)
 }
 
-/// Cuts the network between two groups of nodes, until [`heal`]. A node in both groups belongs to the first.
+/// Cuts the network between two groups of nodes, until [`heal`]. A node in both groups belongs to
+/// the first.
 ///
-/// The nodes drop their datagrams to the other group, so they notice the cut only by timeouts, as in a real
-/// network. Other nodes and clients still reach both groups. Several cuts add up.
+/// The nodes drop their datagrams to the other group, so they notice the cut only by timeouts, as
+/// in a real network. Other nodes and clients still reach both groups. Several cuts add up.
 ///
 /// It cuts only UDP, so the nodes must not listen on TCP.
 ///
@@ -109,7 +110,9 @@ pub fn partition<'a>(
     second: impl IntoIterator<Item = &'a OctopiiNode>,
 ) {
     let first: Vec<_> = first.into_iter().collect();
-    for other in second.into_iter().filter(|other| first.iter().all(|n| n.local_addr() != other.local_addr()))
+    for other in second
+        .into_iter()
+        .filter(|other| first.iter().all(|n| n.local_addr() != other.local_addr()))
     {
         for node in &first {
             node.parts.endpoint.block(other.local_addr());
@@ -145,7 +148,8 @@ impl Cluster {
         &self.configs
     }
 
-    /// Shuts down all nodes and removes their directories. Dropping the future stops them without waiting.
+    /// Shuts down all nodes and removes their directories. Dropping the future stops them without
+    /// waiting.
     pub async fn shutdown(self) {
         for node in &self.nodes {
             node.shutdown().await;

@@ -1,8 +1,8 @@
 //! Sending and receiving files, directories and memory.
 //!
 //! [`OctopiiNode::transfer`](crate::OctopiiNode::transfer) sends to one peer, and
-//! [`transfer_to_all`](crate::OctopiiNode::transfer_to_all) to several. Both return a [`Transfer`]: set its
-//! options, then await it.
+//! [`transfer_to_all`](crate::OctopiiNode::transfer_to_all) to several. Both return a [`Transfer`]:
+//! set its options, then await it.
 //!
 //! ```no_run
 //! # async fn example(node: octopii::OctopiiNode, peers: Vec<octopii::Address>) -> Result<(), octopii::TransferError> {
@@ -17,13 +17,13 @@
 //! # }
 //! ```
 //!
-//! [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) is the reverse: it fetches from a peer that shares a
-//! directory with [`NodeBuilder::share`](crate::NodeBuilder::share).
+//! [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) is the reverse: it fetches from a peer that
+//! shares a directory with [`NodeBuilder::share`](crate::NodeBuilder::share).
 //!
 //! Both take their options one by one, or all at once as a [`TransferPlan`].
 //!
-//! A node receives into the `inbox` of its data directory. Install a [`ReceivePolicy`] or a [`TreePolicy`]
-//! with [`NodeBuilder`](crate::NodeBuilder) to decide otherwise.
+//! A node receives into the `inbox` of its data directory. Install a [`ReceivePolicy`] or a
+//! [`TreePolicy`] with [`NodeBuilder`](crate::NodeBuilder) to decide otherwise.
 
 mod methods;
 mod options;
@@ -36,10 +36,10 @@ mod watch;
 pub use octopii_transfer::{
     AckLevel, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing,
     FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Pipe, Progress,
-    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology,
-    TransferError, TransferId, TransferOptions, TransferPlan, TransferResult, TransferStatus,
-    TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms,
-    check_file_name, decode_name, display_path, display_text, encode_name,
+    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError,
+    Topology, TransferError, TransferId, TransferOptions, TransferPlan, TransferResult,
+    TransferStatus, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeProgress,
+    TreeReport, TreeTerms, check_file_name, decode_name, display_path, display_text, encode_name,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 

@@ -1,8 +1,8 @@
 //! Compact encoding of a directory with sparse files. A fuzzer can change single parts of it.
 //!
-//! The encoding is a sequence of chunks. Each chunk consists of one byte with file number and flags, two
-//! bytes for the offset in units of 32 bytes, two bytes for the length, and the data. Numbers are
-//! little-endian. Bytes of a file without a chunk are 0.
+//! The encoding is a sequence of chunks. Each chunk consists of one byte with file number and
+//! flags, two bytes for the offset in units of 32 bytes, two bytes for the length, and the data.
+//! Numbers are little-endian. Bytes of a file without a chunk are 0.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,12 @@ pub fn encode(files: &Files) -> Vec<u8> {
                 unit += 1;
                 continue;
             }
-            write_extent(&mut out, number | UNALIGNED, start, &content[start * UNIT..(unit * UNIT).min(end)]);
+            write_extent(
+                &mut out,
+                number | UNALIGNED,
+                start,
+                &content[start * UNIT..(unit * UNIT).min(end)],
+            );
         }
     }
     out

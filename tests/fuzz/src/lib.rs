@@ -6,8 +6,8 @@ pub mod token;
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
-/// Allocator that aborts the process if a single allocation exceeds 64 MiB. No input justifies that much
-/// memory.
+/// Allocator that aborts the process if a single allocation exceeds 64 MiB. No input justifies that
+/// much memory.
 pub struct LimitedAllocator;
 
 const LIMIT: usize = 64 << 20;

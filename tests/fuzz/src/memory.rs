@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use octopii_wal::vfs::{DirEntry, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs, VfsFile};
+use octopii_wal::vfs::{
+    DirEntry, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs, VfsFile,
+};
 
 use crate::image::Files;
 
@@ -145,8 +147,10 @@ impl VfsFile for File {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let len =
-            usize::try_from(len).ok().filter(|len| *len <= MAX_LEN).ok_or(io::ErrorKind::StorageFull)?;
+        let len = usize::try_from(len)
+            .ok()
+            .filter(|len| *len <= MAX_LEN)
+            .ok_or(io::ErrorKind::StorageFull)?;
         lock(&self.0).resize(len, 0);
         Ok(())
     }

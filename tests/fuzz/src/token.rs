@@ -1,5 +1,5 @@
-//! Text forms of join tokens and tickets: base 32 with a checksum. This implementation follows the description of the
-//! format, independently of the library.
+//! Text forms of join tokens and tickets: base 32 with a checksum. This implementation follows the
+//! description of the format, independently of the library.
 
 const PREFIX: &str = "octopii-join-";
 const DIGITS: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
@@ -29,7 +29,8 @@ fn encode(prefix: &str, body: &[u8], checksum: usize) -> String {
     text
 }
 
-/// Decodes the text of a join token and returns its body without the checksum. The checksum is not verified.
+/// Decodes the text of a join token and returns its body without the checksum. The checksum is not
+/// verified.
 pub fn body(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let (mut bits, mut held) = (0u32, 0);

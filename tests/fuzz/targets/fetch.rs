@@ -1,4 +1,5 @@
-//! Decodes arbitrary bytes as the messages of a fetch. No input may cause a panic or a huge allocation.
+//! Decodes arbitrary bytes as the messages of a fetch. No input may cause a panic or a huge
+//! allocation.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

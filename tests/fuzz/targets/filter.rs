@@ -1,6 +1,6 @@
-//! Reads arbitrary bytes as rsync's filter rules, and matches a path with them. Each merged file, also in a
-//! directory, has the same rules. An earlier rule must decide before all later ones, unless the list is cleared.
-//! Also reads the path as the flags of `-i` from a host.
+//! Reads arbitrary bytes as rsync's filter rules, and matches a path with them. Each merged file,
+//! also in a directory, has the same rules. An earlier rule must decide before all later ones,
+//! unless the list is cleared. Also reads the path as the flags of `-i` from a host.
 #![no_main]
 
 // The command has no library.
@@ -26,7 +26,8 @@ use flags::Flags;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
-    // The first line is the path. Both parts are short, because the time grows with the product of their lengths.
+    // The first line is the path. Both parts are short, because the time grows with the product of
+    // their lengths.
     let mut parts = data[..data.len().min(1024)].splitn(2, |byte| *byte == b'\n');
     let (path, rules) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let path = Path::new(OsStr::from_bytes(&path[..path.len().min(128)]));
@@ -40,7 +41,9 @@ fuzz_target!(|data: &[u8]| {
             let filter = parser.finish();
             filter.common().excludes(Question::ProtectInRemoved, path, true);
             let above = filter.at(Path::new("/a")).scan_above(Path::new("b"), &read);
-            let Ok(filter) = above.and_then(|filter| filter.enter(Path::new("b"), &read)) else { continue };
+            let Ok(filter) = above.and_then(|filter| filter.enter(Path::new("b"), &read)) else {
+                continue;
+            };
             filter.excludes(Question::Hide, path, true);
             let may_clear = rules.contains(&b'!') || rules.windows(5).any(|word| word == b"clear");
             assert!(may_clear || filter.excludes(Question::Protect, path, false));

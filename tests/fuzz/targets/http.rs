@@ -1,4 +1,5 @@
-//! Parses arbitrary bytes as the parts of an HTTP request. No input may cause a panic or a huge allocation.
+//! Parses arbitrary bytes as the parts of an HTTP request. No input may cause a panic or a huge
+//! allocation.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

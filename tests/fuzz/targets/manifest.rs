@@ -1,4 +1,5 @@
-//! Reads arbitrary bytes as the manifest of a version. No input may cause a panic or a huge allocation.
+//! Reads arbitrary bytes as the manifest of a version. No input may cause a panic or a huge
+//! allocation.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Reads arbitrary bytes as the frames of an ssh or TCP connection, and as the address of a host. Decoded frames must
-//! encode to the same bytes. No address may give ssh an option.
+//! Reads arbitrary bytes as the frames of an ssh or TCP connection, and as the address of a host.
+//! Decoded frames must encode to the same bytes. No address may give ssh an option.
 #![no_main]
 
 // The command has no library.
@@ -27,7 +27,10 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(Some(host)) = address::HostPath::parse(OsStr::from_bytes(data)) {
         let login = host.login();
         assert!(!login.starts_with('-') && !host.host.starts_with('-'), "{login}");
-        assert!(!login.contains(|c: char| c.is_whitespace() || "$`'\";|&<>(/".contains(c)), "{login}");
+        assert!(
+            !login.contains(|c: char| c.is_whitespace() || "$`'\";|&<>(/".contains(c)),
+            "{login}"
+        );
         assert!(data.ends_with(host.path.as_os_str().as_bytes()));
     }
 });

@@ -1,7 +1,8 @@
-//! Decodes arbitrary input as a join token or a ticket, as the body of one, as an issued certificate, as a
-//! revocation and as the rights of a certificate.
+//! Decodes arbitrary input as a join token or a ticket, as the body of one, as an issued
+//! certificate, as a revocation and as the rights of a certificate.
 //!
-//! No input may cause a panic or a huge allocation. Encoding a decoded value must return the original bytes.
+//! No input may cause a panic or a huge allocation. Encoding a decoded value must return the
+//! original bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,8 +1,8 @@
-//! Decodes arbitrary bytes as messages of a file or directory transfer, as a compressed block and as a
-//! journal.
+//! Decodes arbitrary bytes as messages of a file or directory transfer, as a compressed block and
+//! as a journal.
 //!
-//! No input may cause a panic, a huge allocation or a value outside its limits. A decoded value must survive
-//! another round of encoding and decoding.
+//! No input may cause a panic, a huge allocation or a value outside its limits. A decoded value
+//! must survive another round of encoding and decoding.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

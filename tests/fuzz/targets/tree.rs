@@ -1,5 +1,5 @@
-//! Decodes arbitrary bytes as messages of a directory transfer. No input may cause a panic or a huge
-//! allocation. A decoded message must survive another round of encoding and decoding.
+//! Decodes arbitrary bytes as messages of a directory transfer. No input may cause a panic or a
+//! huge allocation. A decoded message must survive another round of encoding and decoding.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -12,7 +12,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let end = [&[3, 0xed, 1][..], &time].concat();
     let link = [&[4, 1, b'l', 6, 0][..], b"../x/y"].concat();
     let left_out = vec![5, 1, b'o', 9, 0];
-    let page = |entries: &[&[u8]]| [&(entries.len() as u16).to_le_bytes()[..], &entries.concat()].concat();
+    let page =
+        |entries: &[&[u8]]| [&(entries.len() as u16).to_le_bytes()[..], &entries.concat()].concat();
     let reason = [&[1, 0, 3][..], b"why"].concat();
     let entry = 1u64.to_le_bytes();
     let content = [&entry[..], &[0], &[7; 32], &3u32.to_le_bytes(), b"abc"].concat();
@@ -26,7 +27,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let device = [&[8, 1, b'n', 3][..], &[1; 8], &inode].concat();
     let messages: [(u8, Vec<u8>); 18] = [
         (17, [entry, entry].concat()),
-        (16, page(&[&directory, &compared, &archived(&end, 3), &hard_link, &archived(&link, 1), &device])),
+        (
+            16,
+            page(&[
+                &directory,
+                &compared,
+                &archived(&end, 3),
+                &hard_link,
+                &archived(&link, 1),
+                &device,
+            ]),
+        ),
         (20, [&[1, 0][..], b"f", &reason].concat()),
         (1, open),
         (2, b"\0\x04name".to_vec()),
@@ -47,7 +58,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (i, (tag, body)) in messages.into_iter().enumerate() {
         let message = [&[tag][..], &(body.len() as u32).to_le_bytes(), &body].concat();
         for checksum in [0, 1] {
-            std::fs::write(corpus.join(format!("{i}-{checksum}")), [&[checksum][..], &message].concat())?;
+            std::fs::write(
+                corpus.join(format!("{i}-{checksum}")),
+                [&[checksum][..], &message].concat(),
+            )?;
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Parses arbitrary text as a time, a size, a list and a file for `kv import`. No input may cause a panic.
+//! Parses arbitrary text as a time, a size, a list and a file for `kv import`. No input may cause a
+//! panic.
 #![no_main]
 
 // The command has no library.
@@ -20,7 +21,8 @@ fuzz_target!(|data: &[u8]| {
     };
     let found = keys(data);
     // A text has the same keys in UTF-16.
-    if let Some(text) = str::from_utf8(data).ok().filter(|text| !text.contains(['\0', '\u{feff}'])) {
+    if let Some(text) = str::from_utf8(data).ok().filter(|text| !text.contains(['\0', '\u{feff}']))
+    {
         let utf16: Vec<_> =
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
         assert_eq!(keys(&utf16), found);

@@ -1,5 +1,5 @@
-//! Opens arbitrary bytes as the directory of a write-ahead log. No input may cause a panic, a hang or a huge
-//! allocation. A log that opens must accept operations and must open again.
+//! Opens arbitrary bytes as the directory of a write-ahead log. No input may cause a panic, a hang
+//! or a huge allocation. A log that opens must accept operations and must open again.
 #![no_main]
 
 use std::sync::Arc;
@@ -32,7 +32,8 @@ fuzz_target!(|data: &[u8]| {
     let bounds: Vec<_> =
         inspected.topics.iter().map(|t| (t.name.clone(), t.first_index, t.next_index)).collect();
     let shape = shape(&log);
-    let opened: Vec<_> = shape.iter().map(|(name, first, next, _)| (name.clone(), *first, *next)).collect();
+    let opened: Vec<_> =
+        shape.iter().map(|(name, first, next, _)| (name.clone(), *first, *next)).collect();
     assert_eq!(bounds[..opened.len()], opened, "the inspection differs from the open log");
     for (name, ..) in &shape {
         // Reads may fail, since entries may be damaged.
@@ -67,8 +68,8 @@ fn shape(log: &WriteAheadLog) -> Shape {
     shape.collect()
 }
 
-/// Runs some operations on each topic. Returns the expected shape of the log afterwards, or `None` if the log
-/// no longer accepts operations.
+/// Runs some operations on each topic. Returns the expected shape of the log afterwards, or `None`
+/// if the log no longer accepts operations.
 fn work(log: &WriteAheadLog, shape: Shape) -> Option<Shape> {
     for (i, (name, ..)) in shape.iter().enumerate() {
         let topic = log.topic(name).expect("the topic exists");

@@ -1,4 +1,5 @@
-//! Three server processes under 64 callers, whose calls are not idempotent: a rolling restart, a kill, and one slow server.
+//! Three server processes under 64 callers, whose calls are not idempotent: a rolling restart, a
+//! kill, and one slow server.
 
 use std::io::Read;
 use std::net::{SocketAddr, TcpListener};
@@ -55,7 +56,9 @@ struct Call {
 type Caller = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 pub(crate) fn compare(rounds: usize) -> Outcome<()> {
-    println!("| fault | balancer | calls | failed | p99 | rate back after |\n|---|---|---|---|---|---|");
+    println!(
+        "| fault | balancer | calls | failed | p99 | rate back after |\n|---|---|---|---|---|---|"
+    );
     for fault in [Fault::RollingRestart, Fault::Kill, Fault::SlowServer] {
         for balancer in [Balancer::Octopii, Balancer::RoundRobin, Balancer::Tonic].repeat(rounds) {
             if balancer != Balancer::RoundRobin || fault == Fault::SlowServer {
@@ -72,11 +75,17 @@ fn run(balancer: Balancer, fault: Fault) -> Outcome<String> {
         _ => ClusterAuthority::generate()?.to_pem(),
     };
     let free = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
-    let addresses = free.into_iter().map(|listener| listener?.local_addr()).collect::<Result<Vec<_>, _>>()?;
+    let addresses =
+        free.into_iter().map(|listener| listener?.local_addr()).collect::<Result<Vec<_>, _>>()?;
     let start = |at: usize| -> Outcome<Child> {
         let work = if at == 0 && fault == Fault::SlowServer { 10 * WORK } else { WORK };
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["--serve", &format!("{balancer:?}"), &addresses[at].to_string(), &work.to_string()]);
+        command.args([
+            "--serve",
+            &format!("{balancer:?}"),
+            &addresses[at].to_string(),
+            &work.to_string(),
+        ]);
         Ok(command.env(KEYS, &keys).stdin(Stdio::piped()).spawn()?)
     };
     let mut servers = [start(0)?, start(1)?, start(2)?];
@@ -86,8 +95,8 @@ fn run(balancer: Balancer, fault: Fault) -> Outcome<String> {
     let _entered = runtime.enter();
     let caller = caller(balancer, &keys, &addresses)?;
     let is_over = Arc::new(AtomicBool::new(false));
-    let callers =
-        [(); CALLERS].map(|()| runtime.spawn(keep_calling(Arc::clone(&caller), Arc::clone(&is_over))));
+    let callers = [(); CALLERS]
+        .map(|()| runtime.spawn(keep_calling(Arc::clone(&caller), Arc::clone(&is_over))));
     sleep(SECOND);
     let begun = Instant::now();
     match fault {
@@ -117,13 +126,17 @@ fn run(balancer: Balancer, fault: Fault) -> Outcome<String> {
 
 fn summarize(calls: &[Call], fault: Instant) -> String {
     let successes = |from: Instant, span| {
-        calls.iter().filter(|call| call.has_succeeded && (from..from + span).contains(&call.end)).count()
+        calls
+            .iter()
+            .filter(|call| call.has_succeeded && (from..from + span).contains(&call.end))
+            .count()
     };
     let usual = successes(fault - 10 * WINDOW, 10 * WINDOW) / 10;
     let mut offsets = (0..1000).step_by(10).map(Duration::from_millis);
     let back = offsets.find(|offset| successes(fault + *offset, WINDOW) >= usual * 9 / 10);
     let back = back.map_or("never".to_owned(), |back| format!("{back:?}"));
-    let mut times = Vec::from_iter(calls.iter().filter(|call| call.end >= fault).map(|call| call.time));
+    let mut times =
+        Vec::from_iter(calls.iter().filter(|call| call.end >= fault).map(|call| call.time));
     let failed = calls.iter().filter(|call| !call.has_succeeded).count();
     format!("{} | {failed} | {:.1?} | {back}", calls.len(), quantile(&mut times, 0.99))
 }
@@ -140,7 +153,8 @@ async fn keep_calling(caller: Caller, is_over: Arc<AtomicBool>) -> Vec<Call> {
 
 fn caller(balancer: Balancer, keys: &str, addresses: &[SocketAddr]) -> Outcome<Caller> {
     if balancer == Balancer::Tonic {
-        let endpoints = addresses.iter().map(|addr| Ok(tonic_echo::endpoint(keys, *addr)?.timeout(DEADLINE)));
+        let endpoints =
+            addresses.iter().map(|addr| Ok(tonic_echo::endpoint(keys, *addr)?.timeout(DEADLINE)));
         let channel = Channel::balance_list(endpoints.collect::<Outcome<Vec<_>>>()?.into_iter());
         return Ok(Arc::new(move || {
             tonic_echo::call(channel.clone(), BODY.clone()).map(|outcome| outcome.is_ok()).boxed()
@@ -163,7 +177,8 @@ fn caller(balancer: Balancer, keys: &str, addresses: &[SocketAddr]) -> Outcome<C
 pub(crate) fn serve(balancer: &str, addr: SocketAddr, work: Duration) -> Outcome<()> {
     let keys = std::env::var(KEYS)?;
     runtime()?.block_on(async {
-        let stop = tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new())).map(drop);
+        let stop =
+            tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new())).map(drop);
         if balancer == "Tonic" {
             return tonic_echo::serve(keys, TcpIncoming::bind(addr)?, work, stop).await;
         }

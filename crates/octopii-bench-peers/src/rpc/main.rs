@@ -1,5 +1,5 @@
-//! Compares Octopii's RPC with other libraries: the same echo calls over one connection on loopback,
-//! alternately in the same run.
+//! Compares Octopii's RPC with other libraries: the same echo calls over one connection on
+//! loopback, alternately in the same run.
 //!
 //! Client and server each have their own runtime with one thread, like two processes.
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
@@ -27,7 +27,8 @@ struct Args {
     /// Seconds per sample
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Use the datagrams of a real network. For TCP, the loopback device needs an MTU of 1,500 bytes
+    /// Use the datagrams of a real network. For TCP, the loopback device needs an MTU of 1,500
+    /// bytes
     #[arg(long)]
     ethernet: bool,
     /// Measure only small calls, 64 at once, with and without `Servers`
@@ -106,25 +107,37 @@ fn main() -> Outcome<()> {
     if args.fleet {
         return fleet::compare(args.rounds);
     }
-    let loads: &[_] =
-        if args.balancer { &[(64, 64)] } else { &[(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)] };
-    let peers: &[_] = if args.balancer { &[Peer::Octopii, Peer::OctopiiBalanced] } else { &Peer::ALL };
+    let loads: &[_] = if args.balancer {
+        &[(64, 64)]
+    } else {
+        &[(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)]
+    };
+    let peers: &[_] =
+        if args.balancer { &[Peer::Octopii, Peer::OctopiiBalanced] } else { &Peer::ALL };
     for &(size, in_flight) in loads {
-        let load =
-            Load { size, in_flight, time: Duration::from_secs_f64(args.seconds), ethernet: args.ethernet };
+        let load = Load {
+            size,
+            in_flight,
+            time: Duration::from_secs_f64(args.seconds),
+            ethernet: args.ethernet,
+        };
         let mut subjects: Vec<Subject<'_, Sample>> = Vec::new();
         for &peer in peers {
             subjects.push(Box::new(move || sample(peer, load)));
         }
         let taken = in_turn(args.rounds, &mut subjects)?;
-        let rates: Vec<Vec<f64>> = taken.iter().map(|s| s.iter().map(|s| s.rate).collect()).collect();
+        let rates: Vec<Vec<f64>> =
+            taken.iter().map(|s| s.iter().map(|s| s.rate).collect()).collect();
         println!("\n### Echo of {size} B, {in_flight} in flight\n");
-        println!("| | calls/s | p50, p99 | octopii, ratio (lowest to highest) |\n|---|---|---|---|");
+        println!(
+            "| | calls/s | p50, p99 | octopii, ratio (lowest to highest) |\n|---|---|---|---|"
+        );
         for ((peer, samples), rate) in peers.iter().zip(&taken).zip(&rates) {
             let mut against = ratios(&rates[0], rate);
             let middle = median(&mut against);
-            let time =
-                |of: fn(&Sample) -> Duration| quantile(&mut samples.iter().map(of).collect::<Vec<_>>(), 0.5);
+            let time = |of: fn(&Sample) -> Duration| {
+                quantile(&mut samples.iter().map(of).collect::<Vec<_>>(), 0.5)
+            };
             println!(
                 "| {} | {:.0} | {:.0?}, {:.0?} | {middle:.2} ({:.2} to {:.2}) |",
                 peer.name(),
@@ -140,8 +153,9 @@ fn main() -> Outcome<()> {
 }
 
 fn sample(peer: Peer, load: Load) -> Outcome<Sample> {
-    let thread =
-        || -> Outcome<Runtime> { Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?) };
+    let thread = || -> Outcome<Runtime> {
+        Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
+    };
     let (client, server) = (thread()?, thread()?);
     let on = server.handle().clone();
     client.block_on(async move {
@@ -161,8 +175,8 @@ impl Load {
         Bytes::from(vec![7; self.size])
     }
 
-    /// Runs `in_flight` tasks, each of which sends one call after the other. Each task has its own clone of
-    /// `client`.
+    /// Runs `in_flight` tasks, each of which sends one call after the other. Each task has its own
+    /// clone of `client`.
     async fn drive<C, F, Fut>(self, client: C, call: F) -> Outcome<Sample>
     where
         C: Clone + Send + 'static,

@@ -15,15 +15,18 @@ use crate::{Load, Sample};
 pub(crate) async fn echo(load: Load, server: Handle, peer: Peer) -> Outcome<Sample> {
     let authority = ClusterAuthority::generate()?;
     let bind = |node, handle| -> Outcome<Endpoint> {
-        let options =
-            EndpointOptions { profile: load.ethernet.then_some(Profile::Lan), ..EndpointOptions::default() };
+        let options = EndpointOptions {
+            profile: load.ethernet.then_some(Profile::Lan),
+            ..EndpointOptions::default()
+        };
         Ok(Endpoint::bind(&Executor::new(handle), &authority.issue(node)?, options)?)
     };
     let (a, b) = (bind(1, Handle::current())?, bind(2, server)?);
     let mut router = Router::new();
     router.register_raw("echo", |_, body| async move { Ok(body) });
     let _server = Server::spawn(&b, StreamKind::Rpc, router, ServerOptions::default())?;
-    let options = ClientOptions { lanes: !matches!(peer, Peer::OctopiiStreams), ..ClientOptions::default() };
+    let options =
+        ClientOptions { lanes: !matches!(peer, Peer::OctopiiStreams), ..ClientOptions::default() };
     if matches!(peer, Peer::OctopiiTcp) {
         b.listen_on_tcp()?;
         a.set_transport(Transport::Tcp);

@@ -1,5 +1,5 @@
-//! tarpc with bincode, length-delimited frames and `TCP_NODELAY`. Bodies are serialized as bytes, not as
-//! sequences of numbers.
+//! tarpc with bincode, length-delimited frames and `TCP_NODELAY`. Bodies are serialized as bytes,
+//! not as sequences of numbers.
 
 use std::sync::Arc;
 
@@ -13,7 +13,9 @@ use tarpc::tokio_util::codec::LengthDelimitedCodec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName,
+};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, crypto, version};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -82,8 +84,9 @@ pub(crate) async fn tls(load: Load, server: Handle) -> Outcome<Sample> {
         .with_client_auth_cert(chain(), key())?;
     let stream = TcpStream::connect(addr).await?;
     stream.set_nodelay(true)?;
-    let stream =
-        TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("localhost")?, stream).await?;
+    let stream = TlsConnector::from(Arc::new(config))
+        .connect(ServerName::try_from("localhost")?, stream)
+        .await?;
     let taken = drive(load, stream).await;
     serving.abort();
     taken
@@ -99,7 +102,10 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         .await;
 }
 
-async fn drive(load: Load, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Outcome<Sample> {
+async fn drive(
+    load: Load,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Outcome<Sample> {
     let framed = LengthDelimitedCodec::builder().new_framed(stream);
     let transport = serde_transport::new(framed, Bincode::default());
     let client = EchoClient::new(tarpc::client::Config::default(), transport).spawn();

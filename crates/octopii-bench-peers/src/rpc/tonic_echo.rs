@@ -1,5 +1,5 @@
-//! tonic: HTTP/2 over mutual TLS, with raw bytes instead of protobuf messages and with the same windows as
-//! Octopii.
+//! tonic: HTTP/2 over mutual TLS, with raw bytes instead of protobuf messages and with the same
+//! windows as Octopii.
 
 use std::net::SocketAddr;
 use std::task::{Context, Poll};
@@ -12,7 +12,9 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{NamedService, UnaryService};
 use tonic::transport::server::TcpIncoming;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
+use tonic::transport::{
+    Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig,
+};
 use tonic::{Request, Response, Status};
 
 use crate::{Load, Sample, certificate};
@@ -30,7 +32,8 @@ pub(crate) async fn echo(load: Load, server: Handle) -> Outcome<Sample> {
     let endpoint = endpoint(&pem, incoming.local_addr()?)?;
     let serving = server.spawn(serve(pem, incoming, Duration::ZERO, std::future::pending()));
     let body = load.body();
-    let taken = load.drive(endpoint.connect().await?, move |channel| call(channel, body.clone())).await;
+    let taken =
+        load.drive(endpoint.connect().await?, move |channel| call(channel, body.clone())).await;
     serving.abort();
     taken
 }

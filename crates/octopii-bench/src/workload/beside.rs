@@ -24,7 +24,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy)]
 enum BackgroundLoad {
     Nothing,
-    /// Two threads that compute hashes. They keep the processor as busy as a transfer, but send nothing.
+    /// Two threads that compute hashes. They keep the processor as busy as a transfer, but send
+    /// nothing.
     Hashing,
     /// A file from the leader to the follower, repeatedly.
     Sending,
@@ -67,7 +68,9 @@ pub(crate) fn measure(
         "\n### Beside a transfer: two nodes in one process, a thread each, one connection; a call of 64 B and a round of\n\
          heartbeats (a linearizable read on the leader of two voters) every ms, while a file of {mib} MiB goes from disk to disk\n"
     );
-    println!("| load | calls: p50, p99, longest | heartbeats: p50, p99, longest | p99 of idle | MiB/s |");
+    println!(
+        "| load | calls: p50, p99, longest | heartbeats: p50, p99, longest | p99 of idle | MiB/s |"
+    );
     println!("|---|---|---|---|---|");
     let pair = ConnectedNodes::start(dir, mib, window, tcp)?;
     let mut taken: Vec<Samples> = BackgroundLoad::ALL.iter().map(|_| Samples::default()).collect();
@@ -85,7 +88,9 @@ pub(crate) fn measure(
     }
     let idle = [quantile(&mut taken[0].calls, 0.99), quantile(&mut taken[0].heartbeats, 0.99)];
     for ((_, name), taken) in BackgroundLoad::ALL.into_iter().zip(&mut taken) {
-        let of = |times: &mut Times, idle: Duration| quantile(times, 0.99).as_secs_f64() / idle.as_secs_f64();
+        let of = |times: &mut Times, idle: Duration| {
+            quantile(times, 0.99).as_secs_f64() / idle.as_secs_f64()
+        };
         let ratios = [of(&mut taken.calls, idle[0]), of(&mut taken.heartbeats, idle[1])];
         let rate = match &mut taken.rates[..] {
             [] => "–".to_owned(),
@@ -100,7 +105,8 @@ pub(crate) fn measure(
         );
     }
     let elections = pair.term() - term;
-    let moved: u64 = pair.nodes.iter().map(|(_, node)| node.monitor().bulk.totals().sent >> 20).sum();
+    let moved: u64 =
+        pair.nodes.iter().map(|(_, node)| node.monitor().bulk.totals().sent >> 20).sum();
     println!("\nElections meanwhile: {elections}. Over bulk connections: {moved} MiB.");
     pair.stop();
     Ok(())
@@ -125,7 +131,8 @@ impl ConnectedNodes {
     fn start(dir: &Path, mib: usize, window: Option<u32>, tcp: bool) -> Outcome<Self> {
         let home = tempfile::tempdir_in(dir)?;
         let authority = ClusterAuthority::generate()?;
-        let sockets = (0..2).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+        let sockets =
+            (0..2).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
         let addresses = sockets.iter().map(UdpSocket::local_addr).collect::<Result<Vec<_>, _>>()?;
         drop(sockets);
         let members: BTreeMap<u64, _> = (1..).zip(addresses).collect();
@@ -145,12 +152,13 @@ impl ConnectedNodes {
             let runtime = OctopiiRuntime::try_new(1)?;
             let mut router = Router::new();
             router.register("echo", |_: Context, body: Vec<u8>| async move { Ok(body) });
-            let inbox = InboxPolicy::new(home.path().join(format!("in{id}"))).on_received(|chunk| {
-                if let Location::File(path) = chunk.location {
-                    // A file that cannot be removed only takes disk space.
-                    let _ = std::fs::remove_file(path);
-                }
-            });
+            let inbox =
+                InboxPolicy::new(home.path().join(format!("in{id}"))).on_received(|chunk| {
+                    if let Location::File(path) = chunk.location {
+                        // A file that cannot be removed only takes disk space.
+                        let _ = std::fs::remove_file(path);
+                    }
+                });
             let mut settings = Settings::default();
             settings.endpoint.tcp = tcp;
             let starting = OctopiiNode::builder(config)
@@ -184,7 +192,10 @@ impl ConnectedNodes {
                 let (over, hashed) = (Arc::clone(&over), Arc::clone(&hashed));
                 std::thread::spawn(move || {
                     while !over.load(Ordering::Relaxed) {
-                        hashed.fetch_add(u64::from(Sha256::digest(vec![7; 1 << 20])[0]), Ordering::Relaxed);
+                        hashed.fetch_add(
+                            u64::from(Sha256::digest(vec![7; 1 << 20])[0]),
+                            Ordering::Relaxed,
+                        );
                     }
                 })
             })
@@ -228,7 +239,9 @@ impl ConnectedNodes {
             tokio::time::sleep_until(begun.into()).await;
             while begun.elapsed() < time {
                 let at = Instant::now();
-                asking.query(&octopii::raft::KvQuery::Get { key: b"none".to_vec() }.encode()).await?;
+                asking
+                    .query(&octopii::raft::KvQuery::Get { key: b"none".to_vec() }.encode())
+                    .await?;
                 taken.push(at.elapsed());
                 tokio::time::sleep(PAUSE).await;
             }

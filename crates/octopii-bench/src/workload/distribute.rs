@@ -1,5 +1,5 @@
-//! One chunk for many receivers, each behind its own limited link. Network namespaces are connected by a
-//! bridge, and a token bucket limits both ends of every link. Needs root, `ip` and `tc`.
+//! One chunk for many receivers, each behind its own limited link. Network namespaces are connected
+//! by a bridge, and a token bucket limits both ends of every link. Needs root, `ip` and `tc`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,13 @@ impl LimitedNetwork {
     }
 }
 
-pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize, peers: usize, mbit: u32) -> Outcome<()> {
+pub(crate) fn measure(
+    dir: &Path,
+    rounds: usize,
+    mib: usize,
+    peers: usize,
+    mbit: u32,
+) -> Outcome<()> {
     println!(
         "\n### Transfer: {mib} MiB to {peers} receivers, each behind a link of {mbit} Mbit/s in both directions\n\n\
          | receivers | seconds | of the time for one | uploaded by the sender, of the file |\n|---|---|---|---|"
@@ -97,7 +103,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize, peers: usize, mbit:
         let sent = Sent::parse(command.output()?)?;
         Ok((sent.seconds, sent.uploaded / (mib << 20) as f64))
     };
-    let counts: Vec<usize> = [1, 2, 4, 8, 16].into_iter().filter(|&n| n < peers).chain([peers]).collect();
+    let counts: Vec<usize> =
+        [1, 2, 4, 8, 16].into_iter().filter(|&n| n < peers).chain([peers]).collect();
     let mut taken = vec![Vec::new(); counts.len()];
     for _ in 0..rounds {
         for (at, &to) in counts.iter().enumerate() {

@@ -1,6 +1,7 @@
 //! The `octopii` command, compared with rsync, scp and syq.
 //!
-//! Each measurement covers a whole client process, and a sync at the receiver. The server is already running.
+//! Each measurement covers a whole client process, and a sync at the receiver. The server is
+//! already running.
 
 pub(crate) mod busy_link;
 pub(crate) mod many_hosts;
@@ -30,7 +31,11 @@ pub(crate) fn without_udp(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> 
     write_random(file, mib * MIB)?;
     let subject = |is_dropped: bool| -> Subject<'_, f64> {
         Box::new(move || {
-            if is_dropped { servers.block_udp() } else { servers.host().run("nft flush ruleset").map(drop) }?;
+            if is_dropped {
+                servers.block_udp()
+            } else {
+                servers.host().run("nft flush ruleset").map(drop)
+            }?;
             Ok(servers.copy(Tool::Octopii, file, None)?.seconds)
         })
     };
@@ -44,7 +49,8 @@ pub(crate) fn without_udp(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> 
     Ok(())
 }
 
-/// Measures files that replace an older version: pairs of an older and a newer file, or else random content.
+/// Measures files that replace an older version: pairs of an older and a newer file, or else random
+/// content.
 pub(crate) fn changed(dir: &Path, mib: usize, versions: &[PathBuf]) -> Outcome<()> {
     println!(
         "\n### Changed files\n\n| change | tool | seconds | CPU seconds | MiB on the network | of the file |\n\
@@ -53,9 +59,13 @@ pub(crate) fn changed(dir: &Path, mib: usize, versions: &[PathBuf]) -> Outcome<(
     let servers = Servers::start(dir, Link::loopback()?)?;
     let row = |change: &str, tool, older: Option<&Path>, newer: &Path| -> Outcome<()> {
         let Cost { seconds, cpu_seconds, sent_bytes } = servers.copy(tool, newer, older)?;
-        let (mib, percent) =
-            (sent_bytes as f64 / MIB as f64, 100.0 * sent_bytes as f64 / newer.metadata()?.len() as f64);
-        println!("| {change} | {tool:?} | {seconds:.2} | {cpu_seconds:.1} | {mib:.1} | {percent:.2} % |");
+        let (mib, percent) = (
+            sent_bytes as f64 / MIB as f64,
+            100.0 * sent_bytes as f64 / newer.metadata()?.len() as f64,
+        );
+        println!(
+            "| {change} | {tool:?} | {seconds:.2} | {cpu_seconds:.1} | {mib:.1} | {percent:.2} % |"
+        );
         Ok(())
     };
     let compare = |change: &str, older: &Path, newer: &Path| {
@@ -113,7 +123,8 @@ pub(crate) fn distant(dir: &Path, mib: usize, mbit: u32) -> Outcome<()> {
     for round_trip in [10, 50, 200] {
         for loss in [0.0, 0.1, 1.0] {
             let sockets = tempfile::tempdir()?;
-            let link = Link::distant(sockets.path(), mbit, Duration::from_millis(round_trip), loss)?;
+            let link =
+                Link::distant(sockets.path(), mbit, Duration::from_millis(round_trip), loss)?;
             let servers = Servers::start(dir, link)?;
             print!("| {round_trip} ms | {loss} % |");
             for (tool, source) in copies {

@@ -1,5 +1,5 @@
-//! A changed file for many receivers that have its older version, each behind its own limited link. Needs root,
-//! `ip`, `tc` and `rsync`.
+//! A changed file for many receivers that have its older version, each behind its own limited link.
+//! Needs root, `ip`, `tc` and `rsync`.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -34,11 +34,14 @@ pub(crate) fn measure(parent: &Path, mib: usize, peers: usize, mbit: u32) -> Out
         let (ip, inbox) = (LimitedNetwork::ip(i), dir.join(format!("in{i}")));
         fs::create_dir(&inbox)?;
         let module = format!("[there]\npath = {}\nread only = no\n", inbox.display());
-        let config = format!("uid = root\ngid = root\nuse chroot = no\nreverse lookup = no\n{module}");
+        let config =
+            format!("uid = root\ngid = root\nuse chroot = no\nreverse lookup = no\n{module}");
         fs::write(dir.join(format!("{i}.conf")), config)?;
         output(&mut shell(0, &format!(r#""$0" cluster issue --id {} --out {i}.pem"#, i + 1)))?;
         for line in [
-            format!(r#"exec "$0" recv in{i} --existing replace --identity {i}.pem --bind {ip}:4700"#),
+            format!(
+                r#"exec "$0" recv in{i} --existing replace --identity {i}.pem --bind {ip}:4700"#
+            ),
             format!("exec rsync --daemon --no-detach --config={i}.conf"),
         ] {
             daemons.push(Daemon::start(shell(i, &line).stderr(Stdio::null()))?);
@@ -81,11 +84,13 @@ pub(crate) fn measure(parent: &Path, mib: usize, peers: usize, mbit: u32) -> Out
     Ok(())
 }
 
-/// Writes the files `older` and `file` with `len` random bytes. Returns the number of changed bytes.
+/// Writes the files `older` and `file` with `len` random bytes. Returns the number of changed
+/// bytes.
 fn write_versions(dir: &Path, len: usize) -> Outcome<usize> {
     let changes = (len / CHANGE / 100).max(1);
     // rsync compares times in whole seconds.
-    write_random(&dir.join("older"), len)?.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1))?;
+    write_random(&dir.join("older"), len)?
+        .set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1))?;
     write_random(&dir.join("changes"), changes * CHANGE)?;
     fs::copy(dir.join("older"), dir.join("file"))?;
     let file = fs::File::options().write(true).open(dir.join("file"))?;

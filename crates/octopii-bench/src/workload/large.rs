@@ -8,7 +8,9 @@ use crate::process::ProcessPair;
 
 pub(crate) fn measure(dir: &Path, gib: u64) -> Outcome<()> {
     println!("\n### {gib} GiB from process to process, disk to disk, durable\n");
-    println!("| MiB/s | first payload byte | peak resident memory: sender | receiver |\n|---|---|---|---|");
+    println!(
+        "| MiB/s | first payload byte | peak resident memory: sender | receiver |\n|---|---|---|---|"
+    );
     let file = dir.join("large.bin");
     raw_file::write_file(&file, (gib << 30) as usize)?;
     let pair = ProcessPair::start(dir)?;

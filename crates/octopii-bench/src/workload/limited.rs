@@ -25,8 +25,10 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
         let content = Bytes::from(vec![7; (limit as f64 * time.as_secs_f64()) as usize]);
         let mut rates = [Vec::new(), Vec::new()];
         for round in 0..=rounds {
-            let runtime =
-                tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+            let runtime = tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build()?;
             let taken = runtime.block_on(send(&dir.join("limited"), content.clone(), limit))?;
             // The first round warms up.
             if round > 0 {
@@ -34,8 +36,10 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
             }
         }
         let [whole, way] = rates.map(|mut rates| {
-            let off: Vec<String> =
-                rates.iter().map(|r| format!("{:+.2} %", (r / limit as f64 - 1.0) * 100.0)).collect();
+            let off: Vec<String> = rates
+                .iter()
+                .map(|r| format!("{:+.2} %", (r / limit as f64 - 1.0) * 100.0))
+                .collect();
             format!("{:.2} MB/s | {}", median(&mut rates) / 1e6, off.join(", "))
         });
         println!("| {mb} MB/s | {whole} | {way} |");
@@ -43,8 +47,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
     Ok(())
 }
 
-/// Sends `content` and returns two rates in bytes per second: that of the whole call, and that between the
-/// first and the last report of sent bytes.
+/// Sends `content` and returns two rates in bytes per second: that of the whole call, and that
+/// between the first and the last report of sent bytes.
 async fn send(inbox: &Path, content: Bytes, limit: u64) -> Outcome<[f64; 2]> {
     let peers = Peers::start(&TransferOptions::default())?;
     peers.receiver.receive(

@@ -1,7 +1,8 @@
 //! Share of the metrics in the processor time of calls and puts.
 //!
-//! A node always counts, and the noise between two runs exceeds the difference. The benchmark therefore repeats the
-//! steps of the metrics alone, and compares them with the processor time of whole requests.
+//! A node always counts, and the noise between two runs exceeds the difference. The benchmark
+//! therefore repeats the steps of the metrics alone, and compares them with the processor time of
+//! whole requests.
 
 use std::hint::black_box;
 use std::sync::Mutex;
@@ -20,7 +21,9 @@ const CLIENTS: usize = 64;
 const REPETITIONS: u32 = 1_000_000;
 
 pub(crate) fn measure(rounds: usize, time: Duration) -> Outcome<()> {
-    println!("\n### Metrics: three nodes in one process, {CLIENTS} clients, processor time of all of them\n");
+    println!(
+        "\n### Metrics: three nodes in one process, {CLIENTS} clients, processor time of all of them\n"
+    );
     println!("| request | whole request | metrics | share |\n|---|---|---|---|");
     let runtime = OctopiiRuntime::try_new(2)?;
     let cluster = runtime.block_on(testing::cluster(3, &runtime))?;
@@ -69,7 +72,12 @@ pub(crate) fn measure(rounds: usize, time: Duration) -> Outcome<()> {
     for (name, whole, own) in
         [("call of 64 B", median(&mut calls), call), ("put of 100 B", median(&mut puts), put)]
     {
-        println!("| {name} | {:.0} ns | {:.1} ns | {:.2} % |", whole * 1e9, own * 1e9, 100.0 * own / whole);
+        println!(
+            "| {name} | {:.0} ns | {:.1} ns | {:.2} % |",
+            whole * 1e9,
+            own * 1e9,
+            100.0 * own / whole
+        );
     }
     let reading = repeat(1000, |_| drop(black_box(runtime.block_on(node.metrics()))));
     println!("\nReading all figures of a node takes {:.0} µs.", reading * 1e6);

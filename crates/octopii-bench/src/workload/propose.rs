@@ -1,5 +1,5 @@
-//! Durable proposals in a cluster of three nodes, compared with the group commit of a single log on the same
-//! disk.
+//! Durable proposals in a cluster of three nodes, compared with the group commit of a single log on
+//! the same disk.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
@@ -21,10 +21,13 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
     println!(
         "\n### Consensus: three nodes in one process, each on its own runtime, 100 B values, every reply durable on a majority\n"
     );
-    println!("| clients | log alone, appends/s | proposals/s | ratio | p50 | p99 | linearizable reads/s |");
+    println!(
+        "| clients | log alone, appends/s | proposals/s | ratio | p50 | p99 | linearizable reads/s |"
+    );
     println!("|---|---|---|---|---|---|---|");
     for clients in [1, 64, 256] {
-        let (mut logs, mut rates, mut reads, mut times) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (mut logs, mut rates, mut reads, mut times) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         // One log with the same entries: the upper limit for a cluster with all logs on one disk.
         let log_alone = Appends {
             size: VALUE,
@@ -73,7 +76,8 @@ impl Cluster {
     fn start(dir: &Path) -> Outcome<Self> {
         let home = tempfile::tempdir_in(dir)?;
         let authority = ClusterAuthority::generate()?;
-        let sockets = (0..3).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+        let sockets =
+            (0..3).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
         let addresses = sockets.iter().map(UdpSocket::local_addr).collect::<Result<Vec<_>, _>>()?;
         drop(sockets);
         let members: BTreeMap<u64, _> = (1..).zip(addresses).collect();
@@ -95,8 +99,8 @@ impl Cluster {
         Ok(Self { _home: home, nodes, clients })
     }
 
-    /// Runs `clients` tasks that send one request after the other, spread over the nodes. Returns the replies
-    /// per second.
+    /// Runs `clients` tasks that send one request after the other, spread over the nodes. Returns
+    /// the replies per second.
     fn run(
         &self,
         clients: usize,

@@ -1,4 +1,5 @@
-//! Releases for followers behind limited links, compared with Garage, rclone and a pointer in etcd. Needs root.
+//! Releases for followers behind limited links, compared with Garage, rclone and a pointer in etcd.
+//! Needs root.
 
 mod systems;
 
@@ -82,16 +83,23 @@ fn compare(machines: &Machines, job: Job, options: &Options<'_>) -> Outcome<()> 
         options.followers,
         options.mbit
     );
-    let row = |system: &System, step: &str, (line, n), expected: usize, has_writer: bool| -> Outcome<()> {
+    let row = |system: &System,
+               step: &str,
+               (line, n),
+               expected: usize,
+               has_writer: bool|
+     -> Outcome<()> {
         let term = || -> Outcome<u64> { Ok(machines.run(system.term)?.trim().parse()?) };
         machines.run("sync -f .")?;
         let (before, mut writer) =
             (term()?, machines.network.nodes[WRITER].command(std::env::current_exe()?));
         writer.args(["--write-to", &system.store]).current_dir(&machines.dir);
-        let writer =
-            has_writer.then(|| writer.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()).transpose()?;
+        let writer = has_writer
+            .then(|| writer.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn())
+            .transpose()?;
         let (seconds, bytes) = switch(machines, system, (line, n))?;
-        let puts = writer.map(std::process::Child::wait_with_output).transpose()?.map(|it| it.stdout);
+        let puts =
+            writer.map(std::process::Child::wait_with_output).transpose()?.map(|it| it.stdout);
         for i in machines.followers.clone() {
             machines.run(&format!("diff -rq v{expected} {}{i}/current/ >&2", system.name))?;
         }
@@ -111,19 +119,28 @@ fn compare(machines: &Machines, job: Job, options: &Options<'_>) -> Outcome<()> 
     let last = if job == Job::File { 1 + options.rounds } else { 2 };
     for n in 2..=last {
         write_version(n)?;
-        systems.iter().try_for_each(|system| row(system, "put", (system.put, n), n, job == Job::File))?;
+        systems
+            .iter()
+            .try_for_each(|system| row(system, "put", (system.put, n), n, job == Job::File))?;
     }
     systems.iter().try_for_each(|system| row(system, "undo", (system.undo, last), last - 1, false))
 }
 
-/// Runs a line for version `n`. Returns the seconds until every link has changed, and the most bytes that a follower has received.
+/// Runs a line for version `n`. Returns the seconds until every link has changed, and the most
+/// bytes that a follower has received.
 fn switch(machines: &Machines, system: &System, (line, n): (&str, usize)) -> Outcome<(f64, f64)> {
     let link = |i| machines.dir.path().join(format!("{}{i}/current", system.name)).read_link().ok();
     let received = |i: usize| -> Outcome<f64> {
-        Ok(machines.network.nodes[i].run("cat /sys/class/net/eth0/statistics/rx_bytes")?.trim().parse()?)
+        Ok(machines.network.nodes[i]
+            .run("cat /sys/class/net/eth0/statistics/rx_bytes")?
+            .trim()
+            .parse()?)
     };
-    let before =
-        machines.followers.clone().map(|i| Ok((i, link(i), received(i)?))).collect::<Outcome<Vec<_>>>()?;
+    let before = machines
+        .followers
+        .clone()
+        .map(|i| Ok((i, link(i), received(i)?)))
+        .collect::<Outcome<Vec<_>>>()?;
     let begun = Instant::now();
     output(machines.shell(PUBLISHER, line).env("n", n.to_string()))?;
     let end = Instant::now() + LIMIT;
@@ -134,9 +151,9 @@ fn switch(machines: &Machines, system: &System, (line, n): (&str, usize)) -> Out
         std::thread::sleep(Duration::from_millis(5));
     }
     let seconds = begun.elapsed().as_secs_f64();
-    before
-        .iter()
-        .try_fold((seconds, 0.0), |(_, most), (i, _, old)| Ok((seconds, (received(*i)? - old).max(most))))
+    before.iter().try_fold((seconds, 0.0), |(_, most), (i, _, old)| {
+        Ok((seconds, (received(*i)? - old).max(most)))
+    })
 }
 
 /// Returns the seconds for `v1/file` over one link.
@@ -173,15 +190,19 @@ fn peak_memory(machines: &Machines, job: Job, gib: u64) -> Outcome<()> {
         let publisher = peak_of(PUBLISHER, system.put)?;
         // The follower comes later, and needs the space of the source.
         std::fs::remove_dir_all(&source)?;
-        let follower = peak_of(machines.followers.start, r#"exec "$0" release follow site site --once"#)?;
-        let members = system.processes[..MEMBERS.len()].iter().map(|member| memory::peak_kib(&member.id()));
+        let follower =
+            peak_of(machines.followers.start, r#"exec "$0" release follow site site --once"#)?;
+        let members =
+            system.processes[..MEMBERS.len()].iter().map(|member| memory::peak_kib(&member.id()));
         let member = members.collect::<Outcome<Vec<_>>>()?.into_iter().max().unwrap_or(0) >> 10;
         println!("| {name} | {publisher} | {member} | {follower} |");
         Ok(())
     };
     row("one file of 1 KiB", "head -c 1K /dev/urandom >small")?;
     match job {
-        Job::Large => row(&format!("one file of {gib} GiB"), &format!("head -c {gib}G /dev/urandom >large")),
+        Job::Large => {
+            row(&format!("one file of {gib} GiB"), &format!("head -c {gib}G /dev/urandom >large"))
+        }
         _ => row(
             "200,000 files of 1 KiB",
             "for n in $(seq 1000); do head -c 200K /dev/urandom | (mkdir $n; split -b 1K - $n/); done",

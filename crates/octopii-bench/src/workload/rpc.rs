@@ -1,5 +1,5 @@
-//! Unary calls compared with plain quinn: once with a stream per request, once with one stream for all
-//! requests.
+//! Unary calls compared with plain quinn: once with a stream per request, once with one stream for
+//! all requests.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -53,7 +53,8 @@ pub(crate) fn measure(rounds: usize, time: Duration) -> Outcome<()> {
                     Box::new(|| load.run(octopii_calls)),
                 ],
             )?;
-            let rates: Vec<Vec<f64>> = taken.iter().map(|r| r.iter().map(|r| r.rate).collect()).collect();
+            let rates: Vec<Vec<f64>> =
+                taken.iter().map(|r| r.iter().map(|r| r.rate).collect()).collect();
             let told: Vec<String> = taken.iter_mut().map(|rounds| format_rounds(rounds)).collect();
             let spread = |reference: usize| {
                 let mut ratios = ratios(&rates[2], &rates[reference]);
@@ -75,7 +76,12 @@ fn format_rounds(rounds: &mut [Round]) -> String {
     let mut rates: Vec<_> = rounds.iter().map(|r| r.rate).collect();
     let mut p50: Vec<_> = rounds.iter().map(|r| r.p50).collect();
     let mut p99: Vec<_> = rounds.iter().map(|r| r.p99).collect();
-    format!("{:.0} ({:.0?}, {:.0?})", median(&mut rates), quantile(&mut p50, 0.5), quantile(&mut p99, 0.5))
+    format!(
+        "{:.0} ({:.0?}, {:.0?})",
+        median(&mut rates),
+        quantile(&mut p50, 0.5),
+        quantile(&mut p99, 0.5)
+    )
 }
 
 /// Parameters of a benchmark.
@@ -174,8 +180,8 @@ async fn raw_streams(load: CallLoad, server: Handle) -> Outcome<Round> {
     round
 }
 
-/// Upper limit for a lane: the server returns all bytes without decoding them, and the client assigns replies
-/// to requests by their order.
+/// Upper limit for a lane: the server returns all bytes without decoding them, and the client
+/// assigns replies to requests by their order.
 async fn raw_pipelined(load: CallLoad, server: Handle) -> Outcome<Round> {
     let pair = raw_quic::pair(&server).await?;
     let accepting = pair.server.clone();

@@ -1,4 +1,5 @@
-//! The key-value store in three processes, beside etcd. All clients share one connection to the leader.
+//! The key-value store in three processes, beside etcd. All clients share one connection to the
+//! leader.
 
 mod etcd;
 pub(crate) mod failover;
@@ -28,10 +29,10 @@ use crate::memory;
 use crate::workload::store::load::{Load, Speed};
 use crate::workload::store::nodes::Nodes;
 
-const GROWTH: Load = Load { clients: 128, value: Some(500), limit: None, keys: u64::MAX, in_turn: false };
+const GROWTH: Load =
+    Load { clients: 128, value: Some(500), limit: None, keys: u64::MAX, in_turn: false };
 
-const COLUMNS: &str =
-    "| store | puts/s | p99 | written per put by all nodes | peak memory of a node |\n|---|---|---|---|---|";
+const COLUMNS: &str = "| store | puts/s | p99 | written per put by all nodes | peak memory of a node |\n|---|---|---|---|---|";
 
 pub(crate) fn compare(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {
     println!(
@@ -42,8 +43,11 @@ pub(crate) fn compare(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
         let (nodes, (etcd, _processes)) =
             (Nodes::start(&runtime, dir.path(), 3)?, etcd::start(dir.path()).await?);
         let kv = nodes.client(nodes.serving(0).await?)?.kv();
-        for (clients, value) in [(1, Some(100)), (64, Some(100)), (256, Some(100)), (1, None), (64, None)] {
-            let (load, mut ours, mut theirs) = (Load { clients, value, ..GROWTH }, Vec::new(), Vec::new());
+        for (clients, value) in
+            [(1, Some(100)), (64, Some(100)), (256, Some(100)), (1, None), (64, None)]
+        {
+            let (load, mut ours, mut theirs) =
+                (Load { clients, value, ..GROWTH }, Vec::new(), Vec::new());
             for _ in 0..rounds {
                 ours.push(load.run_for(&kv, time).await?);
                 theirs.push(load.run_for(&etcd, time).await?);
@@ -91,8 +95,8 @@ pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
     })
 }
 
-/// Puts a million keys into each cluster, in turns, because the speed of a shared machine drifts. Returns the ratio
-/// of their rates.
+/// Puts a million keys into each cluster, in turns, because the speed of a shared machine drifts.
+/// Returns the ratio of their rates.
 async fn compare_in_turns(large: &Nodes, new: &Nodes) -> Outcome<f64> {
     let mut times = [Duration::ZERO; 2];
     for _ in 0..5 {
@@ -122,9 +126,14 @@ pub(crate) fn overwrite(dir: &Path, rounds: usize, keys: u64) -> Outcome<()> {
     println!("\n### Values of 500 B for the same {keys} keys\n\n{COLUMNS}");
     let runtime = OctopiiRuntime::new(1);
     runtime.block_on(async {
-        let (nodes, mut rates, mut sizes) = (Nodes::start(&runtime, dir, 3)?, Vec::new(), Vec::new());
+        let (nodes, mut rates, mut sizes) =
+            (Nodes::start(&runtime, dir, 3)?, Vec::new(), Vec::new());
         for round in 0..=rounds {
-            let name = if round == 0 { "new keys".to_owned() } else { format!("overwrites, round {round}") };
+            let name = if round == 0 {
+                "new keys".to_owned()
+            } else {
+                format!("overwrites, round {round}")
+            };
             let putting = put(&nodes, Load { keys, in_turn: round == 0, ..GROWTH }, keys);
             rates.push(row(&name, &nodes.processes, putting).await?.per_second);
             sizes.push(nodes.store_bytes(0)? >> 20);
@@ -154,10 +163,13 @@ async fn row(
     };
     let (before, speed) = (written()?, filling.await?);
     let kilobytes = (written()? - before) as f64 / speed.requests as f64 / 1000.0;
-    let peak = processes
-        .iter()
-        .try_fold(0, |peak, process| memory::peak_kib(&process.id()).map(|kib| peak.max(kib >> 10)))?;
-    println!("| {name} | {:.0} | {:.1?} | {kilobytes:.1} KB | {peak} MiB |", speed.per_second, speed.p99);
+    let peak = processes.iter().try_fold(0, |peak, process| {
+        memory::peak_kib(&process.id()).map(|kib| peak.max(kib >> 10))
+    })?;
+    println!(
+        "| {name} | {:.0} | {:.1?} | {kilobytes:.1} KB | {peak} MiB |",
+        speed.per_second, speed.p99
+    );
     Ok(speed)
 }
 
@@ -183,13 +195,20 @@ pub(crate) fn join(dir: &Path, millions: u64) -> Outcome<()> {
     })
 }
 
-/// Adds a voter while clients write at `rate`, and removes it again. Prints a row and returns the new number of keys.
+/// Adds a voter while clients write at `rate`, and removes it again. Prints a row and returns the
+/// new number of keys.
 async fn join_once(nodes: &Nodes, keys: u64, rate: f64) -> Outcome<u64> {
-    let (client, load, addr) =
-        (nodes.client(nodes.serving(0).await?)?, Load { limit: Some(rate), ..GROWTH }, nodes.addresses[3]);
+    let (client, load, addr) = (
+        nodes.client(nodes.serving(0).await?)?,
+        Load { limit: Some(rate), ..GROWTH },
+        nodes.addresses[3],
+    );
     let (kv, is_joining) = (client.kv(), Arc::new(AtomicBool::new(true)));
-    let (before, begun, flag) =
-        (load.run_for(&kv, Duration::from_secs(30)).await?, Instant::now(), Arc::clone(&is_joining));
+    let (before, begun, flag) = (
+        load.run_for(&kv, Duration::from_secs(30)).await?,
+        Instant::now(),
+        Arc::clone(&is_joining),
+    );
     let joining = async {
         client.change_membership(&MembershipChange::Add { id: 3, addr: addr.into() }).await?;
         let (mut serving, mut transferred) = (pin!(nodes.serving(3)), None);

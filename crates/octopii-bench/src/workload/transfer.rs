@@ -8,8 +8,8 @@ use bytes::Bytes;
 use octopii_bench::report::{Subject, in_turn, median, ratios};
 use octopii_bench::{Outcome, raw_file};
 use octopii_transfer::{
-    ChunkSource, Destination, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions,
-    TransferOptions,
+    ChunkSource, Destination, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, Refusal,
+    SendOptions, TransferOptions,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::{Builder, Runtime};
@@ -39,7 +39,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
     let memory = ChunkSource::Memory(memory);
     let file = ChunkSource::File(source.clone());
     let inbox = dir.join("inbox");
-    let mut names = vec!["raw quinn", "raw quinn, SHA-256 on a thread of each side", "memory to memory"];
+    let mut names =
+        vec!["raw quinn", "raw quinn, SHA-256 on a thread of each side", "memory to memory"];
     let mut subjects: Vec<Subject<'_, Run>> = vec![
         Box::new(|| run(mib, raw_stream(bytes, false))),
         Box::new(|| run(mib, raw_stream(bytes, true))),
@@ -47,7 +48,9 @@ pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
     ];
     let tmpfs = Path::new("/dev/shm");
     if tmpfs.is_dir() {
-        for (name, chunk) in [("memory to a file on tmpfs", &memory), ("file to file on tmpfs", &file)] {
+        for (name, chunk) in
+            [("memory to a file on tmpfs", &memory), ("file to file on tmpfs", &file)]
+        {
             let inbox = tempfile::tempdir_in(tmpfs)?;
             names.push(name);
             subjects.push(Box::new(move || run(mib, send_octopii_file(chunk, inbox.path()))));
@@ -145,7 +148,8 @@ async fn raw_stream(bytes: usize, hashed: bool) -> Outcome<Cost> {
     let (mut send, mut recv) = pair.server.accept_bi().await?;
     let hashing = hashed.then(hasher);
     let mut got = 0;
-    // Pass the data to the hashing thread in batches: one message per packet would measure the queue.
+    // Pass the data to the hashing thread in batches: one message per packet would measure the
+    // queue.
     let mut parts: Vec<Bytes> = Vec::new();
     let mut held = 0;
     while let Some(chunk) = recv.read_chunk(usize::MAX, true).await? {
@@ -188,7 +192,8 @@ async fn send_octopii_file(chunk: &ChunkSource, inbox: &Path) -> Outcome<Cost> {
 }
 
 async fn send_octopii(chunk: &ChunkSource, policy: impl ReceivePolicy) -> Outcome<Cost> {
-    let peers = Peers::start(&TransferOptions { max_memory: u64::MAX, ..TransferOptions::default() })?;
+    let peers =
+        Peers::start(&TransferOptions { max_memory: u64::MAX, ..TransferOptions::default() })?;
     peers.receiver.receive("bench", policy);
     peers.connect().await?;
     let begun = (Instant::now(), cpu::seconds()?);

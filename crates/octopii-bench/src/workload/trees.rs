@@ -27,7 +27,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize) -> Outcome<()> {
             std::fs::create_dir_all(&dir)?;
         }
         // Every file has different content, so that none can be deduplicated.
-        let content: Vec<u8> = (0..SIZE / 8).flat_map(|at| (n * 977 + at * 31).to_le_bytes()).collect();
+        let content: Vec<u8> =
+            (0..SIZE / 8).flat_map(|at| (n * 977 + at * 31).to_le_bytes()).collect();
         std::fs::write(dir.join(format!("{n:05}")), content)?;
     }
     sync(dir)?;

@@ -1,5 +1,5 @@
-//! The write-ahead log compared with a plain file: appending, opening and reading. Also its use of disk and
-//! memory.
+//! The write-ahead log compared with a plain file: appending, opening and reading. Also its use of
+//! disk and memory.
 
 use std::path::Path;
 use std::process::Command;
@@ -45,7 +45,10 @@ fn durable(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {
     };
     for size in [100, 1 << 10, 64 << 10] {
         for writers in [1, 8, 64] {
-            row(&format!("{size} B, {writers} writers on {writers} topics"), appends(size, writers, None))?;
+            row(
+                &format!("{size} B, {writers} writers on {writers} topics"),
+                appends(size, writers, None),
+            )?;
         }
     }
     // The raw loop always overwrites the same file. A log can reuse space only after a purge.
@@ -53,7 +56,10 @@ fn durable(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {
 }
 
 fn not_durable(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {
-    head("Write-ahead log: appends that do not wait for the disk, beside one raw pwrite loop", "appends/s");
+    head(
+        "Write-ahead log: appends that do not wait for the disk, beside one raw pwrite loop",
+        "appends/s",
+    );
     for writers in [1, 64] {
         let appends = Appends {
             size: 100,
@@ -145,7 +151,8 @@ fn disk(dir: &Path, time: Duration) -> Outcome<()> {
 /// Returns the number of bytes in frames per durable entry. Preallocated zeroes are not included.
 fn written_per_entry(home: &Path, writers: usize, time: Duration) -> Outcome<f64> {
     let log = WriteAheadLog::open(home, Options::default())?;
-    let topics = (0..writers).map(|n| log.topic(&format!("topic-{n}"))).collect::<Result<Vec<_>, _>>()?;
+    let topics =
+        (0..writers).map(|n| log.topic(&format!("topic-{n}"))).collect::<Result<Vec<_>, _>>()?;
     octopii_bench::load::drive(writers, time, 1, |n| {
         let topic = &topics[n];
         Ok(move || Ok(topic.append(vec![7; 100])?.wait()?))
@@ -161,11 +168,15 @@ fn memory(dir: &Path, sizes: Sizes) -> Outcome<()> {
     // Measure in a new process, whose memory holds nothing else.
     let told = Command::new(std::env::current_exe()?).arg("--memory-of").arg(&home).output()?;
     if !told.status.success() {
-        return Err(format!("could not measure memory: {}", String::from_utf8_lossy(&told.stderr)).into());
+        return Err(
+            format!("could not measure memory: {}", String::from_utf8_lossy(&told.stderr)).into()
+        );
     }
     let told = String::from_utf8(told.stdout)?;
     let kib = told.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
-    let [before, after, peak] = kib[..] else { return Err("the process printed no memory use".into()) };
+    let [before, after, peak] = kib[..] else {
+        return Err("the process printed no memory use".into());
+    };
     println!(
         "Opening a log with {millions} M entries of 100 B: resident {:.1} MiB before, {:.1} MiB after, at most {:.1} MiB; \
          {:.2} MiB per million entries, at most {:.2}.",

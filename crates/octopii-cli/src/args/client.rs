@@ -43,7 +43,8 @@ pub(crate) enum KvCommand {
     /// Remove a key
     Del {
         key: OsString,
-        /// Remove all keys that begin with KEY: atomically up to 4 MiB of keys, and otherwise in steps
+        /// Remove all keys that begin with KEY: atomically up to 4 MiB of keys, and otherwise in
+        /// steps
         #[arg(long)]
         prefix: bool,
         /// Do not ask on a terminal before an empty prefix removes all keys
@@ -60,7 +61,8 @@ pub(crate) enum KvCommand {
         /// Print only the first N keys
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
-        /// First print the revision of the list, and the one for `kv watch --from`, also if there are no keys
+        /// First print the revision of the list, and the one for `kv watch --from`, also if there
+        /// are no keys
         #[arg(long)]
         with_revision: bool,
     },
@@ -77,7 +79,8 @@ pub(crate) enum KvCommand {
         /// Stop after N revisions with changes, or N runs of the command
         #[arg(long, value_name = "N")]
         count: Option<u64>,
-        /// Run this command at the start and after changes, and again if it fails. Needs a PREFIX before the `--`
+        /// Run this command at the start and after changes, and again if it fails. Needs a PREFIX
+        /// before the `--`
         #[arg(last = true)]
         command: Vec<OsString>,
     },
@@ -88,7 +91,8 @@ pub(crate) enum KvCommand {
     },
     /// Check a whole file of keys, and then set them. Leaves out keys with a lease
     Import {
-        /// Output of `kv export` or `etcdctl get --prefix -w json`; without it or with -, standard input
+        /// Output of `kv export` or `etcdctl get --prefix -w json`; without it or with -, standard
+        /// input
         file: Option<PathBuf>,
     },
     /// Check and change several keys in one step
@@ -104,7 +108,8 @@ pub(crate) enum KvCommand {
         /// Time after which the lock is free if this process is gone
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
-        /// Give up after this time, with exit code 6; 0s tries once. Default: wait, also through outages
+        /// Give up after this time, with exit code 6; 0s tries once. Default: wait, also through
+        /// outages
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
         wait: Option<Duration>,
         /// The command and its arguments. It is killed with its children if the lock is lost
@@ -143,7 +148,8 @@ impl Prefix {
         Ok(self.prefix.or(option).unwrap_or_default())
     }
 
-    /// Returns the prefix of a watch. If none precedes the `--`, takes the only word after it, as in `kv watch -- -a`.
+    /// Returns the prefix of a watch. If none precedes the `--`, takes the only word after it, as
+    /// in `kv watch -- -a`.
     pub(crate) fn or_only_word(
         mut self,
         words: &mut Vec<OsString>,
@@ -163,11 +169,11 @@ pub(crate) struct Call {
     /// Peer to call, such as 127.0.0.1:4701 or node1.example.com:4701
     #[arg(value_name = "PEER", value_parser = parse::peer)]
     pub(crate) peer: Address,
-    /// Method to call, such as bank.balance; without it the methods are listed. With --list: prefix of the
-    /// names to list
+    /// Method to call, such as bank.balance; without it the methods are listed. With --list: prefix
+    /// of the names to list
     pub(crate) method: Option<String>,
-    /// Request in JSON: null for no argument, an array for several, or an object with their names. Methods
-    /// with streamed requests read them from standard input instead, one per line
+    /// Request in JSON: null for no argument, an array for several, or an object with their names.
+    /// Methods with streamed requests read them from standard input instead, one per line
     pub(crate) request: Option<String>,
     /// List the methods of the peer with their request and response types
     #[arg(long)]

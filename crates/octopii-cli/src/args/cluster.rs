@@ -29,10 +29,12 @@ pub(super) fn release(text: &str) -> Result<String, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RightsArgs {
-    /// For --role client: allow only keys and locks with this prefix, and neither calls nor files; repeatable
+    /// For --role client: allow only keys and locks with this prefix, and neither calls nor files;
+    /// repeatable
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
-    /// For --role client: allow reading and following this release, or all for *, and nothing that is not named; repeatable
+    /// For --role client: allow reading and following this release, or all for *, and nothing that
+    /// is not named; repeatable
     #[arg(long, value_name = "RELEASE", value_parser = release)]
     follow: Vec<String>,
     /// Like --follow, and also allow changes of the release. Other clients cannot change any
@@ -62,7 +64,9 @@ impl RightsArgs {
                 );
             }
             let text = String::from_utf8_lossy(&prefix);
-            if ["locks/", "lock-queue/"].iter().any(|keys| keys.starts_with(&*text) || text.starts_with(keys))
+            if ["locks/", "lock-queue/"]
+                .iter()
+                .any(|keys| keys.starts_with(&*text) || text.starts_with(keys))
             {
                 tracing::warn!(target: ADVICE, "the prefix {text:?} covers the keys of other holders' locks: begin it with the name of the application");
             } else if text.contains([',', '*']) {
@@ -77,14 +81,16 @@ impl RightsArgs {
             .fold(self.follow.into_iter().fold(rights, Rights::with_follow), Rights::with_publish);
         rights = if self.read_only { rights.read_only() } else { rights };
         if (self.allow_calls || self.allow_files) && !rights.is_limited() {
-            return Err("--allow-calls and --allow-files take nothing away: add --prefix or --read-only");
+            return Err(
+                "--allow-calls and --allow-files take nothing away: add --prefix or --read-only",
+            );
         }
         rights = if self.allow_calls { rights.with_calls() } else { rights };
         rights = if self.allow_files { rights.with_files() } else { rights };
         match self.certificate_ttl {
-            Some(ttl) if ttl.as_secs() == 0 => {
-                Err("--certificate-ttl must be at least 1s: leave it out for a certificate without an end")
-            }
+            Some(ttl) if ttl.as_secs() == 0 => Err(
+                "--certificate-ttl must be at least 1s: leave it out for a certificate without an end",
+            ),
             Some(ttl) => {
                 let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ttl);
                 Ok(rights.until(end.as_secs()).with_lifetime(ttl.as_secs()))
@@ -96,7 +102,8 @@ impl RightsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the members with their progress, disk and traffic, and what needs attention; fails unless one cluster can commit a write
+    /// Show the members with their progress, disk and traffic, and what needs attention; fails
+    /// unless one cluster can commit a write
     Status {
         /// Repeat the check until it succeeds, for up to this time
         #[arg(long, value_name = "TIME", value_parser = parse::duration)]
@@ -119,7 +126,8 @@ pub(crate) enum ClusterCommand {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
-        /// Continue although no majority of the remaining voters holds every release, and list the versions that are lost
+        /// Continue although no majority of the remaining voters holds every release, and list the
+        /// versions that are lost
         #[arg(long)]
         force: bool,
     },
@@ -130,7 +138,8 @@ pub(crate) enum ClusterCommand {
         old: MemberName,
         /// Id of the learner [default: the most advanced one that runs]
         new: Option<NodeId>,
-        /// Continue although no majority of the new voters holds every release, and list the versions that are lost
+        /// Continue although no majority of the new voters holds every release, and list the
+        /// versions that are lost
         #[arg(long)]
         force: bool,
     },
@@ -144,7 +153,8 @@ pub(crate) enum ClusterCommand {
     Backup {
         /// New file for the backup (mode 0600); - for standard output
         file: PathBuf,
-        /// Also copy the versions of all releases into this directory. A later backup there copies only new ones
+        /// Also copy the versions of all releases into this directory. A later backup there copies
+        /// only new ones
         #[arg(long, value_name = "DIR")]
         releases: Option<PathBuf>,
     },
@@ -175,7 +185,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Create the authority of a new cluster, which issues identities, and the identity of an operator
+    /// Create the authority of a new cluster, which issues identities, and the identity of an
+    /// operator
     Init {
         /// File for the authority (mode 0600). Everyone who can read it can admit nodes
         #[arg(long, value_name = "FILE", default_value = "octopii-authority.pem")]
@@ -184,14 +195,14 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "FILE", default_value = "octopii-operator.pem")]
         operator: PathBuf,
     },
-    /// Revoke all certificates of a node permanently, or one certificate, and close its connections on all
-    /// nodes. Remove the node from the membership as well
+    /// Revoke all certificates of a node permanently, or one certificate, and close its connections
+    /// on all nodes. Remove the node from the membership as well
     Revoke {
         /// Id of the node
         #[arg(required_unless_present = "certificate", conflicts_with = "certificate")]
         id: Option<NodeId>,
-        /// Revoke only the certificate with this hash, such as a replaced one. After a theft revoke the node:
-        /// the holder of a key can renew its certificate
+        /// Revoke only the certificate with this hash, such as a replaced one. After a theft revoke
+        /// the node: the holder of a key can renew its certificate
         #[arg(long, value_name = "HASH")]
         certificate: Option<CertificateHash>,
         /// Sign with the authority in this file instead of on the issuing node
@@ -259,11 +270,12 @@ pub(crate) enum TokenCommand {
         /// Validity period
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
         ttl: Duration,
-        /// Id of the joining node; by default a free one. Name the id of a client again to renew its --certificate-ttl
+        /// Id of the joining node; by default a free one. Name the id of a client again to renew
+        /// its --certificate-ttl
         #[arg(long)]
         id: Option<NodeId>,
-        /// Address of the issuing node for joining nodes (IP:PORT or HOST:PORT), repeatable; by default its
-        /// listening address
+        /// Address of the issuing node for joining nodes (IP:PORT or HOST:PORT), repeatable; by
+        /// default its listening address
         #[arg(long = "address", value_name = "ADDR")]
         addresses: Vec<String>,
         #[command(flatten)]

@@ -13,11 +13,12 @@ use super::{IdentityArgs, SshArgs, parse};
 
 #[derive(Debug, Args)]
 pub(crate) struct Share {
-    /// Directories or files to share. Peers can read everything in them, and change nothing. Each one appears under its own
-    /// name
+    /// Directories or files to share. Peers can read everything in them, and change nothing. Each
+    /// one appears under its own name
     #[arg(required = true, value_name = "DIR")]
     pub(crate) dirs: Vec<PathBuf>,
-    /// Allow `get --archive`, which also reads owners, extended attributes and the targets of all links
+    /// Allow `get --archive`, which also reads owners, extended attributes and the targets of all
+    /// links
     #[arg(long, short)]
     pub(crate) archive: bool,
     /// UDP address to listen on
@@ -34,8 +35,8 @@ pub(crate) struct Share {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Path on a host that ssh reaches, such as web1:/srv. Or a peer and a shared directory, such as
-    /// web1:4700:logs; without a directory, list all that the peer shares
+    /// Path on a host that ssh reaches, such as web1:/srv. Or a peer and a shared directory, such
+    /// as web1:4700:logs; without a directory, list all that the peer shares
     #[arg(value_name = "HOST:[PATH] | PEER:[PATH]")]
     pub(crate) from: OsString,
     #[command(flatten)]
@@ -59,8 +60,9 @@ pub(crate) struct Get {
     /// Fetch the file with this SHA-256 from the first of the peers that has it
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]
     pub(crate) sha256: Option<Digest>,
-    /// If the name exists: keep-both gives the new file or directory a number, except that a directory from the
-    /// same source is updated. The others are replace, skip and refuse [default: keep-both, over ssh replace]
+    /// If the name exists: keep-both gives the new file or directory a number, except that a
+    /// directory from the same source is updated. The others are replace, skip and refuse [default:
+    /// keep-both, over ssh replace]
     #[arg(long, value_name = "POLICY")]
     pub(crate) existing: Option<Existing>,
     /// Name of the new file or directory. DEST is then the directory that contains it
@@ -69,7 +71,8 @@ pub(crate) struct Get {
     /// With --delete: also delete everything if the source is empty
     #[arg(long, requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) force: bool,
-    /// Directories: create no symbolic links. By default, those that stay inside the directory are created
+    /// Directories: create no symbolic links. By default, those that stay inside the directory are
+    /// created
     #[arg(long, conflicts_with_all = ["links", "archive"], help_heading = METADATA)]
     pub(crate) no_links: bool,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! Translates a refused command line with the habits of scp into one that works. It is only printed, never run.
+//! Translates a refused command line with the habits of scp into one that works. It is only
+//! printed, never run.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -11,7 +12,8 @@ use crate::exit::Failure;
 use crate::output::quoted;
 
 /// What other tools call `send` and `get`.
-const SYNONYMS: [&str; 9] = ["cp", "scp", "copy", "put", "push", "upload", "pull", "fetch", "download"];
+const SYNONYMS: [&str; 9] =
+    ["cp", "scp", "copy", "put", "push", "upload", "pull", "fetch", "download"];
 
 /// Adds the line that would work to an error about the arguments, if there is such a line.
 pub(crate) fn with_suggestion(failure: Failure) -> Failure {
@@ -27,8 +29,8 @@ pub(super) fn suggestion() -> Option<String> {
     let words: Vec<_> = words.map(OsString::into_string).collect::<Result<_, _>>().ok()?;
     let (typed, words) = words.split_first()?;
     let is_copy = matches!(&**typed, "send" | "get" | "ls") || SYNONYMS.contains(&&**typed);
-    let has_ticket =
-        std::env::var_os("OCTOPII_TICKET").is_some() || words.iter().any(|word| Ticket::resembles(word));
+    let has_ticket = std::env::var_os("OCTOPII_TICKET").is_some()
+        || words.iter().any(|word| Ticket::resembles(word));
     if !is_copy || has_ticket {
         return None;
     }
@@ -59,9 +61,12 @@ struct Line {
 impl Line {
     fn parse(words: &[String]) -> Option<Self> {
         let all = Args::command();
-        let known =
-            all.find_subcommand("send")?.get_arguments().chain(all.find_subcommand("get")?.get_arguments());
-        let with_value = known.filter(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set());
+        let known = all
+            .find_subcommand("send")?
+            .get_arguments()
+            .chain(all.find_subcommand("get")?.get_arguments());
+        let with_value =
+            known.filter(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set());
         let with_value: Vec<_> = with_value.filter_map(Arg::get_long).collect();
         let mut line = Self::default();
         let mut rest = words;
@@ -89,7 +94,8 @@ impl Line {
         let mut letters = letters.chars();
         while let Some(letter) = letters.next() {
             let attached = letters.as_str();
-            let value = if attached.is_empty() { rest.first().map(String::as_str) } else { Some(attached) };
+            let value =
+                if attached.is_empty() { rest.first().map(String::as_str) } else { Some(attached) };
             let is_port = value.is_some_and(|value| value.parse::<u16>().is_ok() && !exists(value));
             match letter {
                 'P' | 'p' if is_port => self.pass_to_ssh('p', value?),
@@ -123,13 +129,18 @@ impl Line {
         if self.paths.iter().any(|path| is_remote(path)) {
             return;
         }
-        let (("get" | "ls", [word, ..]) | ("send", [_, .., word])) = (typed, &mut self.paths[..]) else {
+        let (("get" | "ls", [word, ..]) | ("send", [_, .., word])) = (typed, &mut self.paths[..])
+        else {
             return;
         };
         let (host, path) = word.split_at(word.find('/').unwrap_or(word.len()));
         let is_like_file = host.matches('.').count() == 1 && !host.contains('@');
         let lacks_source = typed == "get" && path.is_empty();
-        if host.starts_with(char::is_alphanumeric) && !exists(host) && !is_like_file && !lacks_source {
+        if host.starts_with(char::is_alphanumeric)
+            && !exists(host)
+            && !is_like_file
+            && !lacks_source
+        {
             *word = format!("{host}:{path}");
             self.is_corrected = true;
         }

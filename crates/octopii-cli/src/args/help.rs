@@ -1,6 +1,8 @@
-//! The layout of the help: commands in groups, examples at the end, and one screen for `send -h` and `get -h`.
+//! The layout of the help: commands in groups, examples at the end, and one screen for `send -h`
+//! and `get -h`.
 //!
-//! The texts of commands and options are the doc comments of the arguments. The examples are in `examples.txt`.
+//! The texts of commands and options are the doc comments of the arguments. The examples are in
+//! `examples.txt`.
 
 use std::fmt::Write;
 
@@ -28,7 +30,10 @@ const GROUPS: [Group; 4] = [
 const CLUSTER_GROUPS: [Group; 4] = [
     ("Members", &["status", "add", "promote", "remove", "replace", "move", "transfer-leader"]),
     ("Backups and recovery", &["backup", "restore", "recover"]),
-    ("Certificates", &["init", "issue", "issued", "rotate", "revoke", "revoked", "replace-authority"]),
+    (
+        "Certificates",
+        &["init", "issue", "issued", "rotate", "revoke", "revoked", "replace-authority"],
+    ),
     ("Learn more", &["help"]),
 ];
 
@@ -65,27 +70,30 @@ Environment (`octopii node --help` has the variables of a node):
   OCTOPII_STATE_DIR  where this user's local nodes share an authority
   OCTOPII_LOG        what to log to standard error, such as debug";
 
-/// Returns the commands with their whole help. It parses as [`Args::command`] does, but takes longer to build.
+/// Returns the commands with their whole help. It parses as [`Args::command`] does, but takes
+/// longer to build.
 pub(crate) fn command() -> Command {
     let root = Args::command().max_term_width(MAX_WIDTH);
     let root = root.mut_subcommands(|command| add_examples(command, ""));
     let root = root.mut_subcommand("cluster", |cluster| group_commands(cluster, &CLUSTER_GROUPS));
     let examples = examples("octopii").unwrap_or_default();
-    let root = root.after_long_help(format!("{EXIT_CODES_AND_VARIABLES}\n\n{examples}")).after_help(examples);
+    let root = root
+        .after_long_help(format!("{EXIT_CODES_AND_VARIABLES}\n\n{examples}"))
+        .after_help(examples);
     group_commands(root, &GROUPS)
 }
 
 /// Like [`command`], but `send` and `get` show only their everyday options.
 pub(super) fn brief() -> Command {
-    let send =
-        "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>...";
+    let send = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>...";
     let get = "octopii get [OPTIONS] <[USER@]HOST:PATH>... [DEST]";
     command()
         .mut_subcommand("send", |command| shorten(command, send))
         .mut_subcommand("get", |command| shorten(command, get))
 }
 
-/// Returns the help of a command that has a parser of its own: `text` and its examples, wrapped to the terminal.
+/// Returns the help of a command that has a parser of its own: `text` and its examples, wrapped to
+/// the terminal.
 pub(crate) fn of_own_parser(name: &str, text: &str) -> String {
     let text = format!("{text}\n{}", examples(name).unwrap_or_default());
     let command = Command::new("octopii").max_term_width(MAX_WIDTH);
@@ -99,7 +107,8 @@ fn examples(name: &str) -> Option<String> {
     Some(lines.fold("Examples:".to_owned(), |text, line| format!("{text}\n  {line}")))
 }
 
-/// Ends the help of `command` and of its subcommands with their examples. `parent` is empty, or ends with a space.
+/// Ends the help of `command` and of its subcommands with their examples. `parent` is empty, or
+/// ends with a space.
 fn add_examples(command: Command, parent: &str) -> Command {
     let name = format!("{parent}{}", command.get_name());
     let notes = command.get_after_help().map(|notes| format!("{notes}\n\n")).unwrap_or_default();
@@ -116,9 +125,12 @@ fn group_commands(command: Command, groups: &[Group]) -> Command {
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, names) in groups {
         let list = list_commands(&command, names);
-        write!(template, "\n{heading}{title}:{heading:#}\n{}", list.ansi()).expect("a string takes any text");
+        write!(template, "\n{heading}{title}:{heading:#}\n{}", list.ansi())
+            .expect("a string takes any text");
     }
-    command.help_template(format!("{template}\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"))
+    command.help_template(format!(
+        "{template}\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+    ))
 }
 
 /// Lets clap align and wrap the subcommands of `parent` with these `names`.
@@ -144,7 +156,11 @@ fn shorten(command: Command, usage: &'static str) -> Command {
     // clap would add `--help` and the global `--json` later, where `mut_args` cannot hide them.
     let help = Arg::new("help").short('h').long("help").action(ArgAction::Help);
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
-    command.disable_help_flag(true).args([help, json]).override_usage(usage).mut_args(shorten_option)
+    command
+        .disable_help_flag(true)
+        .args([help, json])
+        .override_usage(usage)
+        .mut_args(shorten_option)
 }
 
 #[cfg(test)]
@@ -154,7 +170,9 @@ mod tests {
     /// Returns each visible command below `parent`, with its name as in `kv put`.
     fn all_commands(parent: &Command, prefix: &str) -> Vec<(String, Command)> {
         let mut found = Vec::new();
-        for command in parent.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help") {
+        for command in
+            parent.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help")
+        {
             let name = format!("{prefix}{}", command.get_name());
             found.extend(all_commands(command, &format!("{name} ")));
             found.push((name, command.clone()));
@@ -196,11 +214,13 @@ mod tests {
     fn each_command_is_in_one_group() {
         let mut root = Args::command();
         root.build();
-        for (parent, groups) in [(&root, GROUPS), (root.find_subcommand("cluster").unwrap(), CLUSTER_GROUPS)]
+        for (parent, groups) in
+            [(&root, GROUPS), (root.find_subcommand("cluster").unwrap(), CLUSTER_GROUPS)]
         {
             let visible = parent.get_subcommands().filter(|command| !command.is_hide_set());
             let mut visible: Vec<_> = visible.map(Command::get_name).collect();
-            let mut grouped: Vec<_> = groups.iter().flat_map(|(_, names)| *names).copied().collect();
+            let mut grouped: Vec<_> =
+                groups.iter().flat_map(|(_, names)| *names).copied().collect();
             visible.sort_unstable();
             grouped.sort_unstable();
             assert_eq!(grouped, visible);

@@ -14,8 +14,8 @@ use super::parse;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
 pub(crate) struct HttpArgs {
-    /// TCP address for the JSON gateway, the metrics and the status page, such as 127.0.0.1:4780. Any address but
-    /// loopback needs TLS
+    /// TCP address for the JSON gateway, the metrics and the status page, such as 127.0.0.1:4780.
+    /// Any address but loopback needs TLS
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) http: Option<SocketAddr>,
     /// Certificate chain for TLS (PEM)
@@ -24,7 +24,8 @@ pub(crate) struct HttpArgs {
     /// Private key for TLS (PEM)
     #[arg(long, value_name = "FILE")]
     http_key: Option<PathBuf>,
-    /// File with a bearer token for this process; created if it is missing [default without a cluster: a temporary one]
+    /// File with a bearer token for this process; created if it is missing [default without a
+    /// cluster: a temporary one]
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
 }
@@ -47,7 +48,8 @@ pub(crate) enum HttpTokenCommand {
         /// Name in the list
         #[arg(long, default_value = "")]
         name: String,
-        /// Role that handlers see: client or operator. An operator can also change keys with the lease of another token
+        /// Role that handlers see: client or operator. An operator can also change keys with the
+        /// lease of another token
         #[arg(long, default_value_t = PeerRole::Client)]
         role: PeerRole,
         /// Validity period
@@ -56,7 +58,8 @@ pub(crate) enum HttpTokenCommand {
         /// Allow no writes, calls or uploads
         #[arg(long)]
         read_only: bool,
-        /// Allow only keys with this prefix, and neither calls nor files; repeatable. A lock is the key locks/NAME
+        /// Allow only keys with this prefix, and neither calls nor files; repeatable. A lock is the
+        /// key locks/NAME
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<OsString>,
         /// Allow reading this release, or all for *, and nothing that is not named; repeatable

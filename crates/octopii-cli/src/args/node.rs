@@ -30,7 +30,8 @@ pub(crate) struct Demo {
     pub(crate) sabotage: Option<Sabotage>,
 }
 
-/// Faults that the demo can inject to test its own checks. A doc comment on a value would spread the help over many lines.
+/// Faults that the demo can inject to test its own checks. A doc comment on a value would spread
+/// the help over many lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Sabotage {
     // Flip one byte of a received file.
@@ -60,8 +61,8 @@ pub(crate) struct Node {
     /// Configuration file (TOML); command-line options take precedence
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Data directory of the node. Never start a node from a copy of it: acknowledged data would be lost.
-    /// Remove the node and join again with a new id instead
+    /// Data directory of the node. Never start a node from a copy of it: acknowledged data would be
+    /// lost. Remove the node and join again with a new id instead
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// UDP address to listen on
@@ -72,8 +73,8 @@ pub(crate) struct Node {
     pub(crate) tcp: bool,
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Address at which the other members reach this node, such as node-2.example.com:4701. If the cluster has
-    /// stored another one, the node moves itself
+    /// Address at which the other members reach this node, such as node-2.example.com:4701. If the
+    /// cluster has stored another one, the node moves itself
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::peer)]
     pub(crate) advertise: Option<Address>,
     /// Id of the node
@@ -82,8 +83,9 @@ pub(crate) struct Node {
     /// Certificate and key of the node, created by `octopii cluster issue`
     #[arg(long, value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
-    /// Join a cluster with the token in this file (- for standard input), or with the token in $OCTOPII_JOIN.
-    /// The node adds itself, and votes if the cluster has too few voters. Later starts need no token
+    /// Join a cluster with the token in this file (- for standard input), or with the token in
+    /// $OCTOPII_JOIN. The node adds itself, and votes if the cluster has too few voters. Later
+    /// starts need no token
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     pub(crate) join: Option<PathBuf>,
     /// With a token: take the place of this member, such as a dead one
@@ -95,8 +97,8 @@ pub(crate) struct Node {
     /// Issue certificates with the authority in this file, created by `octopii cluster init`
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,
-    /// Initial member of a new cluster; repeat for each one, including this node, with the same list on every
-    /// node. Host names are resolved for each connection
+    /// Initial member of a new cluster; repeat for each one, including this node, with the same
+    /// list on every node. Host names are resolved for each connection
     #[arg(long = "member", value_name = "ID=HOST:PORT", value_parser = parse::member)]
     pub(crate) members: Vec<(NodeId, Address)>,
     /// Never form a cluster: without a token, fail if the data directory is new. Use it in services

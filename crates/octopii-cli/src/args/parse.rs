@@ -24,7 +24,8 @@ pub(super) fn batch(text: &str) -> Result<Batch, String> {
 }
 
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| format!("{text:?} is not an IP address and a port, such as 127.0.0.1:4701"))
+    text.parse()
+        .map_err(|_| format!("{text:?} is not an IP address and a port, such as 127.0.0.1:4701"))
 }
 
 pub(super) fn peer(text: &str) -> Result<Address, String> {
@@ -33,8 +34,10 @@ pub(super) fn peer(text: &str) -> Result<Address, String> {
 
 /// Parses a list of addresses, with commas or spaces between them.
 pub(super) fn peers(text: &str) -> Result<Vec<Address>, String> {
-    let peers: Vec<_> =
-        octopii::parse_list(text).flat_map(str::split_whitespace).map(peer).collect::<Result<_, _>>()?;
+    let peers: Vec<_> = octopii::parse_list(text)
+        .flat_map(str::split_whitespace)
+        .map(peer)
+        .collect::<Result<_, _>>()?;
     if peers.is_empty() { Err("name a node, such as 127.0.0.1:4701".to_owned()) } else { Ok(peers) }
 }
 
@@ -53,7 +56,9 @@ pub(super) fn advertised(text: &str) -> Result<(String, u16), String> {
 
 pub(super) fn rate(text: &str) -> Result<NonZeroU64, String> {
     let rate = octopii::parse_size(text).and_then(NonZeroU64::new);
-    rate.ok_or_else(|| "it should be bytes per second, such as 100000, 500k, 10MB or 1.5G".to_owned())
+    rate.ok_or_else(|| {
+        "it should be bytes per second, such as 100000, 500k, 10MB or 1.5G".to_owned()
+    })
 }
 
 /// Accepts the name of a file or directory, without a path.
@@ -73,17 +78,20 @@ pub(super) fn pattern(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    octopii::parse_duration(text).ok_or_else(|| "it should look like 250ms, 5s, 2m, 1h30m or 1d".to_owned())
+    octopii::parse_duration(text)
+        .ok_or_else(|| "it should look like 250ms, 5s, 2m, 1h30m or 1d".to_owned())
 }
 
 /// Parses the time limit of a request. Every call has a deadline, so 0 stands for the latest one.
 pub(super) fn timeout(text: &str) -> Result<Duration, String> {
-    duration(text).map(|limit| if limit.is_zero() { Duration::from_millis(u32::MAX.into()) } else { limit })
+    duration(text)
+        .map(|limit| if limit.is_zero() { Duration::from_millis(u32::MAX.into()) } else { limit })
 }
 
 pub(super) fn digest(text: &str) -> Result<Digest, String> {
-    let digest = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
-    digest
-        .map(Digest)
-        .ok_or_else(|| "it should have 64 hexadecimal digits, as `sha256sum` prints them".to_owned())
+    let digest =
+        HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+    digest.map(Digest).ok_or_else(|| {
+        "it should have 64 hexadecimal digits, as `sha256sum` prints them".to_owned()
+    })
 }

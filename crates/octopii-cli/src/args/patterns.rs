@@ -1,4 +1,5 @@
-//! `--include`, `--exclude` and their files. Their order matters, which derived arguments do not keep.
+//! `--include`, `--exclude` and their files. Their order matters, which derived arguments do not
+//! keep.
 
 use std::path::PathBuf;
 
@@ -23,9 +24,11 @@ pub(crate) struct PatternArg {
 
 impl Args for PatternArgs {
     fn augment_args(command: Command) -> Command {
-        let option = |id, long| Arg::new(id).long(long).action(ArgAction::Append).help_heading(SELECTION);
+        let option =
+            |id, long| Arg::new(id).long(long).action(ArgAction::Append).help_heading(SELECTION);
         let pattern = |id| option(id, id).value_name("PATTERN").value_parser(parse::pattern);
-        let file = |id, long| option(id, long).value_name("FILE").value_parser(value_parser!(PathBuf));
+        let file =
+            |id, long| option(id, long).value_name("FILE").value_parser(value_parser!(PathBuf));
         command.args([
             pattern("exclude").help(
                 "Leave out paths that match, also those on the command line; they are neither sent nor deleted. In \
@@ -54,7 +57,9 @@ impl FromArgMatches for PatternArgs {
         {
             let arg = |text, file| PatternArg { is_include, text, file };
             typed.extend(positioned(matches, texts).map(|(at, text)| (at, arg(text, None))));
-            typed.extend(positioned(matches, files).map(|(at, file)| (at, arg(String::new(), Some(file)))));
+            typed.extend(
+                positioned(matches, files).map(|(at, file)| (at, arg(String::new(), Some(file)))),
+            );
         }
         typed.sort_by_key(|(position, _)| *position);
         Ok(Self(typed.into_iter().map(|(_, arg)| arg).collect()))
@@ -70,5 +75,9 @@ fn positioned<T: Clone + Send + Sync + 'static>(
     matches: &ArgMatches,
     id: &str,
 ) -> impl Iterator<Item = (usize, T)> {
-    matches.indices_of(id).into_iter().flatten().zip(matches.get_many::<T>(id).into_iter().flatten().cloned())
+    matches
+        .indices_of(id)
+        .into_iter()
+        .flatten()
+        .zip(matches.get_many::<T>(id).into_iter().flatten().cloned())
 }

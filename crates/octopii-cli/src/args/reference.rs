@@ -31,9 +31,11 @@ struct Flag {
 fn reference_page_is_current() {
     let mut root = help::command();
     root.build();
-    let commands: Vec<_> = visible(&root).map(|command| (command, flags(command, Some(&root)))).collect();
+    let commands: Vec<_> =
+        visible(&root).map(|command| (command, flags(command, Some(&root)))).collect();
     let owners = |flag: &Flag| -> Vec<_> {
-        let owners = commands.iter().filter(|(_, flags)| flag.name.starts_with('-') && flags.contains(flag));
+        let owners =
+            commands.iter().filter(|(_, flags)| flag.name.starts_with('-') && flags.contains(flag));
         owners.map(|(command, _)| format!("`{}`", command.get_name())).collect()
     };
 
@@ -45,7 +47,8 @@ fn reference_page_is_current() {
 
     let mut all_shared = Vec::new();
     for (command, flags) in &commands {
-        let (shared, own): (Vec<_>, Vec<_>) = flags.iter().cloned().partition(|flag| owners(flag).len() > 1);
+        let (shared, own): (Vec<_>, Vec<_>) =
+            flags.iter().cloned().partition(|flag| owners(flag).len() > 1);
         page += &section("##", command, &own, &shared);
         for inner in visible(command) {
             assert_eq!(visible(inner).count(), 0, "the page has only two levels of commands");
@@ -59,13 +62,17 @@ fn reference_page_is_current() {
     for heading in unique(all_shared.iter().map(|flag| &flag.heading)) {
         let flags: Vec<_> = all_shared.iter().filter(|flag| flag.heading == *heading).collect();
         page += &format!("### {}\n\n", heading.as_deref().unwrap_or(COMMON));
-        let common = Some(unique(flags.iter().map(|flag| owners(flag)))).filter(|sets| sets.len() == 1);
+        let common =
+            Some(unique(flags.iter().map(|flag| owners(flag)))).filter(|sets| sets.len() == 1);
         if let Some(sets) = &common {
             page += &format!("For {}.\n\n", sets[0].join(", "));
         }
-        let users = |flag: &Flag| if common.is_some() { String::new() } else { owners(flag).join(", ") };
-        let rows: Vec<_> =
-            flags.iter().map(|flag| [flag.row[0].clone(), flag.row[1].clone(), users(flag)]).collect();
+        let users =
+            |flag: &Flag| if common.is_some() { String::new() } else { owners(flag).join(", ") };
+        let rows: Vec<_> = flags
+            .iter()
+            .map(|flag| [flag.row[0].clone(), flag.row[1].clone(), users(flag)])
+            .collect();
         page += &generated::table(["option", "meaning", "commands"], &rows);
     }
     generated::check("commands.md", "the help in `crates/octopii-cli/src/args`", &page);
@@ -96,11 +103,17 @@ fn section(level: &str, command: &Command, own: &[Flag], shared: &[Flag]) -> Str
     let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     let name = command.get_bin_name().unwrap();
     let about = about(command);
-    let mut text =
-        format!("{level} {name}\n\n{about}\n\n```text\n{}\n```\n\n{}", usage.join("\n"), tables(own));
+    let mut text = format!(
+        "{level} {name}\n\n{about}\n\n```text\n{}\n```\n\n{}",
+        usage.join("\n"),
+        tables(own)
+    );
     let links = unique(shared.iter().map(|flag| {
         let anchor = flag.heading.as_deref().unwrap_or(COMMON).to_lowercase().replace(' ', "-");
-        format!("[{}](#{anchor})", flag.heading.clone().unwrap_or_else(|| format!("`{}`", flag.name)))
+        format!(
+            "[{}](#{anchor})",
+            flag.heading.clone().unwrap_or_else(|| format!("`{}`", flag.name))
+        )
     }));
     if !links.is_empty() {
         text += &format!("Shared options: {}.\n\n", links.join(", "));
@@ -175,11 +188,14 @@ fn footer(command: &Command) -> String {
 /// Turns a text of the help into Markdown.
 fn sentence(help: &str) -> String {
     let word = |word: &str| match word.trim_end_matches([',', '.', ';', ':', ')']) {
-        flag if flag.starts_with("--") && flag.len() > 2 => format!("`{flag}`{}", &word[flag.len()..]),
+        flag if flag.starts_with("--") && flag.len() > 2 => {
+            format!("`{flag}`{}", &word[flag.len()..])
+        }
         _ => word.replace('*', "\\*").replace('<', "\\<"),
     };
     let prose = |text: &str| text.split(' ').map(word).collect::<Vec<_>>().join(" ");
-    // An indented line is a row of a list: a form of the argument, at least two spaces, and its meaning.
+    // An indented line is a row of a list: a form of the argument, at least two spaces, and its
+    // meaning.
     let line = |line: &str| match line.strip_prefix("  ").and_then(|row| row.split_once("  ")) {
         Some((form, meaning)) => format!("`{form}`: {}", meaning.trim_start()),
         None => line.to_owned(),
@@ -189,8 +205,10 @@ fn sentence(help: &str) -> String {
         Some((text, default)) => format!("{text}. Default{default}"),
         None => help,
     };
-    let parts =
-        help.split('`').enumerate().map(|(at, part)| if at % 2 == 0 { prose(part) } else { part.to_owned() });
+    let parts = help
+        .split('`')
+        .enumerate()
+        .map(|(at, part)| if at % 2 == 0 { prose(part) } else { part.to_owned() });
     format!("{}.", parts.collect::<Vec<_>>().join("`")).replace('\n', "<br>")
 }
 

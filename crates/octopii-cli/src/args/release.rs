@@ -116,7 +116,8 @@ pub(crate) struct ReleasePut {
     /// Text that `release status` shows with the version, such as its commit
     #[arg(long, value_name = "TEXT")]
     pub(crate) note: Option<String>,
-    /// Publish the content of links that are absolute or lead out of the source, instead of the links
+    /// Publish the content of links that are absolute or lead out of the source, instead of the
+    /// links
     #[arg(long)]
     pub(crate) copy_unsafe_links: bool,
     /// Number of the newest versions that stay, also after later commands [default: 5]
@@ -145,13 +146,15 @@ pub(crate) struct ReleaseFollow {
     /// Command that must succeed before a switch; it also checks a staged version
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<OsString>,
-    /// Command to run after each switch: at least once, and outside a rollout up to five times if it fails
+    /// Command to run after each switch: at least once, and outside a rollout up to five times if
+    /// it fails
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<OsString>,
     /// Time limit of each command
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m")]
     pub(crate) hook_timeout: Duration,
-    /// Number of versions in DIR, including one that arrives [default: recent, which is the last 3, and those of the last 10 minutes]
+    /// Number of versions in DIR, including one that arrives [default: recent, which is the last 3,
+    /// and those of the last 10 minutes]
     #[arg(long, value_name = "N", value_parser = kept_versions)]
     pub(crate) keep: Option<KeptVersions>,
     /// Name of this follower in `release status` [default: HOST:DIR]
@@ -171,7 +174,8 @@ pub(crate) struct GuardArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SwitchArgs {
-    /// Let only this many followers at a time switch and run --exec, such as 2 or 25%; the first failure halts the rollout
+    /// Let only this many followers at a time switch and run --exec, such as 2 or 25%; the first
+    /// failure halts the rollout
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
     /// After a failure, take the switched followers back
@@ -184,7 +188,8 @@ pub(crate) struct SwitchArgs {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait up to TIME until all followers have the version and have run their commands; fail and name the others
+    /// Wait up to TIME until all followers have the version and have run their commands; fail and
+    /// name the others
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
     /// With --wait: fail unless at least N followers confirm

@@ -23,8 +23,8 @@ pub(crate) struct SshArgs {
     /// UDP port for the data on each host, for a rule in its firewall [default: a free one]
     #[arg(long, value_name = "PORT", env = "OCTOPII_DATA_PORT", value_parser = data_port, help_heading = SSH)]
     pub(crate) data_port: Option<u16>,
-    /// What carries the data. auto takes UDP if it works, and otherwise the ssh connection, or TCP to a peer or a ticket
-    /// with --tcp
+    /// What carries the data. auto takes UDP if it works, and otherwise the ssh connection, or TCP
+    /// to a peer or a ticket with --tcp
     #[arg(
         long,
         value_enum,
@@ -44,7 +44,8 @@ pub(crate) fn data_port(text: &str) -> Result<u16, &'static str> {
     text.parse().map_err(|_| "--data-port and OCTOPII_DATA_PORT take one port, such as 4720")
 }
 
-/// `--transport` explains the values, because their own doc comments would spread the whole help over twice as many lines.
+/// `--transport` explains the values, because their own doc comments would spread the whole help
+/// over twice as many lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Transport {
     #[default]
@@ -57,7 +58,8 @@ pub(crate) enum Transport {
 impl Transport {
     /// Returns the parser for commands that use no ssh.
     pub(super) fn without_ssh() -> impl TypedValueParser<Value = Self> {
-        PossibleValuesParser::new(["auto", "udp", "tcp"]).try_map(|word| Self::from_str(&word, false))
+        PossibleValuesParser::new(["auto", "udp", "tcp"])
+            .try_map(|word| Self::from_str(&word, false))
     }
 }
 

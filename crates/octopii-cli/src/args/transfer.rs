@@ -43,7 +43,8 @@ pub(crate) struct Send {
     /// One file or directory: its name at the receivers
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
-    /// Allow --delete although the directory is empty. Without it, a host refuses, and other peers cause a warning
+    /// Allow --delete although the directory is empty. Without it, a host refuses, and other peers
+    /// cause a warning
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) force: bool,
     /// Send to all members of the cluster; see --node
@@ -53,29 +54,31 @@ pub(crate) struct Send {
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", default_value = LOCAL_NODES,
           help_heading = PEERS)]
     pub(crate) nodes: Vec<Addresses>,
-    /// Files: succeed once N peers have the file. Slower peers are disconnected; sending again continues
-    /// there
+    /// Files: succeed once N peers have the file. Slower peers are disconnected; sending again
+    /// continues there
     #[arg(long, value_name = "N", conflicts_with = "watch", help_heading = PEERS)]
     pub(crate) quorum: Option<NonZeroUsize>,
-    /// Send standard input to one peer, as the file NAME. A pipe does not show that its writer has failed, so prefer --exec
+    /// Send standard input to one peer, as the file NAME. A pipe does not show that its writer has
+    /// failed, so prefer --exec
     #[arg(long, conflicts_with_all = ["watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) stdin: bool,
-    /// Run a shell command and send its output to one peer, as the file NAME. The peer keeps it only if the command succeeds, with
-    /// every part of a pipeline
+    /// Run a shell command and send its output to one peer, as the file NAME. The peer keeps it
+    /// only if the command succeeds, with every part of a pipeline
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"],
           help_heading = STREAMS)]
     pub(crate) exec: Option<OsString>,
-    /// Files: what to wait for. received: all bytes are verified, but the file has no name yet. verified: it has its name,
-    /// but a power cut can lose it. durable: it is on the disk, as directories always are [default: durable, or verified if
-    /// the peer stores no file]
+    /// Files: what to wait for. received: all bytes are verified, but the file has no name yet.
+    /// verified: it has its name, but a power cut can lose it. durable: it is on the disk, as
+    /// directories always are [default: durable, or verified if the peer stores no file]
     #[arg(long, value_enum, value_name = "LEVEL", help_heading = PEERS)]
     pub(crate) ack: Option<Ack>,
     /// Let every sender with this identity and NAME update the same directory at the peer, such as
     /// changing build machines [default: only this machine and path]
     #[arg(long, value_name = "NAME", help_heading = DIRECTORIES)]
     pub(crate) source_id: Option<String>,
-    /// Store the source as a new version in DIR on each host, and point DIR/current at it when all hosts have it
+    /// Store the source as a new version in DIR on each host, and point DIR/current at it when all
+    /// hosts have it
     #[arg(long, help_heading = RELEASE, conflicts_with_all = [
         "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive", "timeout",
         "allow_changing",
@@ -84,7 +87,8 @@ pub(crate) struct Send {
     /// Command to run on each host after its switch, in the directory of the version
     #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
     pub(crate) exec_after: Option<OsString>,
-    /// Let only this many hosts at a time switch and run --exec-after, such as 2 or 25%; the first failure halts
+    /// Let only this many hosts at a time switch and run --exec-after, such as 2 or 25%; the first
+    /// failure halts
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
     /// After a failure, take the switched hosts back
@@ -102,8 +106,8 @@ pub(crate) struct Send {
 /// Options of both `send` and `get`. `plan.rs` gives them their meaning.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TransferArgs {
-    /// One directory: transfer only the paths in this file (- for standard input), which begin below the directory.
-    /// One per line, or between NUL characters
+    /// One directory: transfer only the paths in this file (- for standard input), which begin
+    /// below the directory. One per line, or between NUL characters
     #[arg(long, value_name = "FILE", help_heading = SELECTION)]
     pub(crate) files_from: Option<PathBuf>,
     /// One directory: transfer it, then every change in it until Ctrl-C
@@ -116,24 +120,25 @@ pub(crate) struct TransferArgs {
     /// peer must allow it
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) delete: bool,
-    /// With --delete: fail and delete nothing if more than N files, links and directories would go from a
-    /// directory
+    /// With --delete: fail and delete nothing if more than N files, links and directories would go
+    /// from a directory
     #[arg(long, value_name = "N", requires = "delete", help_heading = DIRECTORIES)]
     pub(crate) max_delete: Option<u64>,
-    /// Make hard links to the unchanged files of an older copy, such as ../yesterday. DIR begins at the new copy; a
-    /// receiving peer takes only ../NAME. Can be given 20 times
+    /// Make hard links to the unchanged files of an older copy, such as ../yesterday. DIR begins at
+    /// the new copy; a receiving peer takes only ../NAME. Can be given 20 times
     #[arg(long, value_name = "DIR", help_heading = DIRECTORIES)]
     pub(crate) link_dest: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) patterns: PatternArgs,
-    /// Send directories with their content. This is the default, except for those in the list of --files-from
+    /// Send directories with their content. This is the default, except for those in the list of
+    /// --files-from
     #[arg(long, short, help_heading = DIRECTORIES)]
     pub(crate) recursive: bool,
     /// Only list the files to send and to remove, in a single attempt
     #[arg(long, short = 'n', help_heading = OUTPUT)]
     pub(crate) dry_run: bool,
-    /// Also keep symbolic links inside directories, hard links, special files, owners, special bits, extended attributes
-    /// and ACLs. A peer must allow some of them
+    /// Also keep symbolic links inside directories, hard links, special files, owners, special
+    /// bits, extended attributes and ACLs. A peer must allow some of them
     #[arg(long, short, help_heading = METADATA)]
     pub(crate) archive: bool,
     /// No effect, like -A and -X: -a keeps hard links, ACLs and extended attributes
@@ -148,11 +153,12 @@ pub(crate) struct TransferArgs {
     /// Fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long, help_heading = DIRECTORIES)]
     pub(crate) strict: bool,
-    /// Take a file that a program keeps rewriting as it is read, with a warning. Its copy can mix versions
+    /// Take a file that a program keeps rewriting as it is read, with a warning. Its copy can mix
+    /// versions
     #[arg(long, help_heading = SPEED)]
     pub(crate) allow_changing: bool,
-    /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer that stalls always
-    /// ends
+    /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer
+    /// that stalls always ends
     #[arg(long, value_name = "TIME", value_parser = parse::duration, help_heading = SPEED)]
     pub(crate) timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to continue after a lost connection
@@ -164,27 +170,30 @@ pub(crate) struct TransferArgs {
     /// Files: continue with a partial file (default)
     #[arg(long, overrides_with = "no_resume", help_heading = SPEED)]
     resume: bool,
-    /// Always compress with zstd; LEVEL is 1 to 19, by default 3. Without this option, the sender compresses while
-    /// the link is the limit, and selects the level
+    /// Always compress with zstd; LEVEL is 1 to 19, by default 3. Without this option, the sender
+    /// compresses while the link is the limit, and selects the level
     #[arg(long, short = 'z', value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
           value_parser = clap::value_parser!(i32).range(1..=19), help_heading = SPEED)]
     pub(crate) compress: Option<i32>,
     /// Never compress
     #[arg(long, overrides_with = "compress", help_heading = SPEED)]
     pub(crate) no_compress: bool,
-    /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB (of 1000)
+    /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB
+    /// (of 1000)
     #[arg(long, value_name = "RATE", value_parser = parse::rate, help_heading = SPEED)]
     pub(crate) limit_rate: Option<NonZeroU64>,
     /// Print only failures and tickets
     #[arg(long, short, help_heading = OUTPUT)]
     pub(crate) quiet: bool,
-    /// Print each entry of a directory that is stored, removed or corrected, and how much content has moved to TCP
+    /// Print each entry of a directory that is stored, removed or corrected, and how much content
+    /// has moved to TCP
     #[arg(long, short, action = ArgAction::Count, help_heading = OUTPUT)]
     pub(crate) verbose: u8,
     /// With --json: print the progress of each peer twice a second, with bytes done, total and rate
     #[arg(long, help_heading = OUTPUT)]
     pub(crate) progress_events: bool,
-    /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept
+    /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times
+    /// are kept
     #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
           action = ArgAction::Count, help_heading = OUTPUT)]
     _defaults: u8,
@@ -194,10 +203,12 @@ pub(crate) struct TransferArgs {
     pub(crate) identity: IdentityArgs,
 }
 
-/// Options that replace symbolic links by their content. The host of a `get` receives them in its task.
+/// Options that replace symbolic links by their content. The host of a `get` receives them in its
+/// task.
 #[derive(Debug, Clone, Copy, Default, Args, Serialize, Deserialize)]
 pub(crate) struct CopyLinkArgs {
-    /// Directories: transfer the files and directories that symbolic links lead to, instead of the links. `get` needs ssh for this
+    /// Directories: transfer the files and directories that symbolic links lead to, instead of the
+    /// links. `get` needs ssh for this
     #[arg(long, short = 'L', overrides_with = "copy_links", help_heading = METADATA)]
     copy_links: bool,
     /// The same, only for links that are absolute or lead out of the directory
@@ -235,8 +246,8 @@ pub(crate) struct TicketArgs {
     pub(crate) tcp: bool,
 }
 
-/// Acknowledgement to wait for. `--ack` explains the values, because their own doc comments would spread the whole help
-/// over twice as many lines.
+/// Acknowledgement to wait for. `--ack` explains the values, because their own doc comments would
+/// spread the whole help over twice as many lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Ack {
     Received,
@@ -249,28 +260,29 @@ pub(crate) struct Recv {
     /// Directory for received files
     #[arg(default_value = ".")]
     pub(crate) dir: PathBuf,
-    /// Ticket that `octopii send` prints on the other machine; - reads it from standard input. Without a
-    /// ticket, the command prints one, and also receives from local nodes
+    /// Ticket that `octopii send` prints on the other machine; - reads it from standard input.
+    /// Without a ticket, the command prints one, and also receives from local nodes
     pub(crate) ticket: Option<OsString>,
     #[command(flatten)]
     pub(crate) issued: TicketArgs,
     /// UDP address to listen on for peers; prints no ticket [default: 127.0.0.1:4700]
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
-    /// Write one file to standard output, and everything else to standard error. Fails if its end is missing
+    /// Write one file to standard output, and everything else to standard error. Fails if its end
+    /// is missing
     #[arg(long, conflicts_with_all = ["count", "keep", "existing", "delete", "links", "privileged"])]
     pub(crate) stdout: bool,
     /// Stop after N files or directories
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u64>,
-    /// If the name exists: keep-both gives the new file or directory a number, except that a directory from the
-    /// same source is updated. The others are replace, skip and refuse. A file with the same content is never
-    /// received twice. The values own, update and fresh affect only directories: like keep-both, like replace,
-    /// and always a new one
+    /// If the name exists: keep-both gives the new file or directory a number, except that a
+    /// directory from the same source is updated. The others are replace, skip and refuse. A file
+    /// with the same content is never received twice. The values own, update and fresh affect only
+    /// directories: like keep-both, like replace, and always a new one
     #[arg(long, value_name = "POLICY", default_value = "keep-both")]
     pub(crate) existing: ExistingNames,
-    /// Directories: allow `send --delete` to the node that sent the directory and to operators; with
-    /// --existing replace to every peer
+    /// Directories: allow `send --delete` to the node that sent the directory and to operators;
+    /// with --existing replace to every peer
     #[arg(long)]
     pub(crate) delete: bool,
     /// Print only failures and tickets
@@ -279,8 +291,8 @@ pub(crate) struct Recv {
     /// Directories: create symbolic links that stay inside the directory
     #[arg(long)]
     pub(crate) links: bool,
-    /// Allow `send -a` to set owners, set-id bits and all extended attributes, and to create devices and any
-    /// symbolic link. A sender can then gain the rights of this user
+    /// Allow `send -a` to set owners, set-id bits and all extended attributes, and to create
+    /// devices and any symbolic link. A sender can then gain the rights of this user
     #[arg(long)]
     pub(crate) privileged: bool,
     #[command(flatten)]

@@ -14,25 +14,32 @@ use crate::output::{Output, escape_lines, log};
 /// Parses the arguments of this process, or exits. Records the typed options for printed commands.
 pub(crate) fn parse_or_exit() -> Args {
     let mut command = Args::command();
-    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(without_help);
+    let matches =
+        command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(without_help);
     TYPED.get_or_init(|| typed_options(&command, &matches));
     Args::from_arg_matches(&matches).unwrap_or_else(|e| exit(e))
 }
 
-/// Accepts a complete `send` or `get` with the `-h` of rsync, as in `-avh`. Otherwise exits with `error`. The help in its
-/// place would exit with 0, and a script would take that for a copy.
+/// Accepts a complete `send` or `get` with the `-h` of rsync, as in `-avh`. Otherwise exits with
+/// `error`. The help in its place would exit with 0, and a script would take that for a copy.
 fn without_help(error: clap::Error) -> ArgMatches {
     let asks_for_help = std::env::args_os().any(|arg| arg == "-h" || arg == "--help");
     let ignored = Arg::new("human-readable").short('h').action(ArgAction::Count);
     let ignore = |command: clap::Command| command.disable_help_flag(true).arg(ignored.clone());
-    match Args::command().mut_subcommand("send", ignore).mut_subcommand("get", ignore).try_get_matches() {
+    match Args::command()
+        .mut_subcommand("send", ignore)
+        .mut_subcommand("get", ignore)
+        .try_get_matches()
+    {
         // Its user may want the help, and must not get a transfer.
         Ok(_) if asks_for_help => exit_with_usage_error(
             "-h alone asks for the help, so nothing was transferred: leave it out, or type --help",
         ),
         Ok(matches) => matches,
         // The help also hides the errors behind the -h, such as an unknown option.
-        Err(e) if error.kind() == ErrorKind::DisplayHelp && !asks_for_help && e.use_stderr() => exit(e),
+        Err(e) if error.kind() == ErrorKind::DisplayHelp && !asks_for_help && e.use_stderr() => {
+            exit(e)
+        }
         Err(_) => exit(error),
     }
 }
@@ -51,7 +58,10 @@ fn typed_command() -> clap::Command {
     innermost(&command, &matches).0.clone()
 }
 
-fn innermost<'a>(command: &'a clap::Command, matches: &'a ArgMatches) -> (&'a clap::Command, &'a ArgMatches) {
+fn innermost<'a>(
+    command: &'a clap::Command,
+    matches: &'a ArgMatches,
+) -> (&'a clap::Command, &'a ArgMatches) {
     if let Some((name, matches)) = matches.subcommand()
         && let Some(command) = command.find_subcommand(name)
     {
@@ -60,9 +70,13 @@ fn innermost<'a>(command: &'a clap::Command, matches: &'a ArgMatches) -> (&'a cl
     (command, matches)
 }
 
-/// Completes what the plain parser has to say: the help gets its layout, and an error gets the usage of its command.
+/// Completes what the plain parser has to say: the help gets its layout, and an error gets the
+/// usage of its command.
 fn complete(mut error: clap::Error) -> clap::Error {
-    if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) {
+    if matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    ) {
         let is_brief = std::env::args_os().any(|arg| arg == "-h");
         let command = if is_brief { help::brief() } else { help::command() };
         return command.try_get_matches().err().unwrap_or(error);
@@ -95,9 +109,11 @@ fn exit(error: clap::Error) -> ! {
         text = format!("{}; {suggestion}\n", text.lines().next().unwrap_or_default());
     }
     if std::env::args_os().take_while(|arg| arg != "--").any(|arg| arg == "--json") {
+        let cause = text
+            .lines()
+            .take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"));
         let cause =
-            text.lines().take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"));
-        let cause = cause.map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
+            cause.map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
         // Without a command, the text is the help.
         let cause = cause.strip_prefix("error: ").unwrap_or("name a command; --help lists them");
         Output::new(true).failure(&Failure::usage(cause));
@@ -109,14 +125,21 @@ fn exit(error: clap::Error) -> ! {
 }
 
 /// Returns the options of the innermost command. They include the global ones.
-fn typed_options(command: &clap::Command, matches: &ArgMatches) -> Vec<(String, Option<std::ffi::OsString>)> {
+fn typed_options(
+    command: &clap::Command,
+    matches: &ArgMatches,
+) -> Vec<(String, Option<std::ffi::OsString>)> {
     let (command, matches) = innermost(command, matches);
     let mut typed = Vec::new();
-    for id in matches.ids().filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)) {
+    for id in matches
+        .ids()
+        .filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine))
+    {
         let Some(arg) = command.get_arguments().find(|arg| arg.get_id() == id) else { continue };
         let Some(name) = arg.get_long() else { continue };
         for value in matches.get_raw(id.as_str()).into_iter().flatten() {
-            typed.push((name.to_owned(), arg.get_action().takes_values().then(|| value.to_owned())));
+            typed
+                .push((name.to_owned(), arg.get_action().takes_values().then(|| value.to_owned())));
         }
     }
     typed

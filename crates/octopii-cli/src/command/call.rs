@@ -18,15 +18,19 @@ use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
 
 pub(crate) async fn run(cx: &mut Context, args: Call) -> Result<(), Failure> {
-    let client =
-        cx.client(std::slice::from_ref(&args.peer), args.identity.identity.as_deref(), args.timeout)?;
+    let client = cx.client(
+        std::slice::from_ref(&args.peer),
+        args.identity.identity.as_deref(),
+        args.timeout,
+    )?;
     call(&client, cx.output, &args).await
 }
 
 async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failure> {
     let rpc = client.rpc();
     let started = Instant::now();
-    let list = || rpc.call(&args.peer, METHODS, &(), args.timeout.saturating_sub(started.elapsed()));
+    let list =
+        || rpc.call(&args.peer, METHODS, &(), args.timeout.saturating_sub(started.elapsed()));
     let mut listed: Result<Vec<MethodInfo>, Status> = list().await;
     // A starting node refuses calls. The request for its status waits until it takes them.
     let left = args.timeout.saturating_sub(started.elapsed());
@@ -37,10 +41,15 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
     }
     let methods = listed.map_err(|status| {
         // Listing methods changes nothing, so a missing answer leaves no unknown outcome.
-        if status.code.is_outcome_unknown() { Failure::unreachable(status.message) } else { status.into() }
+        if status.code.is_outcome_unknown() {
+            Failure::unreachable(status.message)
+        } else {
+            status.into()
+        }
     })?;
     let Some(name) = args.method.as_deref().filter(|_| !args.list) else {
-        let wanted = |m: &&MethodInfo| args.method.as_deref().is_none_or(|name| m.name.starts_with(name));
+        let wanted =
+            |m: &&MethodInfo| args.method.as_deref().is_none_or(|name| m.name.starts_with(name));
         return methods.iter().filter(wanted).try_for_each(|method| print_method(output, method));
     };
     let method = methods.iter().find(|m| m.name == name).ok_or_else(|| {
@@ -51,7 +60,9 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
         ))
     })?;
     if !method.json {
-        return Err(Failure::failed(format!("{name} takes bytes, not JSON: call it from a program")));
+        return Err(Failure::failed(format!(
+            "{name} takes bytes, not JSON: call it from a program"
+        )));
     }
     let left = args.timeout.saturating_sub(started.elapsed());
     if left.is_zero() {
@@ -63,16 +74,17 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
     options.idempotent = method.idempotent;
     let received = ResponseMetadata::new();
     options.response_metadata = args.verbose.then(|| received.clone());
-    let outcome = call_method(rpc, output, args, method, options).await.map_err(|error| match error {
-        CallError::Local(failure) => failure,
-        CallError::Remote(mut status) => {
-            if status.code == Code::InvalidArgument {
-                status.message.push_str("; ");
-                status.message.push_str(&request_check::describe_request(method));
+    let outcome =
+        call_method(rpc, output, args, method, options).await.map_err(|error| match error {
+            CallError::Local(failure) => failure,
+            CallError::Remote(mut status) => {
+                if status.code == Code::InvalidArgument {
+                    status.message.push_str("; ");
+                    status.message.push_str(&request_check::describe_request(method));
+                }
+                status.into()
             }
-            status.into()
-        }
-    });
+        });
     if args.verbose {
         // Print the metadata even if the call failed.
         output.metadata(&received.get());
@@ -122,15 +134,16 @@ async fn call_method(
             stream_requests(output, args, method, sender, response).await?;
         }
         (true, true) => {
-            let (sender, responses) = rpc.bidirectional::<Value, Value>(&args.peer, name, options).await?;
+            let (sender, responses) =
+                rpc.bidirectional::<Value, Value>(&args.peer, name, options).await?;
             stream_requests(output, args, method, sender, responses).await?;
         }
     }
     Ok(())
 }
 
-/// Sends the typed requests and prints the responses. Ends with the last response, even if there are more
-/// requests.
+/// Sends the typed requests and prints the responses. Ends with the last response, even if there
+/// are more requests.
 async fn stream_requests(
     output: Output,
     args: &Call,
@@ -192,7 +205,8 @@ fn requests(typed: Option<String>) -> mpsc::Receiver<Result<String, Failure>> {
             return;
         }
         for line in std::io::stdin().lock().lines() {
-            let line = line.map_err(|e| Failure::failed(format!("cannot read standard input: {e}")));
+            let line =
+                line.map_err(|e| Failure::failed(format!("cannot read standard input: {e}")));
             if line.as_ref().is_ok_and(|line| line.trim().is_empty()) {
                 continue;
             }

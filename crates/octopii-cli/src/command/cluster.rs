@@ -22,7 +22,9 @@ use crate::context::Context;
 use crate::exit::{Failure, one_line};
 use crate::members::ClusterStatus;
 use crate::output::log::ADVICE;
-use crate::output::{CommandLine, Output, WithName, confirm, relative_time, unix_seconds, with_rights};
+use crate::output::{
+    CommandLine, Output, WithName, confirm, relative_time, unix_seconds, with_rights,
+};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Result<(), Failure> {
     let output = cx.output;
@@ -37,7 +39,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             return rotation::rotate(&client()?, output, issuer, &member).await;
         }
         ClusterCommand::Revoke { id, certificate, authority, yes, at_receivers } => {
-            let subject = certificate.map(RevocationSubject::Certificate).or(id.map(RevocationSubject::Node));
+            let subject =
+                certificate.map(RevocationSubject::Certificate).or(id.map(RevocationSubject::Node));
             let subject = subject.ok_or_else(|| Failure::failed("name the node to revoke"))?;
             let request = revoke_request(subject, authority.as_deref())?;
             let client = client()?;
@@ -53,12 +56,21 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
         ClusterCommand::Revoked => return revoked(&client()?, output).await,
         ClusterCommand::Issued { id } => return issued(&client()?, output, id).await,
         ClusterCommand::Issue { authority, id, role, out, rights } => {
-            return issue(output, &authority, id, role, rights.rights().map_err(Failure::failed)?, &out);
+            return issue(
+                output,
+                &authority,
+                id,
+                role,
+                rights.rights().map_err(Failure::failed)?,
+                &out,
+            );
         }
         ClusterCommand::Backup { file, releases } => {
             return backup::save(&client()?, output, &file, releases.as_deref()).await;
         }
-        ClusterCommand::Restore { file, data_dir } => return backup::restore(output, &file, &data_dir),
+        ClusterCommand::Restore { file, data_dir } => {
+            return backup::restore(output, &file, &data_dir);
+        }
         ClusterCommand::Recover { data_dir, releases_dir, yes } => {
             return backup::recover(output, &data_dir, releases_dir.as_deref(), yes);
         }
@@ -82,7 +94,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             MembershipChange::Replace { old, new }
         }
         ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
-        ClusterCommand::TransferLeader { id, wait: false } => MembershipChange::TransferLeader { to: id },
+        ClusterCommand::TransferLeader { id, wait: false } => {
+            MembershipChange::TransferLeader { to: id }
+        }
         ClusterCommand::TransferLeader { id, wait: true } => {
             leadership::transfer_and_wait(&client()?, id, args.target.timeout).await?;
             output.result("ok", &json!({ "ok": true }));
@@ -107,8 +121,8 @@ fn init(output: Output, path: &Path, operator_path: &Path) -> Result<(), Failure
     }
     write_secret(path, &authority.to_pem())?;
     write_secret(operator_path, &operator.to_pem()).inspect_err(|_| {
-        // Remove the unused authority, so that the next attempt can create it. If this fails, the next
-        // attempt reports the existing file.
+        // Remove the unused authority, so that the next attempt can create it. If this fails, the
+        // next attempt reports the existing file.
         let _ = std::fs::remove_file(path);
     })?;
     crate::issued::record(authority.cluster(), OPERATOR, PeerRole::Operator);
@@ -126,8 +140,9 @@ fn init(output: Output, path: &Path, operator_path: &Path) -> Result<(), Failure
     Ok(())
 }
 
-/// Creates the files for replacing an authority, and an identity for the operator. The issuing node runs with
-/// each of the three authorities in turn, and every node replaces its certificate after each step.
+/// Creates the files for replacing an authority, and an identity for the operator. The issuing node
+/// runs with each of the three authorities in turn, and every node replaces its certificate after
+/// each step.
 fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(), Failure> {
     let old = read_authority(authority)?;
     let new = old.successor().map_err(Failure::failed)?;
@@ -139,7 +154,8 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
         ("authority", "octopii-authority-3-final.pem", new.without_predecessors().to_pem()),
         ("operator", "octopii-operator-new.pem", operator.to_pem()),
     ];
-    if let Some(taken) = files.iter().map(|(_, name, _)| out.join(name)).find(|path| path.exists()) {
+    if let Some(taken) = files.iter().map(|(_, name, _)| out.join(name)).find(|path| path.exists())
+    {
         return Err(already_exists(&taken));
     }
     for (kind, name, text) in &files {
@@ -156,10 +172,14 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
     Ok(())
 }
 
-/// Id of the first operator. It is above the usual ids of nodes and below the ids of local commands.
+/// Id of the first operator. It is above the usual ids of nodes and below the ids of local
+/// commands.
 const OPERATOR: NodeId = 1 << 61;
 
-fn revoke_request(subject: RevocationSubject, authority: Option<&Path>) -> Result<RevokeRequest, Failure> {
+fn revoke_request(
+    subject: RevocationSubject,
+    authority: Option<&Path>,
+) -> Result<RevokeRequest, Failure> {
     Ok(match (authority, subject) {
         (Some(path), _) => {
             let now = unix_seconds(SystemTime::now());
@@ -167,11 +187,14 @@ fn revoke_request(subject: RevocationSubject, authority: Option<&Path>) -> Resul
             RevokeRequest::Signed(revocation.to_bytes().to_vec())
         }
         (None, RevocationSubject::Node(id)) => RevokeRequest::Node(id),
-        (None, RevocationSubject::Certificate(hash)) => RevokeRequest::Certificate(hash.to_string()),
+        (None, RevocationSubject::Certificate(hash)) => {
+            RevokeRequest::Certificate(hash.to_string())
+        }
     })
 }
 
-/// Warns, and asks on a terminal, if the revocation bars a member or ends the quorum. After a theft, it can still be right.
+/// Warns, and asks on a terminal, if the revocation bars a member or ends the quorum. After a
+/// theft, it can still be right.
 async fn confirm_for_member(
     client: &Client,
     subject: RevocationSubject,
@@ -185,7 +208,9 @@ async fn confirm_for_member(
             reports.iter().find(|it| it.certificate == hash.to_string()).map(|it| it.node_id)
         }
     };
-    let Some(member) = cluster.members.iter().find(|member| Some(member.id) == id) else { return Ok(()) };
+    let Some(member) = cluster.members.iter().find(|member| Some(member.id) == id) else {
+        return Ok(());
+    };
     let id = member.id;
     let declined = if let Some((left, voters)) = verdict.lacks_quorum_without(id) {
         tracing::warn!(
@@ -216,7 +241,8 @@ async fn revoke(
         RevocationSubject::Certificate(hash) => other_certificates(client, &hash.to_string()).await,
         RevocationSubject::Node(_) => None,
     };
-    let still_valid = others.as_ref().map(|(id, others)| json!({ "node": id, "certificates": others }));
+    let still_valid =
+        others.as_ref().map(|(id, others)| json!({ "node": id, "certificates": others }));
     output.result("ok", &json!({ "ok": true, "still_valid": still_valid }));
     match (others, subject) {
         (Some((id, others)), _) if !others.is_empty() => {
@@ -231,14 +257,17 @@ async fn revoke(
             ));
         }
         (None, RevocationSubject::Certificate(_)) => {
-            output.line("no issuing node has a record of this certificate, so its node may have others");
+            output.line(
+                "no issuing node has a record of this certificate, so its node may have others",
+            );
         }
         _ => {}
     }
     Ok(())
 }
 
-/// Receivers do not talk to each other, so each one needs the revocation. A failure does not stop the others.
+/// Receivers do not talk to each other, so each one needs the revocation. A failure does not stop
+/// the others.
 async fn revoke_at_receivers(
     client: &Client,
     output: Output,
@@ -248,10 +277,13 @@ async fn revoke_at_receivers(
     for peer in client.nodes() {
         let addr = peer.to_string();
         match client.revoke_at(peer, request).await {
-            Ok(()) => output.result(format_args!("{addr}  ok"), &json!({ "addr": addr, "ok": true })),
+            Ok(()) => {
+                output.result(format_args!("{addr}  ok"), &json!({ "addr": addr, "ok": true }))
+            }
             Err(status) => {
                 let object = json!({ "addr": addr, "ok": false, "error": status.message });
-                output.result(format_args!("{addr}  failed: {}", one_line(&status.message)), &object);
+                output
+                    .result(format_args!("{addr}  failed: {}", one_line(&status.message)), &object);
                 failed = Some(status);
             }
         }
@@ -259,12 +291,13 @@ async fn revoke_at_receivers(
     failed.map_or(Ok(()), |status| Err(status.into()))
 }
 
-/// Returns the node of a certificate, with its other valid certificates. `None` if no issuing node answers or
-/// has a record of the certificate.
+/// Returns the node of a certificate, with its other valid certificates. `None` if no issuing node
+/// answers or has a record of the certificate.
 async fn other_certificates(client: &Client, hash: &str) -> Option<(NodeId, Vec<IssuedSummary>)> {
     let list = client.issued(None).await.ok()?;
     let id = list.entries.iter().find(|entry| entry.certificate == hash)?.node_id;
-    let good = |entry: &IssuedSummary| entry.node_id == id && entry.certificate != hash && !entry.revoked;
+    let good =
+        |entry: &IssuedSummary| entry.node_id == id && entry.certificate != hash && !entry.revoked;
     Some((id, list.entries.into_iter().filter(good).collect()))
 }
 
@@ -272,13 +305,21 @@ async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(
     let list = client.issued(id).await?;
     let mut limited = client.issued_rights().await?;
     for entry in &list.entries {
-        let (limits, object) =
-            with_rights(&limited.remove(&entry.certificate).unwrap_or_default(), json!(entry), "expires");
-        output
-            .result(format_args!("node {:>7}  {}{limits}", entry.node_id, certificate_line(entry)), &object);
+        let (limits, object) = with_rights(
+            &limited.remove(&entry.certificate).unwrap_or_default(),
+            json!(entry),
+            "expires",
+        );
+        output.result(
+            format_args!("node {:>7}  {}{limits}", entry.node_id, certificate_line(entry)),
+            &object,
+        );
     }
     if list.dropped > 0 {
-        output.line(format_args!("the record no longer contains {} older certificates", list.dropped));
+        output.line(format_args!(
+            "the record no longer contains {} older certificates",
+            list.dropped
+        ));
     }
     Ok(())
 }
@@ -326,7 +367,8 @@ fn issue(
              identity replaces that one"
         );
     }
-    let (limits, object) = with_rights(&rights, json!({ "node": id, "role": role.to_string() }), "expires");
+    let (limits, object) =
+        with_rights(&rights, json!({ "node": id, "role": role.to_string() }), "expires");
     output.result(
         format_args!("identity of {role} {id}{limits} in {}; keep it secret", display_path(out)),
         &object.with_name("identity", out),
@@ -344,7 +386,10 @@ fn read_authority(path: &Path) -> Result<ClusterAuthority, Failure> {
 }
 
 fn already_exists(path: &Path) -> Failure {
-    Failure::failed(format!("{} already exists: move it away, or choose another name", path.display()))
+    Failure::failed(format!(
+        "{} already exists: move it away, or choose another name",
+        path.display()
+    ))
 }
 
 fn write_secret(path: &Path, text: &str) -> Result<(), Failure> {

@@ -11,7 +11,8 @@ use std::time::Duration;
 use futures_util::future::{join_all, maybe_done};
 use octopii::TransferError;
 use octopii::transfer::{
-    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name, encode_name,
+    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name,
+    encode_name,
 };
 use serde_json::json;
 use tokio::io::stdout;
@@ -44,7 +45,8 @@ pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), 
         sources.has_several |= !later.is_empty();
         plan.share_login(later);
         // Each login has its own listener, which also has the signals during the login before it.
-        let outcome = match plan.route.open(cx, std::mem::replace(&mut next, Stop::listen()?)).await {
+        let outcome = match plan.route.open(cx, std::mem::replace(&mut next, Stop::listen()?)).await
+        {
             Ok(mut delivery) => {
                 let outcome = sources.fetch_shared(&mut delivery).await;
                 if outcome.is_ok() && sources.todo.is_empty() && sources.failed.is_empty() {
@@ -62,7 +64,9 @@ pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), 
         (_, 0) if sources.failed.iter().all(|kind| *kind == Kind::Unreachable) => {
             Err(Failure::unreachable("no peer could be reached"))
         }
-        (failed, fetched) => Err(Failure::failed(format!("{failed} of {} sources failed", failed + fetched))),
+        (failed, fetched) => {
+            Err(Failure::failed(format!("{failed} of {} sources failed", failed + fetched)))
+        }
     }
 }
 
@@ -130,7 +134,13 @@ impl Sources {
                     if fetched.path.file_name() != name.file_name() {
                         warn_of_number(&fetched.path);
                     }
-                    printer::fetched(delivery.output, &delivery.node, &delivery.peers[0].0, &fetched, false);
+                    printer::fetched(
+                        delivery.output,
+                        &delivery.node,
+                        &delivery.peers[0].0,
+                        &fetched,
+                        false,
+                    );
                     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
                 }
                 true => fetch_creating(delivery, plan, path).await,
@@ -144,8 +154,9 @@ impl Sources {
         }
     }
 
-    /// Fetches the small files at the start of `matches` at the same time. A file without a result is fetched again
-    /// alone, which reports its error, and also suits a peer that serves fewer files at a time.
+    /// Fetches the small files at the start of `matches` at the same time. A file without a result
+    /// is fetched again alone, which reports its error, and also suits a peer that serves fewer
+    /// files at a time.
     async fn fetch_together(
         &self,
         delivery: &mut Delivery,
@@ -153,32 +164,45 @@ impl Sources {
         matches: &VecDeque<Match>,
     ) -> Result<VecDeque<Option<Fetched>>, Failure> {
         // The last match is alone, because it can mark the end.
-        let files = matches.iter().take(AT_ONCE.min(matches.len() - 1)).map(|(path, kind)| match kind {
-            Some((SharedKind::File, size)) if !self.names.contains(&last_name(path)) => {
-                Some((Path::new(path), *size))
-            }
-            _ => None,
-        });
+        let files =
+            matches.iter().take(AT_ONCE.min(matches.len() - 1)).map(|(path, kind)| match kind {
+                Some((SharedKind::File, size)) if !self.names.contains(&last_name(path)) => {
+                    Some((Path::new(path), *size))
+                }
+                _ => None,
+            });
         let mut all = Vec::new();
         for (path, _) in matches.iter().take(together::count(&plan.options, files)) {
-            let fetch = delivery.node.fetch(&delivery.peers[0].1, path.clone(), &plan.content.destination);
+            let fetch =
+                delivery.node.fetch(&delivery.peers[0].1, path.clone(), &plan.content.destination);
             all.push(fetch.plan(options_for(delivery, plan, path)?).into_future());
         }
         let bars = TransferBars::new(delivery.output, &[]);
         let mut all: Vec<_> = all.into_iter().map(maybe_done).collect();
         let ended = delivery.wait("stopped before the end", &bars, pin!(join_all(&mut all))).await;
-        let results: VecDeque<_> = all.iter_mut().map(|done| Pin::new(done).take_output()?.ok()).collect();
+        let results: VecDeque<_> =
+            all.iter_mut().map(|done| Pin::new(done).take_output()?.ok()).collect();
         ended.inspect_err(|_| print_arrived(delivery, &results)).map(|_| results)
     }
 
-    /// Reports the failure of a source. Returns it if the peer is gone, because each further match would wait in vain.
-    fn skip(&mut self, delivery: &Delivery, name: Option<&Path>, failure: Failure) -> Result<(), Failure> {
+    /// Reports the failure of a source. Returns it if the peer is gone, because each further match
+    /// would wait in vain.
+    fn skip(
+        &mut self,
+        delivery: &Delivery,
+        name: Option<&Path>,
+        failure: Failure,
+    ) -> Result<(), Failure> {
         let is_lost = delivery.session.as_ref().is_some_and(Session::is_lost);
-        if !self.has_several || is_lost || matches!(failure.kind, Kind::Unreachable | Kind::Stopped) {
+        if !self.has_several || is_lost || matches!(failure.kind, Kind::Unreachable | Kind::Stopped)
+        {
             return Err(failure);
         }
         let failure = failure.naming(&delivery.peers[0].0);
-        self.report(delivery.output, name.map_or(failure.clone(), |name| Failure::at(name, failure)))
+        self.report(
+            delivery.output,
+            name.map_or(failure.clone(), |name| Failure::at(name, failure)),
+        )
     }
 
     /// Prints a failure, or returns it if it is the result of the command.
@@ -199,7 +223,11 @@ fn print_arrived(delivery: &Delivery, results: &VecDeque<Option<Fetched>>) {
     }
 }
 
-fn options_for(delivery: &Delivery, plan: &Plan<Pull>, path: &str) -> Result<TransferPlan, Failure> {
+fn options_for(
+    delivery: &Delivery,
+    plan: &Plan<Pull>,
+    path: &str,
+) -> Result<TransferPlan, Failure> {
     let mut options = plan.options.clone();
     let label = delivery.peers[0].0.clone();
     options.set_exclude(plan.content.exclude(path)?);
@@ -209,17 +237,25 @@ fn options_for(delivery: &Delivery, plan: &Plan<Pull>, path: &str) -> Result<Tra
     Ok(options)
 }
 
-/// Fetches into directories that the umask has formed. The receiver would close new ones to other users.
-async fn fetch_creating(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Result<(), Failure> {
+/// Fetches into directories that the umask has formed. The receiver would close new ones to other
+/// users.
+async fn fetch_creating(
+    delivery: &mut Delivery,
+    plan: &Plan<Pull>,
+    path: String,
+) -> Result<(), Failure> {
     let destination = &plan.content.destination;
     let is_directory =
         plan.options.name().is_some() || destination.as_os_str().as_encoded_bytes().ends_with(b"/");
-    let is_new =
-        |dir: &&Path| !plan.options.dry_run() && *dir != Path::new("") && dir.symlink_metadata().is_err();
-    let new: Vec<_> = destination.ancestors().skip(usize::from(!is_directory)).take_while(is_new).collect();
+    let is_new = |dir: &&Path| {
+        !plan.options.dry_run() && *dir != Path::new("") && dir.symlink_metadata().is_err()
+    };
+    let new: Vec<_> =
+        destination.ancestors().skip(usize::from(!is_directory)).take_while(is_new).collect();
     if let Some(dir) = new.first() {
-        create_dir_durable(dir)
-            .map_err(|e| Failure::at(dir, format!("cannot create it: {e}; choose another destination")))?;
+        create_dir_durable(dir).map_err(|e| {
+            Failure::at(dir, format!("cannot create it: {e}; choose another destination"))
+        })?;
     }
     let outcome = fetch(delivery, plan, path).await;
     // A directory with a partial file stays.
@@ -247,10 +283,11 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         destination.file_name().map(Into::into),
         Some(name.clone().into()),
     ];
-    // In `get --existing replace host:backup/site site`, the destination is the directory to update. A file of that
-    // name goes into it instead.
+    // In `get --existing replace host:backup/site site`, the destination is the directory to
+    // update. A file of that name goes into it instead.
     let parent = Path::new(".").join(destination.with_file_name(""));
-    let is_namesake = !destination.as_os_str().as_encoded_bytes().ends_with(b"/") && typed[1] == typed[2];
+    let is_namesake =
+        !destination.as_os_str().as_encoded_bytes().ends_with(b"/") && typed[1] == typed[2];
     if *restores
         && is_namesake
         && typed[0].is_none()
@@ -279,7 +316,9 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     let peers = delivery.resolve(advice).await?;
     let fetch = match (*digest, &peers.found[..], peers.missing.last()) {
         (_, [], Some((_, error))) => return Err(FetchError::from(error.clone()).into()),
-        (Some(digest), ..) if *is_piped => node.fetch_digest_into(digest, peers.addresses(), stdout()),
+        (Some(digest), ..) if *is_piped => {
+            node.fetch_digest_into(digest, peers.addresses(), stdout())
+        }
         (Some(digest), ..) => node.fetch_digest(digest, peers.addresses(), destination),
         (None, found, _) if *is_piped => node.fetch_into(found[0].1, path.clone(), stdout()),
         (None, found, _) => node.fetch(found[0].1, path.clone(), destination),
@@ -290,8 +329,9 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     let outcome = wait_for(delivery, fetch.plan(options), &bars, advice).await?;
     let mut fetched = match outcome {
         Err(error) if !is_piped && destination::is_cause_of(&error) => {
-            let is_directory =
-                place.lacks_slash() && digest.is_none() && is_known_directory(delivery, &path).await?;
+            let is_directory = place.lacks_slash()
+                && digest.is_none()
+                && is_known_directory(delivery, &path).await?;
             return report_refusal(output, &place, &error, is_directory);
         }
         Err(error @ FetchError::Transfer(TransferError::Unacceptable(_))) => {
@@ -348,7 +388,8 @@ fn check_file(plan: &Plan<Pull>, fetched: &Fetched) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns whether the peer says that `path` is a directory. Only a message depends on it, so only a signal is an error.
+/// Returns whether the peer says that `path` is a directory. Only a message depends on it, so only
+/// a signal is an error.
 async fn is_known_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
     match wildcards::is_directory(delivery, path).await {
         Err(failure) if failure.kind != Kind::Stopped => Ok(false),
@@ -367,8 +408,12 @@ fn report_refusal(
         FetchError::Transfer(TransferError::Unacceptable(refusal))
             if refusal.code == FailureCode::Skipped =>
         {
-            let object = json!({ "skipped": refusal.message }).with_name("path", place.copy(is_directory));
-            output.result(format_args!("skipped: {}", place.describe(refusal, is_directory)), &object);
+            let object =
+                json!({ "skipped": refusal.message }).with_name("path", place.copy(is_directory));
+            output.result(
+                format_args!("skipped: {}", place.describe(refusal, is_directory)),
+                &object,
+            );
             Ok(())
         }
         _ => Err(Failure::failed(place.describe(error, is_directory))),
@@ -395,10 +440,9 @@ async fn watch(
             FetchEvent::Fetched { fetched, in_sync, .. } => {
                 on_first.take().inspect(|call| call(&fetched.path));
                 let is_back = std::mem::take(&mut is_back);
-                fetched
-                    .tree
-                    .iter()
-                    .for_each(|tree| printer::changes(output, peer, "fetched", tree, in_sync, is_back));
+                fetched.tree.iter().for_each(|tree| {
+                    printer::changes(output, peer, "fetched", tree, in_sync, is_back)
+                });
             }
             FetchEvent::Interrupted { error, .. } => {
                 printer::interruption(output, peer, error);

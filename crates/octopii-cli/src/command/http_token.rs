@@ -34,13 +34,17 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
         }
         HttpTokenCommand::List => {
             let tokens = client.http_tokens().await?;
-            output.line(format_args!("{:<16} {:<16} {:<8} {:<14} ACCESS", "ID", "NAME", "ROLE", "EXPIRES"));
+            output.line(format_args!(
+                "{:<16} {:<16} {:<8} {:<14} ACCESS",
+                "ID", "NAME", "ROLE", "EXPIRES"
+            ));
             for token in tokens {
                 let keys = token.key_prefixes().map(|prefix| match prefix {
                     [] => "all keys".to_owned(),
                     _ => display_name(prefix),
                 });
-                let releases = token.releases().map(|name| format!("release {}", display_name(name)));
+                let releases =
+                    token.releases().map(|name| format!("release {}", display_name(name)));
                 let access: Vec<_> = keys.chain(releases).collect();
                 let line = format!(
                     "{:016x} {:<16} {:<8} {:<14} {} {}",
@@ -57,9 +61,13 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
         HttpTokenCommand::Revoke { id } => {
             // The message does not repeat the argument, which can be the secret by mistake.
             let list = CommandLine::new("http-token list").same_peers();
-            let missing =
-                || Failure::failed(format!("there is no token with this id; `{list}` shows all ids"));
-            if !client.revoke_http_token(u64::from_str_radix(&id, 16).map_err(|_| missing())?).await? {
+            let missing = || {
+                Failure::failed(format!("there is no token with this id; `{list}` shows all ids"))
+            };
+            if !client
+                .revoke_http_token(u64::from_str_radix(&id, 16).map_err(|_| missing())?)
+                .await?
+            {
                 return Err(missing());
             }
             output.result("ok", &json!({ "ok": true }));

@@ -43,8 +43,10 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
     };
     warn_of_empty_name(&args.command);
-    let keeps_running =
-        matches!(args.command, KvCommand::Watch { .. } | KvCommand::Lock { .. } | KvCommand::Hold { .. });
+    let keeps_running = matches!(
+        args.command,
+        KvCommand::Watch { .. } | KvCommand::Lock { .. } | KvCommand::Hold { .. }
+    );
     if let Some(file) = args.target.identity.as_deref().filter(|_| keeps_running) {
         renewal::follow(&cx.runtime, &client, file);
     }
@@ -52,15 +54,23 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         KvCommand::Get { key, raw } => {
             let (revision, entry) = kv.entry(key.as_bytes()).await?;
             let entry = entry.ok_or_else(|| missing(&key))?;
-            output.binary(&entry.value, if raw { "" } else { "\n" }, &print::entry(revision, &entry));
+            output.binary(
+                &entry.value,
+                if raw { "" } else { "\n" },
+                &print::entry(revision, &entry),
+            );
         }
         KvCommand::Put { key, value, file, if_revision, ttl } => {
-            let value = value.map_or_else(|| read_value(file.as_deref()), |value| Ok(value.into_vec()))?;
+            let value =
+                value.map_or_else(|| read_value(file.as_deref()), |value| Ok(value.into_vec()))?;
             put(kv, output, key.as_bytes(), value, if_revision, ttl).await?;
         }
-        KvCommand::Del { key, prefix: true, yes } => delete::run(kv, output, key.as_bytes(), yes).await?,
+        KvCommand::Del { key, prefix: true, yes } => {
+            delete::run(kv, output, key.as_bytes(), yes).await?
+        }
         KvCommand::Del { key, prefix: false, .. } => {
-            let mut done = kv.transaction().get(key.as_bytes()).delete(key.as_bytes()).commit().await?;
+            let mut done =
+                kv.transaction().get(key.as_bytes()).delete(key.as_bytes()).commit().await?;
             let previous = done.entries.pop().flatten().ok_or_else(|| missing(&key))?;
             output.result(
                 "ok",
@@ -78,7 +88,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             {
                 let revision = list.revision();
                 let key = &entry.key;
-                let object = if keys { print::key(revision, key) } else { print::entry(revision, &entry) };
+                let object =
+                    if keys { print::key(revision, key) } else { print::entry(revision, &entry) };
                 output.result(print::line(key, (!keys).then_some(&entry.value)), &object);
             }
         }
@@ -92,7 +103,10 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             let count = count.unwrap_or(u64::MAX);
             let keys = if exact { KeyRange::key(key) } else { KeyRange::prefix(key) };
             if !command.is_empty() {
-                forbid(from.is_some(), "the command runs at the start in any case: leave out --from")?;
+                forbid(
+                    from.is_some(),
+                    "the command runs at the start in any case: leave out --from",
+                )?;
                 return watch::run(kv, keys, &command, count).await;
             }
             print_changes(kv, output, keys, from, count).await?;
@@ -102,8 +116,14 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
         #[cfg(target_os = "linux")]
         KvCommand::Lock { name, ttl, wait, command } => {
-            holder::run(&client, "lock", pin!(claim::Claim::lock(kv, &name, ttl, wait)), ttl, &command)
-                .await?;
+            holder::run(
+                &client,
+                "lock",
+                pin!(claim::Claim::lock(kv, &name, ttl, wait)),
+                ttl,
+                &command,
+            )
+            .await?;
         }
         #[cfg(target_os = "linux")]
         KvCommand::Hold { key, value, ttl, command } => {
@@ -173,7 +193,8 @@ async fn put(
     let unmet = match done.entries.pop().flatten() {
         previous if done.succeeded => {
             let previous = previous.map(|entry| entry.value);
-            output.result("ok", &print::object(done.revision, key, "previous", previous.as_deref()));
+            output
+                .result("ok", &print::object(done.revision, key, "previous", previous.as_deref()));
             return Ok(());
         }
         Some(entry) => format!("not set: the key was changed at revision {}", entry.modified),
@@ -187,8 +208,8 @@ fn read_value(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
         return Err(Failure::failed("give a value, --file PATH, or a pipe"));
     }
     let source = file.unwrap_or(Path::new("standard input")).display();
-    let value =
-        read_limited(file, MAX_VALUE).map_err(|e| Failure::failed(format!("cannot read {source}: {e}")))?;
+    let value = read_limited(file, MAX_VALUE)
+        .map_err(|e| Failure::failed(format!("cannot read {source}: {e}")))?;
     if value.len() > MAX_VALUE {
         return Err(Failure::failed(format!(
             "{source} is too large for a value: copy it with `octopii send`"

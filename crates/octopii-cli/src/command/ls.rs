@@ -22,8 +22,9 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     let stop = if matches!(route, Route::Hosts(_)) { Stop::listen()? } else { Stop::never() };
     cx.output = output.aside(true);
     let mut delivery = route.open(cx, stop).await?;
-    let path =
-        path.or(delivery.session.as_ref().map(|session| session.shared().remove(0))).unwrap_or_default();
+    let path = path
+        .or(delivery.session.as_ref().map(|session| session.shared().remove(0)))
+        .unwrap_or_default();
     let listing = async {
         let (label, peer) = &delivery.peers[0];
         let search = Search::new(&delivery.node, peer);
@@ -42,7 +43,8 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     delivery.finish(outcome.flatten()).await
 }
 
-/// Prints what `get` would fetch for a path with wildcards. The names begin at the first part that has one.
+/// Prints what `get` would fetch for a path with wildcards. The names begin at the first part that
+/// has one.
 async fn list_matches(
     output: Output,
     mut search: Search<'_>,
@@ -62,7 +64,9 @@ async fn list_matches(
     }
     match last {
         Some(failure) => Err(failure),
-        None if found.is_empty() => Err(Failure::failed(format!("{label}: nothing matches the wildcards"))),
+        None if found.is_empty() => {
+            Err(Failure::failed(format!("{label}: nothing matches the wildcards")))
+        }
         None => Ok(()),
     }
 }
@@ -86,7 +90,8 @@ fn print_file(output: Output, file: &SharedFile) {
 fn utc(seconds: i64) -> String {
     let days = seconds.div_euclid(86_400);
     let second = seconds.rem_euclid(86_400);
-    // Counts the years from March, so that the leap day is the last day of a year. 400 years have 146,097 days.
+    // Counts the years from March, so that the leap day is the last day of a year. 400 years have
+    // 146,097 days.
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
     let day = days.rem_euclid(146_097);

@@ -26,9 +26,12 @@ pub(crate) fn print_completions(output: &Output, shell: Shell) {
     output.binary(&script, "", &value);
 }
 
-/// Writes `octopii.1`, `octopii-kv.1`, `octopii-kv-put.1` and so on. Creates `dir` if it is missing.
+/// Writes `octopii.1`, `octopii-kv.1`, `octopii-kv-put.1` and so on. Creates `dir` if it is
+/// missing.
 pub(crate) fn write_man_pages(dir: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(help::command(), dir))
-        .map_err(|e| Failure::failed(format!("cannot write man pages to {}: {e}", display_path(dir))))
+        .map_err(|e| {
+            Failure::failed(format!("cannot write man pages to {}: {e}", display_path(dir)))
+        })
 }

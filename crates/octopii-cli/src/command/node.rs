@@ -29,7 +29,9 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let (config, settings) = config(args)?;
     let is_token_gone = has_join && !matches!(config.identity, IdentitySource::Token(_));
     let members: Vec<Address> = match &config.identity {
-        IdentitySource::Token(token) if config.consensus && config.members.is_empty() && !no_add => {
+        IdentitySource::Token(token)
+            if config.consensus && config.members.is_empty() && !no_add =>
+        {
             token.addresses().iter().filter_map(|addr| addr.parse().ok()).collect()
         }
         _ if replace.is_some() && !is_token_gone => {
@@ -38,16 +40,18 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
         _ => Vec::new(),
     };
     let (arrived, mut arrivals) = mpsc::channel(1024);
-    let policy =
-        InboxPolicy::new(config.data_dir.join("inbox")).existing(config.existing).on_received(move |chunk| {
+    let policy = InboxPolicy::new(config.data_dir.join("inbox"))
+        .existing(config.existing)
+        .on_received(move |chunk| {
             let _ = arrived.blocking_send(chunk);
         });
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
     let mut stop = if until_eof { Stop::listen()?.or_end_of_input() } else { Stop::listen()? };
     let mut hangup = listen(SignalKind::hangup())?;
     let http = settings.http.clone();
-    let builder =
-        OctopiiNode::builder(config.clone()).settings(settings).receive(octopii::transfer::INBOX, policy);
+    let builder = OctopiiNode::builder(config.clone())
+        .settings(settings)
+        .receive(octopii::transfer::INBOX, policy);
     let starting = builder.any_order(true).start(&cx.runtime);
     let Ok(node) = stop.guard("", pin!(starting)).await else { return Ok(()) };
     let node = node.map_err(|error| setting_names::of_node(&error, &config))?;
@@ -55,7 +59,8 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let id = node.node_id();
     let addr = node.local_addr();
     let line = format!("node {id} listens on {addr}, data in {}", display_path(node.data_dir()));
-    cx.announce(&node, &http, &line, &json!({ "event": "listening", "node": id, "addr": addr })).await?;
+    cx.announce(&node, &http, &line, &json!({ "event": "listening", "node": id, "addr": addr }))
+        .await?;
     let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());
     if is_token_gone && is_outside && !no_add {
         tracing::warn!(
@@ -87,7 +92,8 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     outcome
 }
 
-/// Waits until the node has its place in the cluster, and prints whether it is ready. With `members`, it adds itself.
+/// Waits until the node has its place in the cluster, and prints whether it is ready. With
+/// `members`, it adds itself.
 async fn join(
     output: Output,
     node: &OctopiiNode,
@@ -97,8 +103,10 @@ async fn join(
     match node.joined().await {
         // The node has logged the removal, and redirects clients to other nodes.
         Err(BootstrapError::Removed { node }) => {
-            output
-                .result("not ready: removed from the cluster", &json!({ "event": "removed", "node": node }));
+            output.result(
+                "not ready: removed from the cluster",
+                &json!({ "event": "removed", "node": node }),
+            );
             return Ok(());
         }
         joined => joined.map_err(Failure::failed)?,
@@ -110,12 +118,19 @@ async fn join(
     if !members.is_empty() {
         match node.join_cluster(members, replace).await {
             Ok(true) => output.line("joined the cluster as a voter"),
-            Ok(false) => output.line("joined the cluster as a learner, because it has enough voters"),
+            Ok(false) => {
+                output.line("joined the cluster as a learner, because it has enough voters")
+            }
             // A member must keep running, because the quorum may depend on it.
             Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
-                tracing::warn!("the join is incomplete: {}; see `octopii cluster status`", e.message);
+                tracing::warn!(
+                    "the join is incomplete: {}; see `octopii cluster status`",
+                    e.message
+                );
             }
-            Err(e) => return Err(Failure::failed(format!("cannot join the cluster: {}", e.message))),
+            Err(e) => {
+                return Err(Failure::failed(format!("cannot join the cluster: {}", e.message)));
+            }
         }
     }
     output.result("ready", &json!({ "event": "ready", "node": node.node_id() }));
@@ -127,14 +142,18 @@ async fn reload(cx: &Context, node: &OctopiiNode) {
     if let Some(server) = &cx.http
         && let Err(e) = server.reload_certificate().await
     {
-        tracing::error!("cannot reload the certificate of HTTP, so the current one stays in use: {e}");
+        tracing::error!(
+            "cannot reload the certificate of HTTP, so the current one stays in use: {e}"
+        );
     }
     match node.reload_identity().await {
         Ok(changed) => cx.output.result(
             if changed { "a new identity is in use" } else { "the identity has not changed" },
             &json!({ "event": "reloaded", "changed": changed }),
         ),
-        Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
+        Err(e) => {
+            tracing::error!("cannot reload the identity, so the current one stays in use: {e}")
+        }
     }
 }
 
@@ -143,7 +162,11 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     let id = node.node_id();
     let local = node.local_addr();
     let bind = listed.ip().unwrap_or_else(|| SocketAddr::new(local.ip(), listed.port()));
-    let new = if local.ip().is_unspecified() { format!("HOST:{}", local.port()) } else { local.to_string() };
+    let new = if local.ip().is_unspecified() {
+        format!("HOST:{}", local.port())
+    } else {
+        local.to_string()
+    };
     output.result(
         format_args!(
             "not ready: the members expect node {id} at {listed}, but it listens on {local}. Start it with --bind {bind}, or with \
@@ -159,13 +182,17 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
     settings.advertise = args.advertise.or(settings.advertise);
     settings.no_form |= args.no_form;
     settings.endpoint.tcp |= args.tcp;
-    settings.endpoint.transport = args.dial.transport.map_or(settings.endpoint.transport, Into::into);
+    settings.endpoint.transport =
+        args.dial.transport.map_or(settings.endpoint.transport, Into::into);
     settings.http = args.http.apply(settings.http);
     config.data_dir = args.data_dir.unwrap_or(config.data_dir);
     config.bind = args.bind.unwrap_or(config.bind);
     config.authority = args.authority.or(config.authority);
-    let token =
-        if args.identity.is_some() { None } else { read_join_token(args.join.as_deref(), &config.data_dir)? };
+    let token = if args.identity.is_some() {
+        None
+    } else {
+        read_join_token(args.join.as_deref(), &config.data_dir)?
+    };
     if let Some(token) = token {
         config.identity = IdentitySource::Token(token);
     } else if args.join.is_some() {
@@ -179,8 +206,8 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
     config.node_id = args.id.or(config.node_id);
     config.members.extend(args.members);
     let is_shared = |http: SocketAddr| {
-        let overlaps =
-            http.ip() == config.bind.ip() || [http, config.bind].iter().any(|it| it.ip().is_unspecified());
+        let overlaps = http.ip() == config.bind.ip()
+            || [http, config.bind].iter().any(|it| it.ip().is_unspecified());
         overlaps && http.port() == config.bind.port() && http.port() != 0
     };
     if settings.endpoint.tcp && settings.http.bind.is_some_and(is_shared) {

@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering;
 
 use octopii::HttpSettings;
 use octopii::transfer::{
-    INBOX, InboxPolicy, Pairing, PairingError, ReceivePolicy, TicketUse, TreeInbox, TreePolicy, display_path,
+    INBOX, InboxPolicy, Pairing, PairingError, ReceivePolicy, TicketUse, TreeInbox, TreePolicy,
+    display_path,
 };
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -53,7 +54,9 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     let inbox = Inbox { bars: ReceiveBars::new(output, args.count), args, arrived, stdout };
     if !holds_ticket {
         match inbox.listen(cx).await {
-            Err(e) if meeting.is_some() => tracing::warn!("local nodes cannot send to this command: {e}"),
+            Err(e) if meeting.is_some() => {
+                tracing::warn!("local nodes cannot send to this command: {e}")
+            }
             listening => listening?,
         }
     }
@@ -86,7 +89,8 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     outcome.and_then(|()| inbox.stdout.as_ref().map_or(Ok(()), Stdout::check))
 }
 
-/// Checks the arguments, and creates the directory. Returns `None` if the command is only for peers.
+/// Checks the arguments, and creates the directory. Returns `None` if the command is only for
+/// peers.
 fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
     // In `octopii recv -`, the directory is missing.
     if args.ticket.is_none() && args.dir.as_os_str() == "-" {
@@ -102,7 +106,8 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
         "--http works neither with a ticket nor with --stdout",
     )?;
     let meeting = if ticket.is_none() && (args.bind.is_some() || identity.is_some() || has_http) {
-        let message = "--advertise is for a printed ticket: use --listen instead of --bind and --identity";
+        let message =
+            "--advertise is for a printed ticket: use --listen instead of --bind and --identity";
         forbid(args.issued.advertise.is_some(), message)?;
         check_bind("recv", std::slice::from_ref(&args.dir), args.bind.unwrap_or(LOCAL), identity)?;
         None
@@ -145,8 +150,8 @@ impl Inbox {
                 bars.watch(Box::new(Refuse(NO_DIRECTORY))),
             );
         }
-        // The callbacks run before the sender gets its acknowledgement. The channel blocks if printing is slower than
-        // receiving.
+        // The callbacks run before the sender gets its acknowledgement. The channel blocks if
+        // printing is slower than receiving.
         let arrived = arrived.clone();
         let arrivals = Arc::clone(&bars.arrivals);
         let report = move |arrival| {
@@ -200,8 +205,9 @@ impl Inbox {
     }
 }
 
-/// Waits until the other side of the ticket has sent everything. With `serves_many`, waits for further
-/// machines. With `serves_nodes`, the command continues after the expiry of an unused ticket.
+/// Waits until the other side of the ticket has sent everything. With `serves_many`, waits for
+/// further machines. With `serves_nodes`, the command continues after the expiry of an unused
+/// ticket.
 async fn receive_all(
     pairing: Option<&Pairing>,
     serves_many: bool,
@@ -232,7 +238,8 @@ fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     if dir.exists() && !dir.is_dir() {
         return Err(Failure::failed(format!("{} is not a directory", dir.display())));
     }
-    create_dir_durable(dir).map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
+    create_dir_durable(dir)
+        .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
     let Err(e) = tempfile::tempfile_in(dir) else { return Ok(()) };
     let problem = format!("cannot write into {}: {e}", dir.display());
     // An existing directory in it can be updated all the same, also if its name cannot be listed.

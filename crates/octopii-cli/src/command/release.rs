@@ -28,7 +28,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
     let mut stop = Stop::listen()?;
     let output = cx.output;
     let releases = context::releases(&client);
-    let is_service = matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
+    let is_service =
+        matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
     // A signal is the regular end of a follower.
     let end = if is_service { std::mem::replace(&mut stop, Stop::never()) } else { Stop::never() };
     let mut running = pin!(async {
@@ -39,9 +40,11 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
         }
     });
     let Ok(outcome) = stop.guard("", running.as_mut()).await else {
-        // Dropping a transfer first would cancel it, and the receiver would remove its partial files.
+        // Dropping a transfer first would cancel it, and the receiver would remove its partial
+        // files.
         client.close().await;
-        let advice = "stopped: `octopii release status` shows the state, and a repeated transfer continues";
+        let advice =
+            "stopped: `octopii release status` shows the state, and a repeated transfer continues";
         return Err(Failure::new(Kind::Stopped, advice));
     };
     if is_service {
@@ -55,9 +58,14 @@ async fn reload(client: &Client, file: Option<&Path>) -> Result<(), Failure> {
     let mut hangup = listen(SignalKind::hangup())?;
     while hangup.recv().await.is_some() {
         let Some(file) = file else { continue };
-        match identity::read(file).and_then(|it| client.set_identity(&it).map_err(Failure::failed)) {
-            Ok(()) => tracing::info!(target: ADVICE, "the identity in {} is in use", display_path(file)),
-            Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
+        match identity::read(file).and_then(|it| client.set_identity(&it).map_err(Failure::failed))
+        {
+            Ok(()) => {
+                tracing::info!(target: ADVICE, "the identity in {} is in use", display_path(file))
+            }
+            Err(e) => {
+                tracing::error!("cannot reload the identity, so the current one stays in use: {e}")
+            }
         }
     }
     std::future::pending().await
@@ -83,8 +91,11 @@ async fn execute(
             self::wait(&releases, output, &name, version, wait).await?;
         }
         ReleaseCommand::Undo { name, interrupt, wait } => {
-            let undone =
-                if interrupt { releases.undo_and_interrupt(&name).await } else { releases.undo(&name).await };
+            let undone = if interrupt {
+                releases.undo_and_interrupt(&name).await
+            } else {
+                releases.undo(&name).await
+            };
             let version = undone.map_err(|mut status| {
                 if status.code.is_outcome_unknown() {
                     status.message +=
@@ -107,7 +118,8 @@ async fn execute(
         ReleaseCommand::Get { name, dir, version } => {
             warn_of_foreign_links([&dir]);
             let version =
-                with_bar(&releases, output, &name, async |it| it.get(&name, version, &dir).await).await?;
+                with_bar(&releases, output, &name, async |it| it.get(&name, version, &dir).await)
+                    .await?;
             let object = json!({ "name": name, "version": version }).with_name("path", &dir);
             output.result(
                 format_args!("{name}: version {version} in {}, verified", display_path(&dir)),
@@ -123,7 +135,11 @@ async fn execute(
             output.result("ok", &json!({ "ok": true }));
         }
         ReleaseCommand::Verify { name, version } => {
-            status::findings(output, &name, &releases.verify(&name, version).await.map_err(failure)?)?;
+            status::findings(
+                output,
+                &name,
+                &releases.verify(&name, version).await.map_err(failure)?,
+            )?;
         }
     }
     Ok(())
@@ -136,8 +152,11 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
     plan.set_compress(Some(TransferPlan::COMPRESS_AUTO)).set_rate_limit(args.limit_rate);
     plan.set_exclude(excluded_inside(&args.patterns.0, source)?);
     let publish = async |releases: Releases| {
-        let put =
-            releases.put(name, source).plan(&plan).switch_options(options(switch)).publisher(publisher());
+        let put = releases
+            .put(name, source)
+            .plan(&plan)
+            .switch_options(options(switch))
+            .publisher(publisher());
         let put = args.guard.if_current.into_iter().fold(put, Put::if_current);
         let put = args.keep.into_iter().fold(put, Put::keep);
         let put = args.note.iter().fold(put, Put::note);
@@ -180,7 +199,8 @@ fn begun(args: &SwitchArgs) -> &'static str {
 /// Returns this login and this machine, as in `ci@build1`.
 fn publisher() -> String {
     let user = ["USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
-    let user = user.filter(|user| !user.is_empty()).map_or(String::new(), |user| format!("{user}@"));
+    let user =
+        user.filter(|user| !user.is_empty()).map_or(String::new(), |user| format!("{user}@"));
     format!("{user}{}", rustix::system::uname().nodename().to_string_lossy())
 }
 
@@ -191,7 +211,9 @@ async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
     }
     let release = match releases.status(name).await {
         Ok(release) => release,
-        Err(error) => return tracing::warn!(target: ADVICE, "the followers are unknown: {}", error.message),
+        Err(error) => {
+            return tracing::warn!(target: ADVICE, "the followers are unknown: {}", error.message);
+        }
     };
     let older: Vec<_> = release.followers().iter().filter(|it| !it.takes_turns()).collect();
     if let Some(first) = older.first() {
@@ -215,13 +237,14 @@ async fn wait(
 ) -> Result<(), Failure> {
     let Some(limit) = args.limit else { return Ok(()) };
     let expected = args.expect.map_or(1, usize::from);
-    let count = releases.wait_expecting(name, version, limit, expected).await.map_err(|status| {
-        match status.code {
-            // Exit code 6 says that nothing was changed.
-            Code::Aborted => Failure::failed(status.message),
-            _ => status.into(),
-        }
-    })?;
+    let count =
+        releases.wait_expecting(name, version, limit, expected).await.map_err(|status| {
+            match status.code {
+                // Exit code 6 says that nothing was changed.
+                Code::Aborted => Failure::failed(status.message),
+                _ => status.into(),
+            }
+        })?;
     let object = json!({ "name": name, "version": version, "followers": count });
     output.result(
         format_args!("{name}: version {version} has reached {}", counted(count as u64, "follower")),
@@ -230,22 +253,33 @@ async fn wait(
     Ok(())
 }
 
-async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: Stop) -> Result<(), Failure> {
+async fn follow(
+    releases: &Releases,
+    output: Output,
+    args: ReleaseFollow,
+    end: Stop,
+) -> Result<(), Failure> {
     let ReleaseFollow { name, dir, check, exec, hook_timeout, keep, label, once } = args;
     warn_of_foreign_links([&dir]);
     let check = Hook(check, hook_timeout);
     let exec = Hook(exec, hook_timeout);
     let label = label.unwrap_or_else(|| {
-        let path = std::path::absolute(&dir).map_or_else(|_| dir.clone(), |path| path.components().collect());
+        let path = std::path::absolute(&dir)
+            .map_or_else(|_| dir.clone(), |path| path.components().collect());
         format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), display_path(&path))
     });
-    let follow = releases.follow(&name, dir).label(label).check(move |it| check.clone().run(it, ""));
+    let follow =
+        releases.follow(&name, dir).label(label).check(move |it| check.clone().run(it, ""));
     let follow = keep.and_then(|keep| keep.0).into_iter().fold(follow, Follow::keep);
     let follow = follow.exec(move |it| exec.clone().run(it, "")).on_event(move |event| {
         let (kind, version, text) = match &event {
-            FollowEvent::Waiting => ("waiting", None, "has no current version, waiting for one".to_owned()),
+            FollowEvent::Waiting => {
+                ("waiting", None, "has no current version, waiting for one".to_owned())
+            }
             FollowEvent::Current(it) => ("current", Some(it.version()), "is current".to_owned()),
-            FollowEvent::Staged(it) => ("staged", Some(it.version()), "is staged and checked".to_owned()),
+            FollowEvent::Staged(it) => {
+                ("staged", Some(it.version()), "is staged and checked".to_owned())
+            }
             FollowEvent::Failed(version, error) => ("failed", Some(*version), error.clone()),
             FollowEvent::Warning(warning) => ("warning", None, warning.clone()),
             _ => return,
@@ -266,7 +300,8 @@ async fn with_bar<T>(
 ) -> Result<T, Failure> {
     let bar = Bars::new(output).add(name);
     let shown = bar.clone();
-    let outcome = transfer(releases.clone().on_progress(move |progress| shown.set_tree(&progress))).await;
+    let outcome =
+        transfer(releases.clone().on_progress(move |progress| shown.set_tree(&progress))).await;
     bar.clear();
     outcome.map_err(failure)
 }

@@ -20,7 +20,8 @@ use crate::output::{Output, WithName, counted};
 use crate::plan::{Plan, Push, surprises};
 use crate::process::signals::Stop;
 
-/// Items in a row that reach no peer before the others are given up. Each costs the timeout of a connection.
+/// Items in a row that reach no peer before the others are given up. Each costs the timeout of a
+/// connection.
 const MAX_UNREACHABLE: usize = 3;
 
 pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Failure> {
@@ -30,7 +31,8 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
         false => plan.route.open(cx, Stop::listen()?).await?,
     };
     if let (Route::Ticket(meeting), Some(pairing)) = (&plan.route, &delivery.pairing) {
-        return paired::send(pairing, &mut delivery.stop, cx.output, &plan, meeting.serves_many()).await;
+        return paired::send(pairing, &mut delivery.stop, cx.output, &plan, meeting.serves_many())
+            .await;
     }
     let all = plan.route.peers();
     let reached = delivery.peers.len();
@@ -43,7 +45,9 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
             Err(Failure::failed(format!("{missing}, so no host has switched")))
         }
         (true, true) => watch::watch(&mut delivery, &plan).await,
-        (true, false) => Err(Failure::failed(format!("{missing}, and --watch needs all of them to begin"))),
+        (true, false) => {
+            Err(Failure::failed(format!("{missing}, and --watch needs all of them to begin")))
+        }
         (false, is_enough) => {
             let sent = send_all(&mut delivery, &plan).await;
             sent.and(if is_enough { Ok(()) } else { Err(Failure::failed(missing)) })
@@ -57,34 +61,50 @@ async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Fail
     let mut results = Vec::new();
     let mut is_allowed = None;
     while let Some(item) = plan.content.items.get(results.len()) {
-        let batch = if is_allowed == Some(false) { &[] } else { together::select(plan, results.len()) };
+        let batch =
+            if is_allowed == Some(false) { &[] } else { together::select(plan, results.len()) };
         let sent = match batch {
-            [] | [_] => {
-                item::send(delivery, plan, item).boxed_local().await.map(|result| results.push(result))
-            }
-            _ if is_allowed.is_none() => {
-                together::is_allowed(delivery).boxed_local().await.map(|answer| is_allowed = Some(answer))
-            }
+            [] | [_] => item::send(delivery, plan, item)
+                .boxed_local()
+                .await
+                .map(|result| results.push(result)),
+            _ if is_allowed.is_none() => together::is_allowed(delivery)
+                .boxed_local()
+                .await
+                .map(|answer| is_allowed = Some(answer)),
             items => together::send(delivery, items, &mut results).boxed_local().await,
         };
         results.extend(sent.err().map(ItemResult::failed));
-        if results.last().and_then(|last| last.failure.as_ref()).is_some_and(|why| why.kind == Kind::Stopped)
+        if results
+            .last()
+            .and_then(|last| last.failure.as_ref())
+            .is_some_and(|why| why.kind == Kind::Stopped)
         {
             break;
         }
-        let is_unreachable =
-            |result: &ItemResult| result.failure.as_ref().is_some_and(|why| why.kind == Kind::Unreachable);
-        if results.last_chunk::<MAX_UNREACHABLE>().is_some_and(|last| last.iter().all(is_unreachable)) {
-            let untried = || ItemResult::failed(Failure::unreachable("not tried, because no peer answers"));
+        let is_unreachable = |result: &ItemResult| {
+            result.failure.as_ref().is_some_and(|why| why.kind == Kind::Unreachable)
+        };
+        if results
+            .last_chunk::<MAX_UNREACHABLE>()
+            .is_some_and(|last| last.iter().all(is_unreachable))
+        {
+            let untried =
+                || ItemResult::failed(Failure::unreachable("not tried, because no peer answers"));
             results.resize_with(plan.content.items.len(), untried);
         }
     }
     conclude(delivery.output, plan, &results, delivery.peers.len())
 }
 
-/// Prints the summary of several items, and returns the result of the whole command. There are fewer results than
-/// items if the user has stopped the command.
-fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: usize) -> Result<(), Failure> {
+/// Prints the summary of several items, and returns the result of the whole command. There are
+/// fewer results than items if the user has stopped the command.
+fn conclude(
+    output: Output,
+    plan: &Plan<Push>,
+    results: &[ItemResult],
+    peers: usize,
+) -> Result<(), Failure> {
     if plan.content.items.len() > 1 {
         print_summary(output, plan, results, peers);
         name_failures(output, plan, results);
@@ -93,11 +113,17 @@ fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: us
     let unreachable = failures.iter().filter(|failure| failure.kind == Kind::Unreachable).count();
     match (failures.last(), results.len()) {
         (None, _) => Ok(()),
-        (Some(last), 1) if results[0].is_refused => Err(Failure::at(&plan.content.items[0].path, last)),
+        (Some(last), 1) if results[0].is_refused => {
+            Err(Failure::at(&plan.content.items[0].path, last))
+        }
         (Some(&last), all) if all == 1 || last.kind == Kind::Stopped => Err(last.clone()),
         (_, all) if unreachable == all => Err(Failure::unreachable("no peer could be reached")),
-        (Some(&last), _) if failures.iter().all(|failure| failure.kind == Kind::Unknown) => Err(last.clone()),
-        (_, all) => Err(Failure::failed(format!("{} of {all} did not reach all peers", failures.len()))),
+        (Some(&last), _) if failures.iter().all(|failure| failure.kind == Kind::Unknown) => {
+            Err(last.clone())
+        }
+        (_, all) => {
+            Err(Failure::failed(format!("{} of {all} did not reach all peers", failures.len())))
+        }
     }
 }
 
@@ -108,7 +134,9 @@ fn name_failures(output: Output, plan: &Plan<Push>, results: &[ItemResult]) {
         return;
     }
     for (item, result) in plan.content.items.iter().zip(results) {
-        if let Some(failure) = result.failure.as_ref().filter(|failure| failure.kind != Kind::Stopped) {
+        if let Some(failure) =
+            result.failure.as_ref().filter(|failure| failure.kind != Kind::Stopped)
+        {
             output.name_failure(format_args!("{}: {failure}", display_path(&item.path)));
         }
     }
@@ -135,7 +163,9 @@ fn print_summary(output: Output, plan: &Plan<Push>, results: &[ItemResult], peer
             None => String::new(),
         };
         if let Some(failure) = result.failure.as_ref().filter(|_| output.is_quiet()) {
-            output.quiet(false).line(format_args!("{}  failed: {failure}", display_path(&item.path)));
+            output
+                .quiet(false)
+                .line(format_args!("{}  failed: {failure}", display_path(&item.path)));
         }
         lines.push(format!("{digest}  {}{reason}", display_path(&item.path)));
         let object = json!({

@@ -21,15 +21,22 @@ pub(crate) async fn run(cx: &mut Context, args: Share) -> Result<(), Failure> {
     let stop = Stop::listen()?;
     let builder = cx.listening_node(args.bind, identity, 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.
-    let builder = builder.receive(INBOX, Refuse(NO_UPLOADS)).receive_trees(INBOX, Refuse(NO_UPLOADS));
-    let shared =
-        args.dirs.iter().map(SharedPath::new).map(|dir| if args.archive { dir.archive() } else { dir });
+    let builder =
+        builder.receive(INBOX, Refuse(NO_UPLOADS)).receive_trees(INBOX, Refuse(NO_UPLOADS));
+    let shared = args
+        .dirs
+        .iter()
+        .map(SharedPath::new)
+        .map(|dir| if args.archive { dir.archive() } else { dir });
     let node = cx.start(shared.fold(builder, NodeBuilder::share_path)).await?;
     let addr = node.local_addr();
     // No peer can dial the unspecified address.
-    let host = if addr.ip().is_unspecified() { format!("HOST:{}", addr.port()) } else { addr.to_string() };
-    let line =
-        format!("sharing on {addr}; list the files with `{}`", CommandLine::new("ls").arg(host).same_peers());
+    let host =
+        if addr.ip().is_unspecified() { format!("HOST:{}", addr.port()) } else { addr.to_string() };
+    let line = format!(
+        "sharing on {addr}; list the files with `{}`",
+        CommandLine::new("ls").arg(host).same_peers()
+    );
     let http = args.http.apply(HttpSettings::default());
     cx.announce(&node, &http, &line, &json!({ "event": "listening", "addr": addr })).await?;
     stop.0.await;

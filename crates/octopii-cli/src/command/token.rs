@@ -14,8 +14,12 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
     match args.command {
         TokenCommand::Create { role, ttl, id, addresses, rights } => {
             let rights = rights.rights().map_err(Failure::failed)?;
-            let request =
-                TokenRequest { role: role.to_string(), lifetime_secs: ttl.as_secs(), node_id: id, addresses };
+            let request = TokenRequest {
+                role: role.to_string(),
+                lifetime_secs: ttl.as_secs(),
+                node_id: id,
+                addresses,
+            };
             let token = client.create_token_with(&request, &rights).await?;
             if let Some(id) = id {
                 // The issuing node has checked the id, but `cluster issue` will not ask it.
@@ -33,7 +37,10 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
         TokenCommand::List => {
             let tokens = client.tokens().await?;
             let mut limited = client.token_rights().await?;
-            output.line(format_args!("{:<16} {:<9} {:>8} {:<8} EXPIRES", "TOKEN", "ROLE", "NODE", "STATE"));
+            output.line(format_args!(
+                "{:<16} {:<9} {:>8} {:<8} EXPIRES",
+                "TOKEN", "ROLE", "NODE", "STATE"
+            ));
             for token in tokens {
                 let state = match token.state {
                     TokenState::Waiting => "waiting",

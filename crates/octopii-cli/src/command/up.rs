@@ -24,7 +24,9 @@ use crate::process::signals::Stop;
 pub(crate) async fn run(cx: &mut Context, args: Up) -> Result<(), Failure> {
     let mut stop = Stop::listen()?;
     if args.base_port > u16::MAX - 2 {
-        return Err(Failure::failed("--base-port is the first of three ports, so it must be below 65534"));
+        return Err(Failure::failed(
+            "--base-port is the first of three ports, so it must be below 65534",
+        ));
     }
     std::fs::create_dir_all(&args.dir).map_err(|e| Failure::at(&args.dir, e))?;
     let addresses = (0..3).map(|n| ([127, 0, 0, 1], args.base_port + n).into()).collect();
@@ -38,8 +40,8 @@ pub(crate) async fn run(cx: &mut Context, args: Up) -> Result<(), Failure> {
     outcome
 }
 
-/// Describes the cluster when it is ready. Then reports nodes that end, and does not restart them, so that users can
-/// test failures.
+/// Describes the cluster when it is ready. Then reports nodes that end, and does not restart them,
+/// so that users can test failures.
 async fn supervise(output: Output, cluster: &mut LocalCluster) -> Result<(), Failure> {
     cluster.wait_until_ready().await?;
     wait_for_writes(cluster).await?;
@@ -49,7 +51,10 @@ async fn supervise(output: Output, cluster: &mut LocalCluster) -> Result<(), Fai
             // The data directory contains the other options.
             let start = CommandLine::new("node --data-dir").path(&process.data_dir).words("--http");
             output.result(
-                format_args!("node {id} is down; start it again with:\n  {}", start.arg(cluster.http[&id])),
+                format_args!(
+                    "node {id} is down; start it again with:\n  {}",
+                    start.arg(cluster.http[&id])
+                ),
                 &json!({ "event": "down", "node": id }),
             );
         }
@@ -57,7 +62,8 @@ async fn supervise(output: Output, cluster: &mut LocalCluster) -> Result<(), Fai
     }
 }
 
-/// Returns the usual HTTP address of the node `n`, or any free port if another cluster may need that one.
+/// Returns the usual HTTP address of the node `n`, or any free port if another cluster may need
+/// that one.
 fn http_addr(base_port: u16, n: u16) -> SocketAddr {
     let usual = SocketAddr::from(([127, 0, 0, 1], 4779 + n));
     let is_free = base_port == crate::args::DEFAULT_PORT && TcpListener::bind(usual).is_ok();
@@ -66,9 +72,11 @@ fn http_addr(base_port: u16, n: u16) -> SocketAddr {
 
 /// Waits until the cluster accepts writes, and has the token.
 async fn wait_for_writes(cluster: &LocalCluster) -> Result<(), Failure> {
-    // Replaces a value with the same value. This goes through the log like every write, but changes nothing.
+    // Replaces a value with the same value. This goes through the log like every write, but changes
+    // nothing.
     let value = Some(Vec::new());
-    let write = KvCommand::CompareAndSet { key: Vec::new(), expected: value.clone(), value }.encode();
+    let write =
+        KvCommand::CompareAndSet { key: Vec::new(), expected: value.clone(), value }.encode();
     let end = Instant::now() + START_TIMEOUT;
     while let Err(status) = cluster.client.propose(write.clone()).await {
         if Instant::now() > end {
@@ -97,7 +105,12 @@ async fn provide_token(path: &Path, client: &Client) -> Result<(), Failure> {
     let known: Option<[u8; 32]> =
         std::fs::read_to_string(path).ok().map(|text| Sha256::digest(text.trim()).into());
     let tomorrow = unix_seconds(SystemTime::now()) + 24 * 3600;
-    if client.http_tokens().await?.iter().any(|token| Some(token.hash) == known && token.expires > tomorrow) {
+    if client
+        .http_tokens()
+        .await?
+        .iter()
+        .any(|token| Some(token.hash) == known && token.expires > tomorrow)
+    {
         return Ok(());
     }
     let mut request = HttpTokenRequest::default();

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
 use octopii::wal::{
-    Damage, DumpItem, DumpedChange, DumpedRecord, Options, SalvagedTopic, Tail, dump, inspect, salvage,
-    verify,
+    Damage, DumpItem, DumpedChange, DumpedRecord, Options, SalvagedTopic, Tail, dump, inspect,
+    salvage, verify,
 };
 use serde_json::{Value, json};
 
@@ -19,8 +19,10 @@ use crate::output::{CommandLine, Output, WithName, bytes, counted, display_name}
 
 /// Maximum number of characters of an entry in text output.
 const MAX_SHOWN: usize = 60;
-/// Advice for a log that lost data. The other members rely on everything that this one has acknowledged.
-const MEMBER_ADVICE: &str = "if this node is a member of a cluster, remove it and join again under a new id";
+/// Advice for a log that lost data. The other members rely on everything that this one has
+/// acknowledged.
+const MEMBER_ADVICE: &str =
+    "if this node is a member of a cluster, remove it and join again under a new id";
 
 pub(crate) fn run(output: &Output, command: &WalCommand) -> Result<(), Failure> {
     match command {
@@ -50,7 +52,9 @@ fn describe_tail(tail: Tail) -> String {
     match tail {
         Tail::Clean => "clean".to_owned(),
         Tail::Incomplete { offset } => {
-            format!("incomplete write at byte {offset} of the last segment, which was never acknowledged")
+            format!(
+                "incomplete write at byte {offset} of the last segment, which was never acknowledged"
+            )
         }
     }
 }
@@ -61,8 +65,8 @@ fn run_inspect(output: &Output, dir: &Path) -> Result<(), Failure> {
         return Err(no_log(dir));
     }
     let tail = describe_tail(log.tail);
-    let summary =
-        json!({ "segments": log.segments.len(), "bytes": log.bytes, "tail": tail }).with_name("dir", dir);
+    let summary = json!({ "segments": log.segments.len(), "bytes": log.bytes, "tail": tail })
+        .with_name("dir", dir);
     output.result(
         format_args!(
             "{}: {} segments, {}, tail {tail}",
@@ -144,7 +148,11 @@ fn run_salvage(output: &Output, dir: &Path, out: &Path) -> Result<(), Failure> {
     let complete = found.topics.iter().filter(|topic| topic.is_complete()).count();
     let is_whole = found.is_complete() && complete > 0;
     output.result(
-        format_args!("{}: {complete} of {} topics are complete", display_path(out), found.topics.len()),
+        format_args!(
+            "{}: {complete} of {} topics are complete",
+            display_path(out),
+            found.topics.len()
+        ),
         &json!({ "topics": found.topics.len(), "whole_topics": complete, "whole": is_whole })
             .with_name("out", out),
     );
@@ -215,7 +223,10 @@ fn run_dump(output: &Output, dir: &Path, args: &WalDump) -> Result<(), Failure> 
     match damaged {
         _ if !any => Err(no_log(dir)),
         0 => Ok(()),
-        n => Err(Failure::failed(format!("{}; all other records are printed", counted(n, "damaged place")))),
+        n => Err(Failure::failed(format!(
+            "{}; all other records are printed",
+            counted(n, "damaged place")
+        ))),
     }
 }
 
@@ -251,19 +262,22 @@ fn print_record(output: &Output, record: &DumpedRecord) {
         DumpedChange::Purge(to) => (format!("purge {to}"), json!({ "kind": "purge", "to": to })),
         DumpedChange::Metadata { key, value } => (
             format!("metadata {} = {}", text(key), text(value)),
-            json!({ "kind": "metadata", "hex": hex(value) }).with_name("key", OsStr::from_bytes(key)),
+            json!({ "kind": "metadata", "hex": hex(value) })
+                .with_name("key", OsStr::from_bytes(key)),
         ),
         DumpedChange::Cursor { name, position } => (
             match position {
                 Some(position) => format!("cursor {} at {position}", text(name)),
                 None => format!("cursor {} removed", text(name)),
             },
-            json!({ "kind": "cursor", "position": position }).with_name("name", OsStr::from_bytes(name)),
+            json!({ "kind": "cursor", "position": position })
+                .with_name("name", OsStr::from_bytes(name)),
         ),
         DumpedChange::Define => ("define".to_owned(), json!({ "kind": "define" })),
-        DumpedChange::Bounds { first, next } => {
-            (format!("bounds {first}..{next}"), json!({ "kind": "bounds", "first": first, "next": next }))
-        }
+        DumpedChange::Bounds { first, next } => (
+            format!("bounds {first}..{next}"),
+            json!({ "kind": "bounds", "first": first, "next": next }),
+        ),
         other => (format!("{other:?}"), json!({ "kind": "unknown" })),
     };
     value["topic"] = json!(&*record.topic);

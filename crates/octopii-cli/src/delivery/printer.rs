@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use octopii::transfer::{
-    EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
-    TransferPlan, TreeReport, display_path,
+    EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk,
+    ReceivedTree, TransferPlan, TreeReport, display_path,
 };
 use octopii::{OctopiiNode, Receipt, TransferError};
 use serde_json::{Value, json};
@@ -64,7 +64,8 @@ impl Printer<'_> {
             Err(error) => return self.error(peer, error, object),
         };
         let mut notes = Vec::new();
-        if let Some(name) = name.as_deref().filter(|name| self.path.file_name() != name.file_name()) {
+        if let Some(name) = name.as_deref().filter(|name| self.path.file_name() != name.file_name())
+        {
             notes.push(format!("as {}", display_path(name)));
         }
         if resumed > 0 {
@@ -73,14 +74,22 @@ impl Printer<'_> {
         if sent_bytes + resumed < *size && *sent_bytes > 0 {
             notes.push(format!("{} uploaded", bytes(*sent_bytes)));
         }
-        let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
+        let notes =
+            if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
         let subject = self.subject(peer);
         let size = bytes(*size);
-        self.output
-            .result(format_args!("{digest}  {subject}  {size}{notes} in {duration:.2?}, {level}"), &object);
+        self.output.result(
+            format_args!("{digest}  {subject}  {size}{notes} in {duration:.2?}, {level}"),
+            &object,
+        );
     }
 
-    pub(crate) fn directory(&self, peer: &str, result: Result<&TreeReport, &TransferError>, dry_run: bool) {
+    pub(crate) fn directory(
+        &self,
+        peer: &str,
+        result: Result<&TreeReport, &TransferError>,
+        dry_run: bool,
+    ) {
         let bulk = self.report_bulk(peer);
         match result {
             Ok(report) => {
@@ -95,11 +104,18 @@ impl Printer<'_> {
     }
 
     /// Prints what a transfer would do with a file of `size` bytes.
-    pub(crate) fn dry_run_file(&self, peer: &str, is_needed: &Result<bool, TransferError>, size: u64) {
+    pub(crate) fn dry_run_file(
+        &self,
+        peer: &str,
+        is_needed: &Result<bool, TransferError>,
+        size: u64,
+    ) {
         let object = json!({ "peer": peer, "dry_run": true, "success": is_needed.is_ok() })
             .with_name("path", self.path);
         match is_needed {
-            Ok(is_needed) => dry_run_file(self.output, peer, self.path, is_needed.then_some(size), object),
+            Ok(is_needed) => {
+                dry_run_file(self.output, peer, self.path, is_needed.then_some(size), object)
+            }
             Err(error) => self.error(peer, error, object),
         }
     }
@@ -129,11 +145,16 @@ impl Printer<'_> {
     }
 
     fn subject(&self, peer: &str) -> String {
-        if self.has_several { format!("{}  {peer}", display_path(self.path)) } else { peer.to_owned() }
+        if self.has_several {
+            format!("{}  {peer}", display_path(self.path))
+        } else {
+            peer.to_owned()
+        }
     }
 }
 
-/// Returns the bytes that bulk connections have carried since the previous result of this peer. With `-v`, prints them.
+/// Returns the bytes that bulk connections have carried since the previous result of this peer.
+/// With `-v`, prints them.
 fn report_bulk(output: Output, node: &OctopiiNode, peer: &str, addr: SocketAddr) -> u64 {
     let carried = node.monitor().bulk.take(addr);
     if carried > 0 {
@@ -156,7 +177,8 @@ fn is_omitted(entry: &FailedEntry) -> bool {
     )
 }
 
-/// Lets a transfer print each entry that it stores, removes or corrects, or what a dry run would do with it.
+/// Lets a transfer print each entry that it stores, removes or corrects, or what a dry run would do
+/// with it.
 pub(crate) fn list_entries(
     output: Output,
     options: &mut TransferPlan,
@@ -166,12 +188,15 @@ pub(crate) fn list_entries(
     let print = move |addr, path: &Path, (event, action): (&str, &str), size: u64| {
         let peer = label(addr);
         let path = if path == Path::new("") { Path::new(".") } else { path };
-        let (field, prefix, word) = if dry_run { ("would", "would ", action) } else { ("event", "", event) };
+        let (field, prefix, word) =
+            if dry_run { ("would", "would ", action) } else { ("event", "", event) };
         let object = json!({ field: word, "peer": peer, "bytes": size }).with_name("path", path);
         output.result(format_args!("{peer}  {prefix}{word} {}", display_path(path)), &object);
     };
     let print_too = print.clone();
-    options.on_corrected(Arc::new(move |addr, path| print_too(addr, path, ("corrected", "correct"), 0)));
+    options.on_corrected(Arc::new(move |addr, path| {
+        print_too(addr, path, ("corrected", "correct"), 0)
+    }));
     options.on_entry(Arc::new(move |addr, path, outcome| match outcome {
         EntryOutcome::Stored { bytes } => print(addr, path, ("stored", "send"), *bytes),
         EntryOutcome::Removed => print(addr, path, ("removed", "remove"), 0),
@@ -179,7 +204,8 @@ pub(crate) fn list_entries(
     }));
 }
 
-/// Warns if a source without entries has removed those of a peer. It is often a missing mount or a failed build.
+/// Warns if a source without entries has removed those of a peer. It is often a missing mount or a
+/// failed build.
 pub(crate) fn warn_if_emptied(peer: &str, report: &TreeReport, options: &TransferPlan) {
     let is_empty = report.stored + report.unchanged + report.failed == 0 && report.directories <= 1;
     if is_empty && report.removed > 0 && !options.force() {
@@ -189,7 +215,8 @@ pub(crate) fn warn_if_emptied(peer: &str, report: &TreeReport, options: &Transfe
     }
 }
 
-/// Prints that a dry run would send a file of `size` bytes. `None` means that the file is unchanged.
+/// Prints that a dry run would send a file of `size` bytes. `None` means that the file is
+/// unchanged.
 fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut object: Value) {
     let (action, line) = match size {
         Some(size) => ("send", format!("would send {} ({})", display_path(path), bytes(size))),
@@ -210,7 +237,8 @@ pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Int
     );
 }
 
-/// Returns whether a label names a host that ssh reaches. The address of a host is internal, so the output never has it.
+/// Returns whether a label names a host that ssh reaches. The address of a host is internal, so the
+/// output never has it.
 pub(super) fn is_host(label: &str) -> bool {
     label.parse::<octopii::Address>().is_err()
 }
@@ -219,7 +247,8 @@ fn describe(peer: &str, error: impl Display + Into<Failure>) -> String {
     if is_host(peer) { error.into().naming(peer).to_string() } else { error.to_string() }
 }
 
-/// Prints one transfer of `--watch`. `is_back` is whether it is the first one after an interruption.
+/// Prints one transfer of `--watch`. `is_back` is whether it is the first one after an
+/// interruption.
 pub(crate) fn changes(
     output: Output,
     peer: &str,
@@ -259,7 +288,13 @@ pub(crate) fn is_unchanged(fetched: &Fetched) -> bool {
         && fetched.path.metadata().is_ok_and(|found| found.len() == fetched.bytes)
 }
 
-pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: &Fetched, dry_run: bool) {
+pub(crate) fn fetched(
+    output: Output,
+    node: &OctopiiNode,
+    label: &str,
+    fetched: &Fetched,
+    dry_run: bool,
+) {
     let Fetched { path, peer, digest, bytes: size, resumed, duration, tree } = fetched;
     let bulk = report_bulk(output, node, label, *peer);
     let peer = if is_host(label) { label.to_owned() } else { peer.to_string() };
@@ -274,7 +309,8 @@ pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: 
         let object = json!({ "peer": peer, "dry_run": true }).with_name("path", path);
         return dry_run_file(output, label, path, (!is_unchanged).then_some(*size), object);
     }
-    let notes = if *resumed > 0 { format!(" ({} already here)", bytes(*resumed)) } else { String::new() };
+    let notes =
+        if *resumed > 0 { format!(" ({} already here)", bytes(*resumed)) } else { String::new() };
     output.result(
         format_args!(
             "{digest}  {}  {}{notes} in {duration:.2?} from {label}",
@@ -293,15 +329,23 @@ pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: 
     );
 }
 
-pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
+pub(crate) fn received_directory(
+    output: Output,
+    ReceivedTree { path, report, offer, .. }: &ReceivedTree,
+) {
     let from = offer.peer.node_id;
     for entry in report.errors().filter(|entry| !is_omitted(entry)) {
-        output.name_failure(format_args!("{}: {}", display_path(&path.join(&entry.path)), entry.error));
+        output.name_failure(format_args!(
+            "{}: {}",
+            display_path(&path.join(&entry.path)),
+            entry.error
+        ));
     }
     let failed = report.failed;
     let unchanged = report.unchanged;
-    let object = counts(report, json!({ "event": "received_tree", "failed": failed, "from": from }))
-        .with_name("path", path);
+    let object =
+        counts(report, json!({ "event": "received_tree", "failed": failed, "from": from }))
+            .with_name("path", path);
     let path = display_path(path);
     let files = counted(report.stored, "file");
     let size = bytes(report.stored_bytes);
@@ -387,12 +431,19 @@ fn counts(report: &TreeReport, mut object: Value) -> Value {
     object
 }
 
-fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_run: bool) -> String {
+fn directory_line(
+    peer: &str,
+    path: &Path,
+    verb: &str,
+    report: &TreeReport,
+    dry_run: bool,
+) -> String {
     let subject = format!("{peer}  {}", display_path(path));
     let size = bytes(report.stored_bytes);
     let TreeReport { unchanged, directories, omitted, duration, .. } = report;
     let failed = report.failed - omitted;
-    let failed = if *omitted > 0 { format!("{omitted} omitted, {failed}") } else { failed.to_string() };
+    let failed =
+        if *omitted > 0 { format!("{omitted} omitted, {failed}") } else { failed.to_string() };
     let stored = counted(report.stored, "file");
     let directories =
         format!("{directories} {}", if *directories == 1 { "directory" } else { "directories" });

@@ -1,5 +1,5 @@
-//! Wildcards in the paths of `get` and `ls`. The command matches the lists of the peer itself, so the peer cannot
-//! choose a name that the user has not asked for.
+//! Wildcards in the paths of `get` and `ls`. The command matches the lists of the peer itself, so
+//! the peer cannot choose a name that the user has not asked for.
 
 use std::path::Path;
 
@@ -32,14 +32,20 @@ impl<'a> Search<'a> {
         Self { node, peer, found: Vec::new(), unreadable: Vec::new(), links: Vec::new() }
     }
 
-    /// Returns false only if the peer says that `path` is absent. The next request reports or retries all other errors.
+    /// Returns false only if the peer says that `path` is absent. The next request reports or
+    /// retries all other errors.
     pub(crate) async fn exists(&self, path: &str) -> bool {
-        let first = async { self.node.list_shared(self.peer, path).await?.next().await.transpose() };
+        let first =
+            async { self.node.list_shared(self.peer, path).await?.next().await.transpose() };
         !matches!(first.await, Err(FetchError::Refused { status, .. }) if status.code == Code::NotFound)
     }
 
     /// Returns the readable matches of `path` whose last name `exclude` leaves.
-    pub(crate) async fn find(&mut self, path: &str, exclude: &Exclude) -> Result<Vec<SharedFile>, Failure> {
+    pub(crate) async fn find(
+        &mut self,
+        path: &str,
+        exclude: &Exclude,
+    ) -> Result<Vec<SharedFile>, Failure> {
         let mut dirs = vec![String::new()];
         let mut parts = path.split_inclusive('/').filter(|part| *part != "/").peekable();
         while let Some(part) = parts.next() {
@@ -53,7 +59,9 @@ impl<'a> Search<'a> {
                 }
                 if self.found.len() + self.unreadable.len() > MAX_MATCHES {
                     let advice = "fetch their directory with --include";
-                    return Err(Failure::failed(format!("{part:?} matches too many entries: {advice}")));
+                    return Err(Failure::failed(format!(
+                        "{part:?} matches too many entries: {advice}"
+                    )));
                 }
             }
             if !is_last {
@@ -67,7 +75,8 @@ impl<'a> Search<'a> {
         Ok(std::mem::take(&mut self.found))
     }
 
-    /// Adds the entries of `dir` that match one `part` of a path. With a slash at its end, it matches only directories.
+    /// Adds the entries of `dir` that match one `part` of a path. With a slash at its end, it
+    /// matches only directories.
     pub(crate) async fn add_matches(
         &mut self,
         dir: &str,
@@ -84,8 +93,8 @@ impl<'a> Search<'a> {
             let is_directory = entry.kind == SharedKind::Directory;
             let is_match =
                 part.trim_end_matches('/') == entry.name || pattern.matches(Path::new(&name), true);
-            // As in a shell, only a dot matches the dot of a hidden name. With an empty name or a dot for a name, the copy
-            // would get that of the share, which a host chooses.
+            // As in a shell, only a dot matches the dot of a hidden name. With an empty name or a
+            // dot for a name, the copy would get that of the share, which a host chooses.
             let is_visible = Path::new(&name).file_name() == Some(&name)
                 && (part.starts_with('.') || !entry.name.starts_with('.'));
             let is_excluded =

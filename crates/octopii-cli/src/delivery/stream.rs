@@ -1,7 +1,7 @@
 //! Streams of `octopii send`: standard input, and the output of a command.
 //!
-//! A pipe ends in the same way whether its writer has finished or was killed. The peer names the file at the end
-//! of the stream, so the streams here end only when they count as complete.
+//! A pipe ends in the same way whether its writer has finished or was killed. The peer names the
+//! file at the end of the stream, so the streams here end only when they count as complete.
 
 use std::ffi::{OsStr, OsString};
 use std::future::{pending, ready};
@@ -22,8 +22,9 @@ use crate::process::huge_pages;
 use crate::process::signals::Stop;
 use crate::ticket;
 
-/// Time to wait for a signal after the end of the bytes. A terminal or a service manager signals the processes of
-/// a pipeline one after the other, so the writer can end before this process gets its signal.
+/// Time to wait for a signal after the end of the bytes. A terminal or a service manager signals
+/// the processes of a pipeline one after the other, so the writer can end before this process gets
+/// its signal.
 const SIGNAL_DELAY: Duration = Duration::from_millis(250);
 
 /// Shells that can have the option `pipefail`, in order of preference.
@@ -36,7 +37,8 @@ pub(crate) enum Producer {
     Command { shell: &'static str, has_pipefail: bool, script: OsString },
 }
 
-/// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has arrived.
+/// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has
+/// arrived.
 pub(crate) struct Stream {
     /// `None` after their end.
     bytes: Option<Pin<Box<dyn AsyncRead + Send>>>,
@@ -61,7 +63,10 @@ impl Producer {
         }
         let has_pipefail = |shell: &&str| {
             let mut probe = Command::new(shell);
-            probe.args(["-o", "pipefail", "-c", ":"]).output().is_ok_and(|output| output.status.success())
+            probe
+                .args(["-o", "pipefail", "-c", ":"])
+                .output()
+                .is_ok_and(|output| output.status.success())
         };
         let shell = shells.iter().copied().find(has_pipefail);
         if shell.is_none() && script.as_bytes().contains(&b'|') {
@@ -121,11 +126,16 @@ impl AsyncRead for Stream {
 
 /// A running shell. Dropping it ends the shell and its programs.
 ///
-/// It stays in the process group of this command, so that its programs can ask for passwords on the terminal.
+/// It stays in the process group of this command, so that its programs can ask for passwords on the
+/// terminal.
 struct Shell(Child);
 
 impl Shell {
-    fn spawn(shell: &str, has_pipefail: bool, script: &OsStr) -> io::Result<(Self, pipe::Receiver)> {
+    fn spawn(
+        shell: &str,
+        has_pipefail: bool,
+        script: &OsStr,
+    ) -> io::Result<(Self, pipe::Receiver)> {
         let mut command = Command::new(shell);
         if has_pipefail {
             command.args(["-o", "pipefail"]);
@@ -144,7 +154,9 @@ impl Shell {
             match self.0.try_wait().map_err(unknown)? {
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => {
-                    return Err(format!("the command failed ({status}), so the peer discards its output"));
+                    return Err(format!(
+                        "the command failed ({status}), so the peer discards its output"
+                    ));
                 }
                 None => ended.recv().await,
             };
@@ -160,10 +172,14 @@ impl Drop for Shell {
         let mut todo = vec![Pid::from_child(&self.0)];
         while let Some(pid) = todo.pop() {
             // Without this list, the programs end at their next write to the closed pipe.
-            let children =
-                std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", pid.as_raw_nonzero()));
+            let children = std::fs::read_to_string(format!(
+                "/proc/{0}/task/{0}/children",
+                pid.as_raw_nonzero()
+            ));
             let children = children.unwrap_or_default();
-            todo.extend(children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)));
+            todo.extend(
+                children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)),
+            );
             if let Err(e) = kill_process(pid, Signal::TERM) {
                 tracing::debug!("cannot end a process of --exec: {e}");
             }

@@ -10,7 +10,8 @@ use super::command_line::quoted;
 use super::log::ADVICE;
 use crate::foreign_links::{self, Obstacle};
 
-/// Warns in one line of the links among the `sources` of a command that keeps links. A slash at the end asks for the target.
+/// Warns in one line of the links among the `sources` of a command that keeps links. A slash at the
+/// end asks for the target.
 pub(crate) fn warn_of_followed_links(sources: impl Iterator<Item = impl AsRef<Path>>) {
     let mut links = sources.filter(|path| path.as_ref().is_symlink() && path.as_ref().exists());
     let Some(first) = links.next() else { return };
@@ -36,14 +37,16 @@ pub(crate) fn warn_of_foreign_links(typed: impl IntoIterator<Item = impl AsRef<P
     }
 }
 
-/// Warns that a single `file` gets a new directory. With scp, that path would be the name of the file.
+/// Warns that a single `file` gets a new directory. With scp, that path would be the name of the
+/// file.
 pub(crate) fn warn_of_new_directory(dir: &Path, file: &OsStr) {
     let copy = display_path(&dir.join(file));
     let name = quoted(dir.file_name().unwrap_or_default());
     tracing::warn!(target: ADVICE, "the destination becomes a directory, so the copy is {copy}; --as {name} renames a file, and a final slash avoids this warning");
 }
 
-/// Warns if a destination that does not exist seems to be written for a shell, or to begin with a port.
+/// Warns if a destination that does not exist seems to be written for a shell, or to begin with a
+/// port.
 pub(crate) fn warn_of_literal_path(dir: &Path) {
     let text = dir.to_string_lossy();
     let shown = display_path(dir);

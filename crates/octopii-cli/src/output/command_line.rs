@@ -16,8 +16,8 @@ pub(crate) fn was_typed(option: &str) -> bool {
     TYPED.get().into_iter().flatten().any(|(name, _)| name == option)
 }
 
-/// Options that no printed command repeats. People paste commands without reading them, and `--privileged` lets a
-/// peer create set-id programs.
+/// Options that no printed command repeats. People paste commands without reading them, and
+/// `--privileged` lets a peer create set-id programs.
 const NEVER_REPEATED: [&str; 2] = ["privileged", "json"];
 
 /// An `octopii` command, quoted for a shell.
@@ -49,7 +49,8 @@ impl CommandLine {
     /// Repeats the typed options that `is_wanted` selects by their long name.
     pub(crate) fn typed(self, is_wanted: impl Fn(&str) -> bool) -> Self {
         let typed = TYPED.get().into_iter().flatten();
-        let typed = typed.filter(|(name, _)| is_wanted(name) && !NEVER_REPEATED.contains(&name.as_str()));
+        let typed =
+            typed.filter(|(name, _)| is_wanted(name) && !NEVER_REPEATED.contains(&name.as_str()));
         typed.fold(self, |line, (name, value)| {
             Self(match value {
                 Some(value) if value.as_bytes().starts_with(b"-") => {
@@ -106,6 +107,9 @@ mod tests {
         ] {
             assert_eq!(quoted(OsStr::from_bytes(word)), expected);
         }
-        assert_eq!(CommandLine::new("recv").path(Path::new("-a b")).to_string(), "octopii recv ./'-a b'");
+        assert_eq!(
+            CommandLine::new("recv").path(Path::new("-a b")).to_string(),
+            "octopii recv ./'-a b'"
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! Lines that only inform. A reader that is slow or gone loses them, but never delays or fails the command.
+//! Lines that only inform. A reader that is slow or gone loses them, but never delays or fails the
+//! command.
 //!
-//! Any layer warns the user with one log message, whose target is `octopii::advice`. This module prints it as a
-//! plain line, and the command repeats such lines of an ssh host.
+//! Any layer warns the user with one log message, whose target is `octopii::advice`. This module
+//! prints it as a plain line, and the command repeats such lines of an ssh host.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -25,7 +26,8 @@ use super::warnings::WARNINGS;
 pub(crate) const DEFAULT_FILTER: &str =
     "warn,quinn=error,openraft=off,octopii::node=off,octopii::events=info";
 
-/// The filter of `send`, `get` and `ls`. They work without a state directory, as in a full or read-only home.
+/// The filter of `send`, `get` and `ls`. They work without a state directory, as in a full or
+/// read-only home.
 pub(crate) const TRANSFER_FILTER: &str =
     "warn,quinn=error,octopii::node=off,octopii::events=info,octopii::state=off";
 
@@ -38,7 +40,8 @@ pub(crate) const ADVICE: &str = "octopii::advice";
 /// Start of the line for such a message. The command recognizes the warnings of a host by it.
 pub(crate) const WARNING: &str = "octopii: warning: ";
 
-/// Whether the peers are hosts behind ssh. Their warnings arrive through ssh too, and there with the name of the login.
+/// Whether the peers are hosts behind ssh. Their warnings arrive through ssh too, and there with
+/// the name of the login.
 pub(crate) static HAS_LOGIN: AtomicBool = AtomicBool::new(false);
 
 /// Bytes that can wait for the reader of a stream.
@@ -55,7 +58,8 @@ pub(crate) static STDOUT: Log = Log::new(|| io::stdout().as_fd().try_clone_to_ow
 
 /// Sends the messages of the library to [`STDERR`]. `OCTOPII_LOG` overrides the `default` filter.
 ///
-/// Without that variable, a command that `is_transfer` prints all its warnings like [`ADVICE`], and counts repeated ones.
+/// Without that variable, a command that `is_transfer` prints all its warnings like [`ADVICE`], and
+/// counts repeated ones.
 pub(crate) fn init(default: &str, is_transfer: bool) {
     let counts_warnings = is_transfer && std::env::var_os("OCTOPII_LOG").is_none();
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(default));
@@ -85,7 +89,10 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
     ) -> std::fmt::Result {
         let metadata = event.metadata();
         let is_advice = metadata.target() == ADVICE;
-        if is_advice && HAS_LOGIN.load(Ordering::Relaxed) && metadata.fields().field("peer").is_some() {
+        if is_advice
+            && HAS_LOGIN.load(Ordering::Relaxed)
+            && metadata.fields().field("peer").is_some()
+        {
             return Ok(());
         }
         if self.counts_warnings && *metadata.level() == Level::WARN {
@@ -93,7 +100,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
             return text.map_or(Ok(()), |text| write!(line, "{WARNING}{text}"));
         }
         if !is_advice {
-            return tracing_subscriber::fmt::format().with_target(false).format_event(cx, line, event);
+            return tracing_subscriber::fmt::format()
+                .with_target(false)
+                .format_event(cx, line, event);
         }
         line.write_str(WARNING)?;
         cx.field_format().format_fields(line, event)
@@ -102,7 +111,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for L
 
 /// A queue in front of a stream. Its own thread writes to the stream.
 pub(crate) struct Log {
-    /// Returns a copy of the descriptor. A write that blocks then does not hold the lock of the standard library.
+    /// Returns a copy of the descriptor. A write that blocks then does not hold the lock of the
+    /// standard library.
     open: fn() -> io::Result<OwnedFd>,
     queue: Mutex<Queue>,
     changed: Condvar,
@@ -134,7 +144,8 @@ impl Log {
         }
         let mut queue = self.queue.lock();
         if !queue.has_thread {
-            let start = |fd| std::thread::Builder::new().spawn(move || self.write_all(&File::from(fd)));
+            let start =
+                |fd| std::thread::Builder::new().spawn(move || self.write_all(&File::from(fd)));
             queue.has_thread = (self.open)().and_then(start).is_ok();
         }
         if queue.waiting.len() >= MAX_WAITING {
@@ -151,7 +162,8 @@ impl Log {
         let mut queue = self.queue.lock();
         let start = Instant::now();
         if !queue.has_thread && !queue.waiting.is_empty() {
-            // The system has no thread or descriptor left. This is probably the message that says so.
+            // The system has no thread or descriptor left. This is probably the message that says
+            // so.
             let _ = io::stderr().write_all(&std::mem::take(&mut queue.waiting));
             queue.busy_since = None;
         }
@@ -170,8 +182,11 @@ impl Log {
             let dropped = std::mem::take(&mut queue.dropped);
             queue.busy_since = Some(Instant::now());
             drop(queue);
-            // Single lines keep their place between those of other writers. There is nowhere to report an error.
-            let _ = text.split_inclusive(|byte| *byte == b'\n').try_for_each(|line| stream.write_all(line));
+            // Single lines keep their place between those of other writers. There is nowhere to
+            // report an error.
+            let _ = text
+                .split_inclusive(|byte| *byte == b'\n')
+                .try_for_each(|line| stream.write_all(line));
             if dropped > 0 {
                 STDERR.line(format_args!(
                     "octopii: dropped {dropped} lines, because their reader was too slow"

@@ -23,11 +23,12 @@ use self::terminal::Terminal;
 use crate::exit::one_line;
 use crate::output::{Output, bytes, screen};
 
-/// Weight of a file in the progress of a directory, in bytes. Without it, many small files would show no
-/// progress.
+/// Weight of a file in the progress of a directory, in bytes. Without it, many small files would
+/// show no progress.
 const FILE_WEIGHT: u64 = 64 << 10;
 
-/// Progress bars, each above a line for its files. Hidden unless standard error is a terminal. They fit 60 columns.
+/// Progress bars, each above a line for its files. Hidden unless standard error is a terminal. They
+/// fit 60 columns.
 pub(crate) struct Bars(Arc<MultiProgress>);
 
 impl Bars {
@@ -49,10 +50,11 @@ impl Bars {
             // Formatting into memory does not fail.
             let _ = if text.is_empty() { out.write_str(&rate()) } else { out.write_str(&text) };
         };
-        let style = ProgressStyle::with_template("{prefix:21!} [{wide_bar}] {status}\n  {wide_msg}")
-            .expect("the template is valid")
-            .with_key("status", status)
-            .progress_chars("=> ");
+        let style =
+            ProgressStyle::with_template("{prefix:21!} [{wide_bar}] {status}\n  {wide_msg}")
+                .expect("the template is valid")
+                .with_key("status", status)
+                .progress_chars("=> ");
         let bar = self.0.add(ProgressBar::new(0).with_style(style).with_prefix(one_line(label)));
         if !self.0.is_hidden() {
             screen::show(&self.0);
@@ -130,7 +132,8 @@ impl Bar {
     /// Shows the progress of a directory.
     pub(crate) fn set_tree(&self, now: &TreeProgress) {
         let more = if now.complete { "" } else { "+" };
-        let weighted = |files: u64, bytes: u64| bytes.saturating_add(files.saturating_mul(FILE_WEIGHT));
+        let weighted =
+            |files: u64, bytes: u64| bytes.saturating_add(files.saturating_mul(FILE_WEIGHT));
         let done = weighted(now.settled, now.settled_bytes);
         let total = weighted(now.found, now.found_bytes).max(done).max(1);
         let mut files = self.files.lock();
@@ -142,12 +145,17 @@ impl Bar {
         files.counts = format!("{}/{}{more} files, {sizes}  ", now.settled, now.found);
         let seconds = (total - done) as f64 / files.work.rate(done);
         let remaining = Duration::try_from_secs_f64(seconds).ok();
-        let rate = describe_rate(done as f32 / total as f32, files.bytes.rate(now.settled_bytes), remaining);
+        let rate = describe_rate(
+            done as f32 / total as f32,
+            files.bytes.rate(now.settled_bytes),
+            remaining,
+        );
         self.set(done, total, rate + more);
         self.show_files(&files);
     }
 
-    /// Shows the `size` so far and the rate of a transfer without a known total. A directory also has a `count` of files.
+    /// Shows the `size` so far and the rate of a transfer without a known total. A directory also
+    /// has a `count` of files.
     pub(crate) fn set_open_ended(&self, size: u64, count: Option<u64>) {
         let mut files = self.files.lock();
         files.counts = count.map(|count| format!("{count} files  ")).unwrap_or_default();
@@ -168,8 +176,9 @@ impl Bar {
         }
         self.set(verified, size.unwrap_or(u64::MAX), text);
         let mut files = self.files.lock();
-        files.counts =
-            size.map(|size| format!("{} of {}  ", bytes(verified), bytes(size))).unwrap_or_default();
+        files.counts = size
+            .map(|size| format!("{} of {}  ", bytes(verified), bytes(size)))
+            .unwrap_or_default();
         self.show_files(&files);
     }
 
@@ -179,7 +188,9 @@ impl Bar {
         }
         let (columns, _) = Terminal::size();
         let room = usize::from(columns).saturating_sub(files.counts.len() + 2);
-        screen::draw(|| self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room))));
+        screen::draw(|| {
+            self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room)))
+        });
     }
 }
 
@@ -222,13 +233,21 @@ impl TransferBars {
         Self { bars, tallies: Arc::default(), events: None }
     }
 
-    /// Also prints the progress of `source` at these `peers` as events, if the user has asked for them.
-    pub(crate) fn with_events(self, output: Output, source: &Path, peers: &[(String, SocketAddr)]) -> Self {
-        let events = output.has_progress_events.then(|| Arc::new(Events::new(output, source, peers)));
+    /// Also prints the progress of `source` at these `peers` as events, if the user has asked for
+    /// them.
+    pub(crate) fn with_events(
+        self,
+        output: Output,
+        source: &Path,
+        peers: &[(String, SocketAddr)],
+    ) -> Self {
+        let events =
+            output.has_progress_events.then(|| Arc::new(Events::new(output, source, peers)));
         Self { events, ..self }
     }
 
-    /// Lets the bars name `source`, and for a directory each file that a transfer with these `options` has reached.
+    /// Lets the bars name `source`, and for a directory each file that a transfer with these
+    /// `options` has reached.
     pub(crate) fn name_files(&self, source: &Path, options: &mut TransferPlan) {
         if self.bars.values().all(|bar| bar.bar.is_hidden()) {
             return;
@@ -242,7 +261,8 @@ impl TransferBars {
         }));
     }
 
-    /// Returns a progress callback for transfers. The bars show the bytes that the receiver has verified.
+    /// Returns a progress callback for transfers. The bars show the bytes that the receiver has
+    /// verified.
     pub(crate) fn callback(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let bars = self.bars.clone();
         let tallies = Arc::clone(&self.tallies);
@@ -394,8 +414,13 @@ mod tests {
             let bar = bars.add("web1");
             bar.set_file(1 << 30, Some(3 << 30), "");
             assert_eq!(bar.bar.message(), "1.00 GiB of 3.00 GiB  ");
-            let tree =
-                TreeProgress { found: 9, found_bytes: 2048, settled: 4, settled_bytes: 5, complete: false };
+            let tree = TreeProgress {
+                found: 9,
+                found_bytes: 2048,
+                settled: 4,
+                settled_bytes: 5,
+                complete: false,
+            };
             bar.set_tree(&tree);
             assert_eq!(bar.bar.message(), "4/9+ files, 5 B of 2.00 KiB+  ");
         });
@@ -403,7 +428,8 @@ mod tests {
 
     #[test]
     fn resumed_bytes_do_not_count_for_the_rate() {
-        let bar = Bars(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden()))).add("peer");
+        let bar = Bars(Arc::new(MultiProgress::with_draw_target(ProgressDrawTarget::hidden())))
+            .add("peer");
         bar.set(0, 10 << 30, "connecting");
         bar.start_at(9 << 30);
         std::thread::sleep(Duration::from_millis(50));

@@ -15,8 +15,8 @@ pub(super) fn show(bars: &Arc<MultiProgress>) {
     *BARS.lock() = Arc::downgrade(bars);
 }
 
-/// Removes the bars and runs `print`, which must not call this module. They return with their next frame, so that many lines
-/// cost no more frames than few.
+/// Removes the bars and runs `print`, which must not call this module. They return with their next
+/// frame, so that many lines cost no more frames than few.
 pub(super) fn above_bars(print: impl FnOnce()) {
     let screen = BARS.lock();
     let Some(bars) = screen.upgrade() else {

@@ -38,7 +38,8 @@ impl Warnings {
         self.hosts.insert(addr.to_string(), name);
     }
 
-    /// Returns the text to print, or `None` for a repetition. Details, such as the file, do not make a warning new.
+    /// Returns the text to print, or `None` for a repetition. Details, such as the file, do not
+    /// make a warning new.
     pub(super) fn admit(&mut self, event: &Event<'_>) -> Option<String> {
         let mut text = String::new();
         let mut peer = None;
@@ -62,8 +63,10 @@ impl Warnings {
         details.extend(self.seen.remove(&text).and_then(|repeats| repeats.describe()));
         self.seen.retain(|_, repeats| repeats.count > 0 || repeats.printed_at.elapsed() < REMINDER);
         if self.seen.len() < MAX_COUNTED {
-            self.seen
-                .insert(text.clone(), Repeats { printed_at: Instant::now(), count: 0, details: Vec::new() });
+            self.seen.insert(
+                text.clone(),
+                Repeats { printed_at: Instant::now(), count: 0, details: Vec::new() },
+            );
         }
         Some(if details.is_empty() { text } else { format!("{text} ({})", details.join(", ")) })
     }
@@ -71,7 +74,9 @@ impl Warnings {
     /// Returns a text for each warning with repetitions that were not printed.
     pub(super) fn take_repeated(&mut self) -> Vec<String> {
         let seen = std::mem::take(&mut self.seen);
-        seen.iter().filter_map(|(text, repeats)| Some(format!("{text} ({})", repeats.describe()?))).collect()
+        seen.iter()
+            .filter_map(|(text, repeats)| Some(format!("{text} ({})", repeats.describe()?)))
+            .collect()
     }
 }
 
@@ -82,6 +87,10 @@ impl Repeats {
             1 => "1 more time".to_owned(),
             count => format!("{count} more times"),
         };
-        Some(if self.details.is_empty() { times } else { format!("{}: {times}", self.details.join(", ")) })
+        Some(if self.details.is_empty() {
+            times
+        } else {
+            format!("{}: {times}", self.details.join(", "))
+        })
     }
 }

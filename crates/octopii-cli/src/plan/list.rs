@@ -1,4 +1,5 @@
-//! The list of `--files-from`: paths below the directory to send, one per line or between NUL characters.
+//! The list of `--files-from`: paths below the directory to send, one per line or between NUL
+//! characters.
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,8 +17,8 @@ use crate::utf16::{SAVE_AS_UTF8, is_utf16};
 /// Maximum size of a list in bytes.
 const MAX_LIST: usize = 64 << 20;
 
-/// Reads a list, and checks that `dir` contains all its paths. As in rsync, a listed directory includes its content
-/// only if `is_recursive`, and its direct content if it ends with a slash.
+/// Reads a list, and checks that `dir` contains all its paths. As in rsync, a listed directory
+/// includes its content only if `is_recursive`, and its direct content if it ends with a slash.
 pub(super) fn read(
     list: &Path,
     dir: &Path,
@@ -46,8 +47,12 @@ pub(super) fn read(
     Ok(paths)
 }
 
-/// Reads a list of paths in the directory of a peer, which checks them. Each line is the exact path.
-pub(super) fn read_for_peer(list: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+/// Reads a list of paths in the directory of a peer, which checks them. Each line is the exact
+/// path.
+pub(super) fn read_for_peer(
+    list: &Path,
+    is_recursive: bool,
+) -> Result<Vec<(PathBuf, Depth)>, Failure> {
     let bytes = read_bounded(list)?;
     // The peer must not get the lines of a key.
     if !bytes.is_empty() && !bytes.contains(&0) {
@@ -98,11 +103,12 @@ fn check_is_text(list: &Path, text: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Returns the path below `dir` that a line names. A name can contain spaces and quotes, so the exact line comes
-/// first. `find DIR` prints the directory before each path.
+/// Returns the path below `dir` that a line names. A name can contain spaces and quotes, so the
+/// exact line comes first. `find DIR` prints the directory before each path.
 fn find(line: &[u8], dir: &Path, real: &Path, links: CopyLinks) -> Result<PathBuf, String> {
     let trimmed = line.trim_ascii();
-    let unquoted = trimmed.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(trimmed);
+    let unquoted =
+        trimmed.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(trimmed);
     let spellings = [line, line.strip_suffix(b"\r").unwrap_or(line), trimmed, unquoted];
     let mut first_error = None;
     let dir_below = relative(dir);
@@ -141,12 +147,16 @@ fn check(dir: &Path, path: &Path, links: CopyLinks) -> io::Result<()> {
 
 /// Returns whether `path` is a symbolic link that a transfer of `dir` does not follow.
 fn stays_link(dir: &Path, path: &Path, links: CopyLinks) -> bool {
-    dir.join(path).read_link().is_ok_and(|target| !links.follows(target.as_os_str().as_bytes(), path))
+    dir.join(path)
+        .read_link()
+        .is_ok_and(|target| !links.follows(target.as_os_str().as_bytes(), path))
 }
 
 /// Removes `./`, and the first slash as rsync does.
 fn relative(path: &Path) -> PathBuf {
-    path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir)).collect()
+    path.components()
+        .filter(|part| !matches!(part, Component::RootDir | Component::CurDir))
+        .collect()
 }
 
 fn as_path(bytes: &[u8]) -> &Path {

@@ -1,11 +1,13 @@
-//! Patterns of `--exclude`, `--include` and their files, and their effect on the paths of the command line.
+//! Patterns of `--exclude`, `--include` and their files, and their effect on the paths of the
+//! command line.
 //!
-//! Among patterns to exclude, the last match decides, as in git. Between them and `--include`, the first one decides,
-//! as in rsync. `--exclude '*'` is the exception: wherever it stands, it takes only what no `--include` matches.
+//! Among patterns to exclude, the last match decides, as in git. Between them and `--include`, the
+//! first one decides, as in rsync. `--exclude '*'` is the exception: wherever it stands, it takes
+//! only what no `--include` matches.
 //!
-//! As in a `.gitignore` file, a pattern with a slash begins inside the directory to send. People also write it as
-//! they write the paths, from the current directory. Both readings apply. The lines of a file named `.gitignore` have
-//! only the meaning that git gives them.
+//! As in a `.gitignore` file, a pattern with a slash begins inside the directory to send. People
+//! also write it as they write the paths, from the current directory. Both readings apply. The
+//! lines of a file named `.gitignore` have only the meaning that git gives them.
 
 mod anchor;
 mod mistakes;
@@ -35,7 +37,8 @@ const EVERYTHING: [&str; 4] = ["*", "**", "/**", "**/*"];
 /// Patterns that also stand for "the rest", but leave the content of a directory alone.
 const OTHERS: [&str; 2] = ["/*", "*.*"];
 
-/// All patterns of the command: those in the order of git, and those for the rest that no `--include` matches.
+/// All patterns of the command: those in the order of git, and those for the rest that no
+/// `--include` matches.
 #[derive(Debug, Default)]
 pub(super) struct Patterns {
     all: Exclude,
@@ -43,7 +46,8 @@ pub(super) struct Patterns {
     bases: Vec<Option<PathBuf>>,
     rest: Vec<String>,
     has_gitignore: bool,
-    /// `all` behind `rest`. A shell can pass thousands of paths, which must not parse the patterns again.
+    /// `all` behind `rest`. A shell can pass thousands of paths, which must not parse the patterns
+    /// again.
     all_with_rest: OnceCell<Exclude>,
 }
 
@@ -66,7 +70,10 @@ impl Patterns {
         }
         // A `.gitignore` is often the work of others.
         mistakes::warn(
-            lines.iter().filter(|line| line.base.is_none()).map(|line| (&*line.origin, &*line.text)),
+            lines
+                .iter()
+                .filter(|line| line.base.is_none())
+                .map(|line| (&*line.origin, &*line.text)),
         );
         let mut patterns = Self::default();
         if lines.iter().any(|line| line.is_include) {
@@ -75,7 +82,8 @@ impl Patterns {
                     && line.base.is_none()
                     && EVERYTHING.iter().chain(&OTHERS).any(|rest| *rest == line.text.trim())
             };
-            patterns.rest = lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
+            patterns.rest =
+                lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
             if patterns.rest.is_empty() && lines.iter().all(|line| line.is_include) {
                 tracing::warn!(target: ADVICE, "--include alone leaves nothing out: add --exclude '*' for only these files");
             }
@@ -84,8 +92,11 @@ impl Patterns {
         for group in lines.chunk_by_mut(|a, b| a.is_include == b.is_include).rev() {
             group.sort_by_key(|line| !line.is_from_file);
             for Line { text, is_include, origin, base, .. } in group {
-                let added =
-                    if *is_include { patterns.include(text) } else { patterns.add(text, base.as_deref()) };
+                let added = if *is_include {
+                    patterns.include(text)
+                } else {
+                    patterns.add(text, base.as_deref())
+                };
                 added.map_err(|why| Failure::failed(format!("{origin}: {why}")))?;
             }
         }
@@ -105,7 +116,8 @@ impl Patterns {
         match pattern.trim_end().strip_suffix("/***") {
             Some(dir) => {
                 let dir = format!("/{}", dir.trim_start_matches("./").trim_start_matches('/'));
-                self.add(&format!("!{dir}/"), None).and_then(|()| self.add(&format!("!{dir}/**"), None))
+                self.add(&format!("!{dir}/"), None)
+                    .and_then(|()| self.add(&format!("!{dir}/**"), None))
             }
             None => self.add(&format!("!{pattern}"), None),
         }
@@ -132,8 +144,8 @@ impl Patterns {
             .zip(self.bases.iter().map(Option::as_deref))
     }
 
-    /// Returns whether a path of the command line is left out. If it is the only one and ends with a slash, the
-    /// patterns apply only to its content.
+    /// Returns whether a path of the command line is left out. If it is the only one and ends with
+    /// a slash, the patterns apply only to its content.
     pub(super) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
         let typed = path.as_os_str().as_bytes();
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
@@ -160,14 +172,21 @@ impl Patterns {
         is_left_out(path, &own, &self.with_rest(&own))
     }
 
-    /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also yields `/key`.
+    /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also
+    /// yields `/key`.
     ///
-    /// If the directory is not alone on the command line, its name can match wildcards, as in `*/key`.
+    /// If the directory is not alone on the command line, its name can match wildcards, as in
+    /// `*/key`.
     pub(super) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
         let list = async |below: &Path| anchor::local_entries(&dir.join(below));
         // Local listings never wait.
-        self.warn_of_readings(dir, is_alone, &list, ", or send `.` from inside for only the other one")
-            .now_or_never();
+        self.warn_of_readings(
+            dir,
+            is_alone,
+            &list,
+            ", or send `.` from inside for only the other one",
+        )
+        .now_or_never();
         let real = dir.canonicalize().ok();
         if let Some(real) = &real {
             self.warn_of_whole_path(real, dir);
@@ -175,7 +194,8 @@ impl Patterns {
         self.inside_at(dir, real.as_deref(), is_alone)
     }
 
-    /// Warns of the first pattern that begins with the `whole` path of a source, if the patterns know that source only as `dir`.
+    /// Warns of the first pattern that begins with the `whole` path of a source, if the patterns
+    /// know that source only as `dir`.
     pub(super) fn warn_of_whole_path(&self, whole: &Path, dir: &Path) {
         if whole.file_name().is_none() {
             return;
@@ -192,13 +212,19 @@ impl Patterns {
         }
     }
 
-    /// Like [`inside`](Self::inside), for a directory of a peer. The lines of a `.gitignore` begin in that directory.
+    /// Like [`inside`](Self::inside), for a directory of a peer. The lines of a `.gitignore` begin
+    /// in that directory.
     pub(super) fn inside_remote(&self, dir: &Path) -> Result<Exclude, Failure> {
         self.inside_at(dir, None, true)
     }
 
     /// `local` is the path of the directory without symbolic links.
-    fn inside_at(&self, dir: &Path, local: Option<&Path>, is_alone: bool) -> Result<Exclude, Failure> {
+    fn inside_at(
+        &self,
+        dir: &Path,
+        local: Option<&Path>,
+        is_alone: bool,
+    ) -> Result<Exclude, Failure> {
         let mut inside = Exclude::default();
         for ((negation, pattern), base) in self.lines() {
             if let Some(base) = base {
@@ -216,8 +242,8 @@ impl Patterns {
         Ok(inside)
     }
 
-    /// Warns of each pattern whose two readings match different entries. `list` reads a directory below `dir`, and
-    /// `remedy` ends the line.
+    /// Warns of each pattern whose two readings match different entries. `list` reads a directory
+    /// below `dir`, and `remedy` ends the line.
     pub(super) async fn warn_of_readings(
         &self,
         dir: &Path,
@@ -239,7 +265,8 @@ impl Patterns {
         }
     }
 
-    /// Puts the patterns for the rest before `patterns`, and searches the directories that can lead to included files.
+    /// Puts the patterns for the rest before `patterns`, and searches the directories that can lead
+    /// to included files.
     fn with_rest(&self, patterns: &Exclude) -> Exclude {
         let mut all = Exclude::default();
         let mut searched = BTreeSet::new();
@@ -249,7 +276,9 @@ impl Patterns {
                 searched.insert("*/".to_owned());
             }
             let ends = included.trim_end_matches('/').match_indices('/').filter(|(at, _)| *at > 0);
-            searched.extend(ends.map(|(at, _)| format!("/{}", included[..=at].trim_start_matches('/'))));
+            searched.extend(
+                ends.map(|(at, _)| format!("/{}", included[..=at].trim_start_matches('/'))),
+            );
         }
         if self.rest.iter().any(|rest| EVERYTHING.contains(&rest.as_str())) {
             searched.iter().for_each(|dirs| all.search(dirs));
@@ -267,8 +296,11 @@ fn is_left_out(path: &Path, own: &Exclude, all: &Exclude) -> bool {
     is_rest || spellings.iter().any(|spelling| own.matches(spelling, path.is_dir()))
 }
 
-/// Returns the patterns of an option. In a file, `+ ` and `- ` mark patterns to include and to exclude, as in rsync.
-fn lines_of(&PatternArg { is_include, ref text, ref file }: &PatternArg) -> Result<Vec<Line>, Failure> {
+/// Returns the patterns of an option. In a file, `+ ` and `- ` mark patterns to include and to
+/// exclude, as in rsync.
+fn lines_of(
+    &PatternArg { is_include, ref text, ref file }: &PatternArg,
+) -> Result<Vec<Line>, Failure> {
     let option = if is_include { "--include" } else { "--exclude" };
     let typed = |text: &str| Line {
         text: text.to_owned(),
@@ -321,9 +353,13 @@ fn second_readings<'a>(pattern: &'a str, dir: &Path, is_alone: bool) -> Vec<(&'a
     splits.filter(|(head, rest)| *rest != "/" && names_dir(head)).collect()
 }
 
-/// Returns an entry that `{head}/{rest}` matches only if `head` is the name of the directory, although it can also be a
-/// directory inside.
-async fn ambiguity(list: &impl AsyncFn(&Path) -> Entries, head: &str, rest: &str) -> Option<PathBuf> {
+/// Returns an entry that `{head}/{rest}` matches only if `head` is the name of the directory,
+/// although it can also be a directory inside.
+async fn ambiguity(
+    list: &impl AsyncFn(&Path) -> Entries,
+    head: &str,
+    rest: &str,
+) -> Option<PathBuf> {
     anchor::find(list, &format!("{head}/"), None).await?;
     anchor::find(list, rest, Some(&format!("{head}/{rest}"))).await
 }
@@ -337,24 +373,29 @@ fn split_negation(line: &str) -> (&str, &str) {
     line.split_at(usize::from(line.starts_with('!')))
 }
 
-/// Returns the last name of a path, and the path without `./` and the first slash. Nothing for `.` and `..`.
+/// Returns the last name of a path, and the path without `./` and the first slash. Nothing for `.`
+/// and `..`.
 fn spellings(path: &Path) -> Vec<PathBuf> {
-    let parts = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    let parts =
+        path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
     path.file_name().map(|name| vec![name.into(), parts.collect()]).unwrap_or_default()
 }
 
 /// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
 pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
     warn_of_foreign_links([path]);
-    let mut bytes = read_limited((path != "-").then_some(path), limit).map_err(|e| e.to_string())?;
-    // Some programs end lines with a carriage return alone. As one line, the patterns would leave nothing out.
+    let mut bytes =
+        read_limited((path != "-").then_some(path), limit).map_err(|e| e.to_string())?;
+    // Some programs end lines with a carriage return alone. As one line, the patterns would leave
+    // nothing out.
     if !bytes.contains(&b'\n') && !bytes.contains(&0) {
         bytes.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
     }
     Ok(bytes)
 }
 
-/// Reads a file of patterns. The error says what a wrong file seems to be, and contains none of its content.
+/// Reads a file of patterns. The error says what a wrong file seems to be, and contains none of its
+/// content.
 fn read_text(path: &Path) -> Result<String, String> {
     let bytes = read_input(path, MAX_FILE)?;
     let what = match &bytes[..] {
@@ -408,8 +449,17 @@ mod tests {
         }
     }
 
-    const FILES: [&str; 9] =
-        ["main.c", "+ a", "a", "shop/a", "shop/gen.c", "shop/shop/b.c", "src/build", "src/x/a", "build/a"];
+    const FILES: [&str; 9] = [
+        "main.c",
+        "+ a",
+        "a",
+        "shop/a",
+        "shop/gen.c",
+        "shop/shop/b.c",
+        "src/build",
+        "src/x/a",
+        "build/a",
+    ];
 
     /// Returns a directory with the project `shop`.
     #[expect(clippy::disallowed_methods, reason = "prepares real files")]
@@ -424,7 +474,8 @@ mod tests {
         (home, shop)
     }
 
-    /// The same files are left out, whether the command names the project, its entries or the directory above it.
+    /// The same files are left out, whether the command names the project, its entries or the
+    /// directory above it.
     #[test]
     #[ignore = "needs git: just system-tests"]
     fn gitignore_means_what_it_means_to_git() {
@@ -450,14 +501,16 @@ mod tests {
             assert!(git(&["init", "-q"]).unwrap().status.success());
             let file = Some(shop.join(".gitignore"));
             let patterns =
-                Patterns::read(&[PatternArg { is_include: false, text: String::new(), file }]).unwrap();
+                Patterns::read(&[PatternArg { is_include: false, text: String::new(), file }])
+                    .unwrap();
             for name in FILES {
                 let is_ignored = git(&["check-ignore", "-q", name]).unwrap().status.success();
                 let (file, top) = (shop.join(name), shop.join(name.split('/').next().unwrap()));
                 for argument in [home.path(), &shop, &top] {
                     let inside = patterns.inside(argument, false).unwrap();
-                    let matches =
-                        |path: &Path| path != "" && inside.matches(path, argument.join(path).is_dir());
+                    let matches = |path: &Path| {
+                        path != "" && inside.matches(path, argument.join(path).is_dir())
+                    };
                     let is_left_out = patterns.excludes(argument, false)
                         || file.strip_prefix(argument).unwrap().ancestors().any(matches);
                     assert_eq!(is_left_out, is_ignored, "{name} in {argument:?} with {lines:?}");

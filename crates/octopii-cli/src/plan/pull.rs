@@ -13,8 +13,8 @@ use super::patterns::{Entries, Patterns};
 use super::surprises::has_time_of_day;
 use super::surprises::{looks_remote, warn_of_port};
 use super::{
-    Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh, to_peers,
-    warn_of_slash,
+    Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh,
+    to_peers, warn_of_slash,
 };
 use crate::args::{Get, Ls};
 use crate::delivery::Route;
@@ -26,7 +26,8 @@ use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
 use crate::ssh::{HostPath, Task};
 
-/// Maximum size of the further paths of one login. In JSON, they are four times as large, and must fit into a frame.
+/// Maximum size of the further paths of one login. In JSON, they are four times as large, and must
+/// fit into a frame.
 const MAX_MORE: usize = 12_000;
 
 const SHARES_FOLLOW_NO_LINKS: &str = "a share never follows symbolic links: leave out --copy-links and --copy-unsafe-links, or fetch over ssh, as from web1:/srv";
@@ -44,7 +45,8 @@ pub(crate) struct Pull {
     pub(crate) is_piped: bool,
     /// Whether the options allow only one source, also for a wildcard.
     pub(crate) needs_one: bool,
-    /// Whether the user has typed `--existing replace`, and so allows the update of a directory from another source.
+    /// Whether the user has typed `--existing replace`, and so allows the update of a directory
+    /// from another source.
     pub(crate) restores: bool,
     patterns: Rc<Patterns>,
     list: Option<Vec<(PathBuf, Depth)>>,
@@ -75,7 +77,9 @@ impl Plan<Pull> {
             "--as, --delete, --dry-run and --watch need a destination on disk, not -",
         )?;
         // The file would get a numbered name beside the device, or be refused after connecting.
-        if !is_piped && destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+        if !is_piped
+            && destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+        {
             return Err(Failure::failed(format!(
                 "{} is a device, a pipe or a socket: name a file or a directory as the destination, or - for standard output",
                 display_path(&destination)
@@ -86,23 +90,32 @@ impl Plan<Pull> {
             warn_of_foreign_links([&destination]);
         }
         let patterns = Patterns::read(&flags.patterns.0)?;
-        let list =
-            flags.files_from.as_ref().map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
+        let list = flags
+            .files_from
+            .as_ref()
+            .map(|list| list::read_for_peer(list, flags.recursive))
+            .transpose()?;
         let patterns = Rc::new(patterns);
         let restores = args.existing == Some(Existing::Replace);
         let plan = |source| {
             let is_pattern = match &source {
-                Source::Peers(_, path) => path.as_ref().is_some_and(|path| path.contains(WILDCARDS)),
+                Source::Peers(_, path) => {
+                    path.as_ref().is_some_and(|path| path.contains(WILDCARDS))
+                }
                 Source::Host(host) => encode_name(&host.path).contains(WILDCARDS),
             };
-            let mut destination = if has_several { destination.join("") } else { destination.clone() };
+            let mut destination =
+                if has_several { destination.join("") } else { destination.clone() };
             let mut options = options(flags, TransferPlan::fetch());
             let mut name = name.clone();
             let (route, path, existing) = match source {
                 Source::Peers(peers, path) => {
                     forbid(flags.copied.selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
-                    let content =
-                        args.sha256.map(|digest| digest.to_string()).or(path.clone()).unwrap_or_default();
+                    let content = args
+                        .sha256
+                        .map(|digest| digest.to_string())
+                        .or(path.clone())
+                        .unwrap_or_default();
                     let id = Some(fetcher_id(&peers, &content, &destination));
                     (to_peers(peers, &flags.identity, id), path, Existing::KeepBoth)
                 }
@@ -124,8 +137,8 @@ impl Plan<Pull> {
                 }
             };
             check_transport(&route, &flags.ssh)?;
-            // Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and needs
-            // --force to mirror an empty source on every route.
+            // Unlike `send`, `get` creates symbolic links by default, decides about existing names
+            // itself, and needs --force to mirror an empty source on every route.
             options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
             options.set_force(args.force).set_name(name.map(encode_name));
             let content = Pull {
@@ -149,7 +162,8 @@ impl Plan<Pull> {
         if let Route::Hosts(hosts) = &self.route { hosts.paths.first() } else { None }
     }
 
-    /// Lets the login of this plan also ask for the sources of the `next` plans, as long as they are on its host.
+    /// Lets the login of this plan also ask for the sources of the `next` plans, as long as they
+    /// are on its host.
     pub(crate) fn share_login(&mut self, next: &[Self]) {
         let Route::Hosts(hosts) = &mut self.route else { return };
         let login = hosts.paths[0].login();
@@ -161,14 +175,16 @@ impl Plan<Pull> {
         hosts.more = next.map(|host| host.path.clone().into()).collect();
     }
 
-    /// Returns the plan for a match of the wildcards, as if the user had typed its path. `None` for other peers than hosts.
+    /// Returns the plan for a match of the wildcards, as if the user had typed its path. `None` for
+    /// other peers than hosts.
     pub(crate) fn of_match(&self, found: &str) -> Option<Self> {
         let (Route::Hosts(hosts), Some((_, rest))) = (&self.route, found.split_once('/')) else {
             return None;
         };
         let mut hosts = hosts.clone();
         let name = rest.rsplit('/').next().map(str::to_owned);
-        let dir = hosts.paths[0].path.ancestors().nth(rest.split('/').count()).filter(|dir| *dir != "");
+        let dir =
+            hosts.paths[0].path.ancestors().nth(rest.split('/').count()).filter(|dir| *dir != "");
         hosts.paths[0].path = dir.unwrap_or(".".as_ref()).join(decode_name(rest));
         let content = Pull { path: name, is_pattern: false, ..self.content.clone() };
         Some(Self { content, route: Route::Hosts(hosts), options: self.options.clone(), ..*self })
@@ -181,12 +197,14 @@ impl Pull {
         self.patterns.inside_remote(Path::new(""))
     }
 
-    /// Warns of each pattern whose two readings match different entries. `list` reads a directory below `path`.
+    /// Warns of each pattern whose two readings match different entries. `list` reads a directory
+    /// below `path`.
     pub(crate) async fn warn_of_readings(&self, path: &str, list: impl AsyncFn(&Path) -> Entries) {
         self.patterns.warn_of_readings(Path::new(path), true, &list, "").await;
     }
 
-    /// Returns the patterns and the list for the content of `path`. A pattern can begin with the name of the source.
+    /// Returns the patterns and the list for the content of `path`. A pattern can begin with the
+    /// name of the source.
     pub(crate) fn exclude(&self, path: &str) -> Result<Exclude, Failure> {
         let mut exclude = self.patterns.inside_remote(Path::new(path))?;
         if let Some(list) = self.list.clone() {
@@ -207,7 +225,8 @@ pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
     check_transport(&route, &args.ssh).map(|()| (route, path))
 }
 
-/// Splits the positional arguments into the sources and the destination. The last of several is always local.
+/// Splits the positional arguments into the sources and the destination. The last of several is
+/// always local.
 fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
     let mut sources = Vec::new();
     let mut rest = &args.from[..];
@@ -222,7 +241,8 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
             Some(Source::Peers(peers, Some(path))) if path.is_empty() => {
                 let peer = &peers[0];
                 let ls = CommandLine::new("ls").arg(&peers[0]).same_peers();
-                let message = format!("name a file or directory, such as {peer}:logs; `{ls}` lists them");
+                let message =
+                    format!("name a file or directory, such as {peer}:logs; `{ls}` lists them");
                 return Err(Failure::usage(message));
             }
             Some(source) => sources.push(source),
@@ -232,14 +252,20 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
         rest = &rest[1..];
     }
     let destination = match rest {
-        [_, other, ..] => return Err(Failure::usage(format!("unexpected {other:?} after the destination"))),
+        [_, other, ..] => {
+            return Err(Failure::usage(format!("unexpected {other:?} after the destination")));
+        }
         _ => rest.first().map_or_else(|| ".".into(), PathBuf::from),
     };
     let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(Source::Peers(..))));
-    forbid(is_peer && sources.len() > 1, "the last argument is the local destination: end with a directory")?;
+    forbid(
+        is_peer && sources.len() > 1,
+        "the last argument is the local destination: end with a directory",
+    )?;
     let shown = display_path(&destination);
-    let advice =
-        format!("the last argument is the local destination: end with a directory, or write ./{shown}");
+    let advice = format!(
+        "the last argument is the local destination: end with a directory, or write ./{shown}"
+    );
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
         forbid(last.path.as_os_str().is_empty() || sources.len() > 1, &advice)?;
     }
@@ -265,18 +291,20 @@ fn no_source(typed: &OsStr) -> Failure {
     if Ticket::resembles(&typed) {
         return Failure::usage("this is a ticket: type octopii recv, and then the ticket");
     }
-    Failure::usage(format!("{typed:?} should look like web1:logs for ssh, or web1:4700:logs for a peer"))
+    Failure::usage(format!(
+        "{typed:?} should look like web1:logs for ssh, or web1:4700:logs for a peer"
+    ))
 }
 
-/// Returns the name that a pull from a host may replace, if `destination` ends with it. `destination` then becomes its
-/// parent.
+/// Returns the name that a pull from a host may replace, if `destination` ends with it.
+/// `destination` then becomes its parent.
 fn name_for_host(
     source: &Path,
     has_name: bool,
     destination: &mut PathBuf,
 ) -> Result<Option<OsString>, Failure> {
-    // An existing directory can be meant as the place for a file, so a fetch replaces nothing in it. With a slash
-    // after the source, the user has asked for a directory.
+    // An existing directory can be meant as the place for a file, so a fetch replaces nothing in
+    // it. With a slash after the source, the user has asked for a directory.
     if ends_with_slash(source)
         && !ends_with_slash(destination)
         && let (Some(parent), Some(name)) =

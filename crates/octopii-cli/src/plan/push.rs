@@ -9,15 +9,16 @@ use octopii::Address;
 use octopii::internal::CopyLinks;
 use octopii::release::Batch;
 use octopii::transfer::{
-    AckLevel, Exclude, TicketUse, TransferPlan, check_file_name, decode_name, display_path, encode_name,
+    AckLevel, Exclude, TicketUse, TransferPlan, check_file_name, decode_name, display_path,
+    encode_name,
 };
 use serde_json::json;
 
 use super::patterns::Patterns;
 use super::surprises::{looks_remote, warn_of_idle, warn_of_single_file};
 use super::{
-    LISTENS_ON_TCP, Plan, check_standard_input, check_transport, ends_with_slash, list, meeting, options,
-    over_ssh, to_peers, warn_of_slash,
+    LISTENS_ON_TCP, Plan, check_standard_input, check_transport, ends_with_slash, list, meeting,
+    options, over_ssh, to_peers, warn_of_slash,
 };
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
@@ -32,7 +33,8 @@ use crate::ticket;
 /// The sources of a plan. Its route names the destinations.
 pub(crate) struct Push {
     pub(crate) items: Vec<Item>,
-    /// Whether the peers of the route only name the destinations, which are the members of their cluster.
+    /// Whether the peers of the route only name the destinations, which are the members of their
+    /// cluster.
     pub(crate) is_to_all: bool,
     /// Set if the only item becomes the current version on the hosts.
     pub(crate) release: Option<ReleaseOptions>,
@@ -59,7 +61,8 @@ pub(crate) enum ItemKind {
     File,
     Stream(Producer),
     Directory,
-    /// One of several paths, which exists but cannot be sent for this reason. A wildcard of the shell matches such paths.
+    /// One of several paths, which exists but cannot be sent for this reason. A wildcard of the
+    /// shell matches such paths.
     Unusable(String),
 }
 
@@ -75,7 +78,10 @@ impl Plan<Push> {
         forbid(paths.is_empty(), "name the files to send first")?;
         let has_ticket = std::env::var_os(ticket::VARIABLE).is_some();
         forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
-        forbid(args.to_all && receivers > 0, "use either --to-all or the addresses of peers, not both")?;
+        forbid(
+            args.to_all && receivers > 0,
+            "use either --to-all or the addresses of peers, not both",
+        )?;
         forbid(
             args.release && (hosts.is_empty() || paths.len() > 1),
             "--release takes one source and hosts such as web1:/srv/site; for a cluster, use `octopii release put`",
@@ -83,11 +89,15 @@ impl Plan<Push> {
         forbid(args.name.is_some() && paths.len() > 1, "--as works for one file or directory")?;
         let has_stray_peer = paths.iter().any(|path| address(path).is_some() && !path.exists());
         forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
-        check_standard_input(&args.transfer, usize::from(ticket.is_some()) + usize::from(args.stdin))?;
+        check_standard_input(
+            &args.transfer,
+            usize::from(ticket.is_some()) + usize::from(args.stdin),
+        )?;
         let options = send_options(&args);
-        let release = args
-            .release
-            .then_some(ReleaseOptions { batch: args.batch, undoes_on_failure: args.undo_on_failure });
+        let release = args.release.then_some(ReleaseOptions {
+            batch: args.batch,
+            undoes_on_failure: args.undo_on_failure,
+        });
         let is_alone = paths.len() == 1;
         let items = items(&args, paths, &options, receivers, output)?;
         let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
@@ -110,26 +120,36 @@ impl Plan<Push> {
         let flags = args.transfer;
         let route = if uses_ticket {
             let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
-            Route::Ticket(meeting(&args.issued, ticket, TicketUse::Receive, consenting_recv(&options))?)
+            Route::Ticket(meeting(
+                &args.issued,
+                ticket,
+                TicketUse::Receive,
+                consenting_recv(&options),
+            )?)
         } else if hosts.is_empty() {
             to_peers(if args.to_all { args.nodes.concat() } else { peers }, &flags.identity, None)
         } else if args.release {
-            let job =
-                serde_json::to_vec(&Hook(args.exec_after, args.hook_timeout)).map_err(Failure::failed)?;
+            let job = serde_json::to_vec(&Hook(args.exec_after, args.hook_timeout))
+                .map_err(Failure::failed)?;
             Route::Hosts(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(&flags)) })
         } else {
-            // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
+            // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a
+            // warning.
             let delete = flags.delete;
             let archive = flags.archive;
             let dry_run = flags.dry_run;
             let task = Task::Receive { delete, force: args.force, archive, dry_run };
-            let is_misread = |item: &&Item| delete && args.name.is_none() && ends_with_slash(&item.path);
+            let is_misread =
+                |item: &&Item| delete && args.name.is_none() && ends_with_slash(&item.path);
             if let Some(Item { path, .. }) = items.iter().find(is_misread) {
                 let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
                 warn_of_slash(&display_path(path), &copy);
             }
-            let name =
-                items[0].options.name().as_deref().map_or_else(|| name_of(&items[0].path), decode_name);
+            let name = items[0]
+                .options
+                .name()
+                .as_deref()
+                .map_or_else(|| name_of(&items[0].path), decode_name);
             // A path with another name must not override `--as`.
             let agrees = args.name.is_none()
                 || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
@@ -141,7 +161,8 @@ impl Plan<Push> {
             })
         };
         check_transport(&route, &flags.ssh)?;
-        let plan = Self::new(Push { items, is_to_all: args.to_all, release }, route, options, &flags);
+        let plan =
+            Self::new(Push { items, is_to_all: args.to_all, release }, route, options, &flags);
         if !args.to_all {
             plan.check_quorum()?;
         }
@@ -194,7 +215,8 @@ impl Plan<Push> {
     }
 }
 
-/// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing names.
+/// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing
+/// names.
 fn send_options(args: &Send) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
     options.set_name(args.name.clone()).set_force(args.force);
@@ -232,8 +254,8 @@ fn take_peers(paths: &mut Vec<PathBuf>) -> Vec<Address> {
     paths.drain(paths.len() - count..).filter_map(|path| address(&path)).collect()
 }
 
-/// Takes the hosts from the end of the paths. An existing file is no host, and neither is the first argument: with
-/// `--stdin` it is any name.
+/// Takes the hosts from the end of the paths. An existing file is no host, and neither is the first
+/// argument: with `--stdin` it is any name.
 fn take_hosts(paths: &mut Vec<PathBuf>, mut has_peers: bool) -> Result<Vec<HostPath>, Failure> {
     let mut hosts = Vec::new();
     while let [_, .., last] = &paths[..]
@@ -297,15 +319,17 @@ fn items(
         items.push(Item { path: path.clone(), kind, options });
     }
     check_names_differ(&items)?;
-    let source =
-        |item: &Item| Some((item.path.canonicalize().ok()?, *item.options.exclude() == Exclude::default()));
+    let source = |item: &Item| {
+        Some((item.path.canonicalize().ok()?, *item.options.exclude() == Exclude::default()))
+    };
     let all: Arc<[_]> = items.iter().filter(|_| !is_alone).filter_map(source).collect();
     for item in &mut items {
         item.options.set_all_sources(Arc::clone(&all));
     }
     if let Some(list) = &args.transfer.files_from {
         let [Item { path, kind: ItemKind::Directory, options }] = &mut items[..] else {
-            let message = "with --files-from, name the one directory below which its paths begin, such as .";
+            let message =
+                "with --files-from, name the one directory below which its paths begin, such as .";
             return Err(Failure::usage(message));
         };
         let mut exclude = options.exclude().clone();
@@ -344,11 +368,14 @@ fn stream_item(
 
 /// Fails unless `path` is a readable file or directory.
 fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
-    let hint = "a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700";
+    let hint =
+        "a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700";
     let missing = |e| match receivers {
         _ if path.is_symlink() => Failure::at(
             path,
-            format!("cannot follow this link: {e}; to keep it as a link, send its directory with -a"),
+            format!(
+                "cannot follow this link: {e}; to keep it as a link, send its directory with -a"
+            ),
         ),
         0 => Failure::at(path, format!("{e}; {hint}")),
         _ if looks_remote(path) => Failure::at(
@@ -375,7 +402,8 @@ fn name_of(path: &Path) -> OsString {
 /// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
 fn check_names_differ(items: &[Item]) -> Result<(), Failure> {
     let mut known = BTreeMap::new();
-    for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_))) {
+    for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_)))
+    {
         let name = name_of(path);
         let real = path.canonicalize().map_err(|e| Failure::at(path, e))?;
         if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))

@@ -32,7 +32,8 @@ pub(crate) fn warn_of_single_file(options: &TransferPlan) {
     }
 }
 
-/// Warns if the directory of `recv` seems to be meant as a source, or lies behind the link of another user.
+/// Warns if the directory of `recv` seems to be meant as a source, or lies behind the link of
+/// another user.
 pub(crate) fn warn_of_recv(dir: &Path) {
     warn_of_foreign_links([dir]);
     if looks_remote(dir) && !dir.exists() {

@@ -11,7 +11,8 @@ use crate::args::{Args, Command};
 use crate::exit::Kind;
 use crate::output::Output;
 
-/// The directory `site` and the file `notes`. In a command line, `@` stands for the directory above them.
+/// The directory `site` and the file `notes`. In a command line, `@` stands for the directory above
+/// them.
 struct Files(TempDir);
 
 impl Files {
@@ -170,8 +171,7 @@ fn get_splits_route_path_destination_and_name() {
 #[test]
 fn shared_flags_mean_the_same_for_send_and_get() {
     let files = Files::new();
-    let flags =
-        "-a -c -l -z=7 --delete --max-delete 3 --strict --no-resume --retries 9 --timeout 2s --limit-rate 1k";
+    let flags = "-a -c -l -z=7 --delete --max-delete 3 --strict --no-resume --retries 9 --timeout 2s --limit-rate 1k";
     let sent = files.send(&format!("@site a:1 {flags}")).unwrap();
     for options in [sent.options, files.get(&format!("a:1:site {flags}")).unwrap().options] {
         assert!(
@@ -181,7 +181,10 @@ fn shared_flags_mean_the_same_for_send_and_get() {
                 && options.delete()
                 && options.strict()
         );
-        assert_eq!((options.compress(), options.max_delete(), options.retries()), (Some(7), Some(3), 9));
+        assert_eq!(
+            (options.compress(), options.max_delete(), options.retries()),
+            (Some(7), Some(3), 9)
+        );
         assert_eq!((options.resume(), options.timeout()), (false, Some(Duration::from_secs(2))));
         assert_eq!(options.rate_limit().map(u64::from), Some(1024));
     }
@@ -200,7 +203,8 @@ fn send_and_get_keep_their_own_defaults() {
     assert!(!files.send("@site a:1").unwrap().options.links());
     assert!(get("a:1:site").links() && !get("a:1:site --no-links").links());
     assert!(!get("a:1:site --delete").force() && get("a:1:site --delete --force").force());
-    let existing = ["a:1:site", "a:site", "a:site --existing skip"].map(|line| get(line).existing());
+    let existing =
+        ["a:1:site", "a:site", "a:site --existing skip"].map(|line| get(line).existing());
     assert_eq!(existing, [Existing::KeepBoth, Existing::Replace, Existing::Skip]);
 }
 

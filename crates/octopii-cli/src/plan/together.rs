@@ -1,4 +1,5 @@
-//! Decides which single files of a command travel at the same time, so that their receiver can share the syncs.
+//! Decides which single files of a command travel at the same time, so that their receiver can
+//! share the syncs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,12 +11,14 @@ pub(crate) const AT_ONCE: usize = 16;
 /// Maximum size of such a file, in bytes.
 const SMALL: u64 = 1 << 20;
 
-/// Returns how many of the next `files` can travel together. Each has its size, and `None` stands for any other source.
+/// Returns how many of the next `files` can travel together. Each has its size, and `None` stands
+/// for any other source.
 pub(crate) fn count<'a>(
     options: &TransferPlan,
     files: impl Iterator<Item = Option<(&'a Path, u64)>>,
 ) -> usize {
-    let is_plain = !options.dry_run() && options.quorum().is_none() && options.rate_limit().is_none();
+    let is_plain =
+        !options.dry_run() && options.quorum().is_none() && options.rate_limit().is_none();
     // A time limit is for one file with the whole link.
     let is_plain = is_plain && options.timeout().is_none();
     let mut names = BTreeSet::new();

@@ -22,11 +22,12 @@ const LAST_OUTPUT: Duration = Duration::from_secs(1);
 
 const MAX_LINE: u64 = 4096;
 
-/// Passes the output on, and discards it after the end of this process. A server that the command has started would
-/// otherwise die of SIGPIPE at its next line.
+/// Passes the output on, and discards it after the end of this process. A server that the command
+/// has started would otherwise die of SIGPIPE at its next line.
 const RELAY: &str = "command -p cat || command -p cat >/dev/null";
 
-/// Start of a line of output on a host of ssh. The other side hides unmarked lines, such as banners.
+/// Start of a line of output on a host of ssh. The other side hides unmarked lines, such as
+/// banners.
 pub(crate) const REMOTE_OUTPUT: &str = "octopii: output: ";
 
 /// A line of the shell, or none, with its time limit.
@@ -37,7 +38,8 @@ pub(crate) struct Hook(pub(crate) Option<OsString>, pub(crate) Duration);
 struct Running(Child);
 
 impl Hook {
-    /// Passes the output on to standard error, with `mark` before each line. An error ends with its last line.
+    /// Passes the output on to standard error, with `mark` before each line. An error ends with its
+    /// last line.
     pub(crate) async fn run(self, version: Installed, mark: &'static str) -> Result<(), String> {
         let Self(Some(script), limit) = self else { return Ok(()) };
         let (last, mut line) = watch::channel(String::new());
@@ -71,8 +73,9 @@ async fn run(
         .env("OCTOPII_RELEASE_VERSION", version.version().to_string())
         .env("OCTOPII_RELEASE_PATH", version.path());
     // On a host of ssh, standard input and output carry the connection.
-    let mut child =
-        Running(huge_pages::spawn(command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input))?);
+    let mut child = Running(huge_pages::spawn(
+        command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input),
+    )?);
     drop(command);
     loop {
         match child.0.try_wait()? {
@@ -94,7 +97,8 @@ fn print_output(mark: &'static str, last: watch::Sender<String>) -> io::Result<i
         let mut line = Vec::new();
         while output.by_ref().take(MAX_LINE).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
             let text = display_text(
-                String::from_utf8_lossy(std::mem::take(&mut line).trim_ascii_end()).replace('\t', " "),
+                String::from_utf8_lossy(std::mem::take(&mut line).trim_ascii_end())
+                    .replace('\t', " "),
             );
             STDERR.line(format_args!("{mark}{text}"));
             if !text.is_empty() {
@@ -112,7 +116,8 @@ fn print_output(mark: &'static str, last: watch::Sender<String>) -> io::Result<i
 impl Drop for Running {
     fn drop(&mut self) {
         if matches!(self.0.try_wait(), Ok(None)) {
-            let killed = kill_process_group(Pid::from_child(&self.0), Signal::KILL).map_err(io::Error::from);
+            let killed =
+                kill_process_group(Pid::from_child(&self.0), Signal::KILL).map_err(io::Error::from);
             if let Err(e) = killed.and_then(|()| self.0.wait()) {
                 tracing::warn!("cannot end the command: {e}");
             }

@@ -60,7 +60,8 @@ impl Stop {
 
     /// Waits for `work`. If the request arrives first, fails with `message`.
     ///
-    /// The request takes precedence: Ctrl-C also ends child processes, and the errors that follow are not the cause.
+    /// The request takes precedence: Ctrl-C also ends child processes, and the errors that follow
+    /// are not the cause.
     pub(crate) async fn guard<T>(
         &mut self,
         message: &str,
@@ -72,9 +73,11 @@ impl Stop {
         }
     }
 
-    /// Like [`guard`](Self::guard), for transfers of `node`. The request stops them at once, and shuts the node down.
+    /// Like [`guard`](Self::guard), for transfers of `node`. The request stops them at once, and
+    /// shuts the node down.
     ///
-    /// `transfer` is only borrowed: dropping it first would cancel it, and the receiver would remove its partial file.
+    /// `transfer` is only borrowed: dropping it first would cancel it, and the receiver would
+    /// remove its partial file.
     pub(crate) async fn guard_transfer<T>(
         &mut self,
         node: &OctopiiNode,

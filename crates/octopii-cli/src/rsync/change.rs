@@ -15,10 +15,12 @@ pub(super) type Report = Arc<dyn Fn(Change) + Send + Sync>;
 /// Start of the [`Change::Notice`] about an entry of a class that the options do not copy.
 pub(super) const NOT_COPIED: &str = "skipping non-regular file";
 
-/// An event at the destination. Entries that fail are not among them: the sending end knows these best.
+/// An event at the destination. Entries that fail are not among them: the sending end knows these
+/// best.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// An entry has changed, or was removed. Unchanged entries appear only with `-ii`, `-vv` or `--info=name2`.
+    /// An entry has changed, or was removed. Unchanged entries appear only with `-ii`, `-vv` or
+    /// `--info=name2`.
     Item(Item),
     /// The run has created the destination directory.
     Created,
@@ -38,7 +40,8 @@ pub(crate) enum Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Item {
     pub(super) flags: Flags,
-    /// Path below the destination, as `%n` prints it: a directory ends with a slash, and the destination is `./`.
+    /// Path below the destination, as `%n` prints it: a directory ends with a slash, and the
+    /// destination is `./`.
     pub(super) path: Vec<u8>,
     /// What `%L` prints: ` -> TARGET`, ` => FIRST NAME`, or nothing.
     pub(super) link: Vec<u8>,
@@ -52,7 +55,8 @@ pub(crate) struct Item {
 impl Item {
     /// Returns an item without metadata.
     pub(super) fn new(flags: Flags, path: &Path, class: Class) -> Self {
-        let mut path = if path == "" { b".".to_vec() } else { path.as_os_str().as_bytes().to_vec() };
+        let mut path =
+            if path == "" { b".".to_vec() } else { path.as_os_str().as_bytes().to_vec() };
         if class == Class::Directory {
             path.push(b'/');
         }

@@ -6,11 +6,13 @@ pub(super) struct Chmod {
     /// `Some(true)` for directories only, `Some(false)` for all other entries.
     only_dirs: Option<bool>,
     clears: u32,
-    /// The bits to set, or with `is_removal` to clear: always, and for directories and programs only (`X`).
+    /// The bits to set, or with `is_removal` to clear: always, and for directories and programs
+    /// only (`X`).
     bits: u32,
     search_bits: u32,
     is_removal: bool,
-    /// For `u=g` and the like: the position of the bits to copy, and a factor that puts them in place.
+    /// For `u=g` and the like: the position of the bits to copy, and a factor that puts them in
+    /// place.
     copy: (u32, u32),
 }
 
@@ -78,7 +80,11 @@ mod tests {
         ] {
             let chmod = Chmod::parse(item, 0o22).unwrap();
             let apply = |(mode, is_directory)| chmod.apply(mode, mode, is_directory);
-            assert_eq!([(0o4751, false), (0o600, false), (0o755, true)].map(apply), modes, "{item}");
+            assert_eq!(
+                [(0o4751, false), (0o600, false), (0o755, true)].map(apply),
+                modes,
+                "{item}"
+            );
         }
         for item in ["", "D", "8", "17777", "u+r-w", "q+r", "u+q"] {
             assert!(Chmod::parse(item, 0o22).is_none(), "{item}");

@@ -1,14 +1,17 @@
-//! The receiving end of a run. It applies the options itself, so that a pull need not trust the host.
+//! The receiving end of a run. It applies the options itself, so that a pull need not trust the
+//! host.
 //!
 //! [`decision`] takes each [`entry`] through these steps:
 //!
 //! 1. [`skip`]: do the options leave it out?
 //! 2. [`metadata`]: which mode, owner, time and attributes does it get?
-//! 3. [`survey`] and [`compare`]: how do the existing entry and those of `--link-dest` differ from that? With `-H`, [`hard_links`] knows its other names.
+//! 3. [`survey`] and [`compare`]: how do the existing entry and those of `--link-dest` differ from
+//!    that? With `-H`, [`hard_links`] knows its other names.
 //! 4. [`choice`]: is it kept, linked or stored?
 //! 5. [`itemize`]: what does `-i` print?
 //!
-//! With `-H`, a scan precedes the copy (see [`Pass`]), and only the first name of a file takes step 4.
+//! With `-H`, a scan precedes the copy (see [`Pass`]), and only the first name of a file takes
+//! step 4.
 
 mod choice;
 mod compare;
@@ -118,7 +121,12 @@ pub(super) fn check(options: &Options) -> Result<(), Error> {
 
 impl Destination {
     /// Changes nothing: the first transfer creates `dir`.
-    pub(super) fn new(options: &Options, dir: PathBuf, scope: Scope, report: Report) -> Result<Self, Error> {
+    pub(super) fn new(
+        options: &Options,
+        dir: PathBuf,
+        scope: Scope,
+        report: Report,
+    ) -> Result<Self, Error> {
         let mut rules = MetadataRules::new(options)?;
         let notices = rules.resolve_chown();
         let rules = Arc::new(rules);
@@ -139,10 +147,14 @@ impl Destination {
         let options = &self.rules.options;
         let warn = |line| (self.report)(Change::Warning(line));
         if offer.dry_run != options.dry_run {
-            return Err(Refusal::new(FailureCode::Rejected, "the two ends disagree about --dry-run"));
+            return Err(Refusal::new(
+                FailureCode::Rejected,
+                "the two ends disagree about --dry-run",
+            ));
         }
         let (existing, real) = self.create(self.snapshots.get().is_none())?;
-        if let Some(Err(e)) = options.backup_dir.as_ref().map(|dir| links::resolve(options, &real.join(dir)))
+        if let Some(Err(e)) =
+            options.backup_dir.as_ref().map(|dir| links::resolve(options, &real.join(dir)))
         {
             return Err(Refusal::rejected(format!("cannot use the --backup-dir: {e}")));
         }
@@ -177,8 +189,8 @@ impl Destination {
         Ok(to)
     }
 
-    /// Creates the directory. Returns the directory to open, and its own real path. A dry run creates nothing, and opens the
-    /// nearest ancestor that exists.
+    /// Creates the directory. Returns the directory to open, and its own real path. A dry run
+    /// creates nothing, and opens the nearest ancestor that exists.
     fn create(&self, is_first: bool) -> Result<(PathBuf, PathBuf), Refusal> {
         let options = &self.rules.options;
         let name = display_path(&self.dir);
@@ -195,7 +207,10 @@ impl Destination {
             .and_then(|_| RealVfs.canonicalize(above));
         let real = real.map_err(|e| refuse(FailureCode::Rejected, &e))?;
         if missing.len() > 1 && !options.mkpath && !options.dry_run {
-            return Err(refuse(FailureCode::Io, &"its parent is missing: create that, or add --mkpath"));
+            return Err(refuse(
+                FailureCode::Io,
+                &"its parent is missing: create that, or add --mkpath",
+            ));
         }
         for dir in missing.iter().rev().filter(|_| !options.dry_run) {
             // A parallel run can be faster.
@@ -275,7 +290,10 @@ impl SharedRoot for Destination {
     }
 
     fn key(&self) -> u32 {
-        Digest::of(self.scope.first_name().as_bytes()).0.first_chunk().map_or(0, |it| u32::from_le_bytes(*it))
+        Digest::of(self.scope.first_name().as_bytes())
+            .0
+            .first_chunk()
+            .map_or(0, |it| u32::from_le_bytes(*it))
     }
 
     fn requests_files(&self) -> bool {
@@ -352,8 +370,7 @@ impl Rules for Destination {
         }
         let finished = self.keep.lock().finish(is_stopped);
         if self.rules.options.delay_updates && is_stopped() {
-            let warning =
-                "only some files of --delay-updates may have their new versions: repeat the command";
+            let warning = "only some files of --delay-updates may have their new versions: repeat the command";
             (self.report)(Change::Warning(warning.to_owned()));
         }
         finished
@@ -375,17 +392,24 @@ impl Rules for Destination {
             return true;
         }
         let is_directory = found.attributes.kind == EntryKind::Directory;
-        let is_protected = self.scope.protects(&self.dir, path, is_directory, is_inner).inspect_err(|e| {
-            (self.report)(Change::Error(format!(
-                "{} stays, because its rules cannot be read: {e}",
-                display_path(path)
-            )));
-        });
-        let is_mount = || self.rules.options.one_file_system > 0 && base.crosses_mount(path).unwrap_or(true);
+        let is_protected =
+            self.scope.protects(&self.dir, path, is_directory, is_inner).inspect_err(|e| {
+                (self.report)(Change::Error(format!(
+                    "{} stays, because its rules cannot be read: {e}",
+                    display_path(path)
+                )));
+            });
+        let is_mount =
+            || self.rules.options.one_file_system > 0 && base.crosses_mount(path).unwrap_or(true);
         is_protected.unwrap_or(true) || self.keep.lock().spares(path) || is_directory && is_mount()
     }
 
-    fn remove(&self, path: &Path, found: &Status, remove: &dyn Fn() -> io::Result<()>) -> io::Result<bool> {
+    fn remove(
+        &self,
+        path: &Path,
+        found: &Status,
+        remove: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<bool> {
         let State { totals, replaced, .. } = &mut *self.state.lock();
         if replaced.remove(path) {
             return remove().map(|()| true);

@@ -36,7 +36,8 @@ const ONE_FILE: &str = "file";
 /// The same for an empty directory, which must not replace an existing file.
 const ONE_DIRECTORY: &str = "directory";
 
-/// Time without an answer of the receiver after which a run without `--timeout` fails. It can wait for a pager.
+/// Time without an answer of the receiver after which a run without `--timeout` fails. It can wait
+/// for a pager.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum number of consecutive attempts to continue after an interruption.
@@ -89,16 +90,19 @@ impl Event {
 /// Gets the events. It can block.
 pub(super) type Events = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// The sources of a local copy, as soon as the sender has opened them. The receiver clones files from there.
+/// The sources of a local copy, as soon as the sender has opened them. The receiver clones files
+/// from there.
 pub(super) type LocalSource = Arc<OnceLock<DirHandle>>;
 
-/// The receiving end. Only the sender knows whether the run has one file, so there is a destination for each case.
+/// The receiving end. Only the sender knows whether the run has one file, so there is a destination
+/// for each case.
 #[derive(Clone)]
 pub(super) struct Receiver {
     directory: Arc<Destination>,
     parent: Option<Arc<Destination>>,
     has_existed: bool,
-    /// Whether the first offer was for one file. A later one for the directory could follow the link that it has left.
+    /// Whether the first offer was for one file. A later one for the directory could follow the
+    /// link that it has left.
     is_one_file: Arc<OnceLock<bool>>,
     /// What the latest transfer lacks. A host that reports no error does not have the last word.
     pub(super) defect: Arc<Mutex<Option<Error>>>,
@@ -115,7 +119,8 @@ impl Receiver {
         path: &Path,
         events: &Events,
     ) -> Result<Self, Error> {
-        let last = path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next().map(OsStr::from_bytes);
+        let last =
+            path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next().map(OsStr::from_bytes);
         let is_missing = |e: std::io::Error| e.kind() == std::io::ErrorKind::NotFound;
         let can_be_file = path.metadata().map_or_else(is_missing, |found| !found.is_dir());
         let file_name = path.file_name().filter(|name| last == Some(name) && can_be_file);
@@ -125,7 +130,8 @@ impl Receiver {
             Destination::new(options, dir, scope, changes(events)).map(Arc::new)
         };
         let parent = Some(Path::new(".").join(path.with_file_name("")));
-        let parent = parent.filter(|parent| file_name.is_some() && (options.mkpath || parent.exists()));
+        let parent =
+            parent.filter(|parent| file_name.is_some() && (options.mkpath || parent.exists()));
         Ok(Self {
             directory: destination(path.to_owned(), None)?,
             parent: parent.map(|parent| destination(parent, file_name)).transpose()?,
@@ -144,13 +150,17 @@ impl Receiver {
     }
 
     fn chosen(&self) -> &Arc<Destination> {
-        self.parent.as_ref().filter(|_| self.is_one_file.get() == Some(&true)).unwrap_or(&self.directory)
+        self.parent
+            .as_ref()
+            .filter(|_| self.is_one_file.get() == Some(&true))
+            .unwrap_or(&self.directory)
     }
 }
 
 impl TreePolicy for Receiver {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, transfer::Refusal> {
-        let is_one_file = offer.purpose == ONE_FILE || offer.purpose == ONE_DIRECTORY && !self.has_existed;
+        let is_one_file =
+            offer.purpose == ONE_FILE || offer.purpose == ONE_DIRECTORY && !self.has_existed;
         *self.defect.lock() = Some(Error::new(
             ExitCode::PROTOCOL,
             "the host has not completed the transfer: repeat the command",
@@ -180,8 +190,9 @@ impl TreePolicy for Receiver {
     fn received(&self, tree: ReceivedTree) {
         if tree.offer.meta != FIRST_PASS {
             let failed = tree.report.failed;
-            *self.defect.lock() = (failed > 0)
-                .then(|| Error::new(ExitCode::PARTIAL, format!("{failed} entries were not copied")));
+            *self.defect.lock() = (failed > 0).then(|| {
+                Error::new(ExitCode::PARTIAL, format!("{failed} entries were not copied"))
+            });
         }
         self.chosen().end(true);
     }
@@ -208,7 +219,8 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Sends the sources, and reports every failure. Returns the number of content bytes that were sent.
+    /// Sends the sources, and reports every failure. Returns the number of content bytes that were
+    /// sent.
     pub(super) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> u64 {
         let sender = Arc::new(self);
         let executor = node.executor();
@@ -227,8 +239,9 @@ impl Sender {
         let has_names =
             sender.file_name.is_none() || !options.link_dest.is_empty() && plan.purpose() == INBOX;
         let needs_names = options.hard_links && has_names;
-        let transfer =
-            async |plan: TransferPlan| Ok(node.transfer(source.content(), to).plan(plan).await?.tree);
+        let transfer = async |plan: TransferPlan| {
+            Ok(node.transfer(source.content(), to).plan(plan).await?.tree)
+        };
         let first_pass = async |removes: bool| -> Outcome {
             let mut plan = plan.clone();
             let removes = removes && plan.delete();
@@ -246,7 +259,8 @@ impl Sender {
         let copy = async || -> Outcome {
             let (plan, latest) = sender.observe(&source, plan.clone());
             let mut sending = pin!(transfer(plan));
-            // The threads of the node must not wait for a slow reader, so the callback itself reports nothing.
+            // The threads of the node must not wait for a slow reader, so the callback itself
+            // reports nothing.
             loop {
                 let ended = timeout(PROGRESS_PERIOD, &mut sending).await;
                 let progress = *latest.lock();
@@ -263,7 +277,8 @@ impl Sender {
         let mut sent_before = 0;
         let sending = async {
             if options.delete_before || needs_names {
-                removals = first_pass(options.delete_before).await?.filter(|_| options.delete_before);
+                removals =
+                    first_pass(options.delete_before).await?.filter(|_| options.delete_before);
             }
             let mut outcome = copy().await;
             // On one disk, the moved sources make room for the others.
@@ -276,7 +291,8 @@ impl Sender {
                 sent_before += sent_bytes(&outcome);
                 outcome = copy().await;
             }
-            // rsync removes as it goes, and so needs less space. The failed attempt has also removed unused partial files.
+            // rsync removes as it goes, and so needs less space. The failed attempt has also
+            // removed unused partial files.
             if lacks_space(&outcome) && options.may_remove_first() && options.can_repeat() {
                 if !options.delete_before {
                     removals = first_pass(true).await?;
@@ -290,11 +306,13 @@ impl Sender {
         if is_stopped() {
             return 0;
         }
-        let concluding = move || sender.conclude(&source, outcome, removals.as_deref(), &is_stopped);
+        let concluding =
+            move || sender.conclude(&source, outcome, removals.as_deref(), &is_stopped);
         sent_before + executor.blocking(concluding).await
     }
 
-    /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent. Blocks.
+    /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent.
+    /// Blocks.
     fn conclude(
         &self,
         source: &Source,
@@ -319,10 +337,15 @@ impl Sender {
     /// Reports each entry that has failed, in the copy or in the pass with the `removals`. Blocks.
     fn report_failures(&self, report: &TreeReport, removals: Option<&TreeReport>) {
         let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
-        let earlier = removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
+        let earlier =
+            removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
         earlier.chain(&report.failures).for_each(|failure| (self.events)(explain_entry(failure)));
         if let unlisted @ 1.. = report.failed.saturating_sub(report.errors().count() as u64) {
-            let code = if report.failed == report.omitted { ExitCode::VANISHED } else { ExitCode::PARTIAL };
+            let code = if report.failed == report.omitted {
+                ExitCode::VANISHED
+            } else {
+                ExitCode::PARTIAL
+            };
             (self.events)(Event::Failed(code, format!("{unlisted} more entries were not copied")));
         }
     }
@@ -332,8 +355,9 @@ impl Sender {
         let options = &*self.options;
         let mut plan = TransferPlan::push();
         let source = Source::new(options, &self.sources, changes(&self.events));
-        let source =
-            source.map_err(|Error { code, message: why }| (self.events)(Event::Failed(code, why))).ok()?;
+        let source = source
+            .map_err(|Error { code, message: why }| (self.events)(Event::Failed(code, why)))
+            .ok()?;
         if let Some((new, old)) = self.file_name.clone().zip(source.single_file()) {
             (self.events)(Event::Renamed(old.as_bytes().to_owned()));
             plan.set_purpose(
@@ -342,7 +366,9 @@ impl Sender {
             source.set_name(new, old);
         }
         // The verification of a clone would read the disk without the limit.
-        if let Some(local) = self.local.as_ref().filter(|_| options.bwlimit == 0 && !options.dry_run) {
+        if let Some(local) =
+            self.local.as_ref().filter(|_| options.bwlimit == 0 && !options.dry_run)
+        {
             local.get_or_init(|| Arc::clone(&source) as _);
         }
         plan.set_name(Some("rsync".to_owned()))
@@ -352,14 +378,19 @@ impl Sender {
             .set_checksum(options.checksum)
             .set_dry_run(options.dry_run)
             .set_delete((options.delete || options.force) && !source.is_empty())
-            .set_compress((options.compress && self.local.is_none()).then_some(TransferPlan::COMPRESS_AUTO))
+            .set_compress(
+                (options.compress && self.local.is_none()).then_some(TransferPlan::COMPRESS_AUTO),
+            )
             .set_rate_limit(NonZeroU64::new(options.bwlimit))
             .set_idle_timeout(options.time_limit().unwrap_or(LONGEST_WAIT))
             .set_retries(self.retries)
-            // In an outage, the receiver releases the partial file after 30 s, so that another run could continue it.
+            // In an outage, the receiver releases the partial file after 30 s, so that another run
+            // could continue it.
             .set_file_retries(RETRIES);
-        // An empty list still creates a destination that ends with a slash. A mistyped source, or a pull, does not.
-        let creates_directory = self.file_name.is_none() && !options.is_remote && !source.has_errors();
+        // An empty list still creates a destination that ends with a slash. A mistyped source, or a
+        // pull, does not.
+        let creates_directory =
+            self.file_name.is_none() && !options.is_remote && !source.has_errors();
         (!source.is_empty() || creates_directory).then_some((source, plan))
     }
 
@@ -399,7 +430,9 @@ fn sent_bytes(outcome: &Outcome) -> u64 {
 fn lacks_space(outcome: &Outcome) -> bool {
     match outcome {
         Ok(report) => {
-            let has = |reason| report.iter().flat_map(|it| &it.failures).any(|it| it.error.reason == reason);
+            let has = |reason| {
+                report.iter().flat_map(|it| &it.failures).any(|it| it.error.reason == reason)
+            };
             // After another error of the disk, an old entry can be the only copy of a renamed file.
             has(FailureReason::StorageFull) && !has(FailureReason::Io)
         }
@@ -424,7 +457,9 @@ fn explain_entry(failure: &FailedEntry) -> Event {
             Event::Change(Change::Warning(format!("{path}: {why}")))
         }
         FailureReason::Attributes if is_mixed_copy(why) => Event::InUse(format!("{path}: {why}")),
-        FailureReason::StorageFull if is_root => Event::Failed(ExitCode::FILE_IO, NO_SPACE.to_owned()),
+        FailureReason::StorageFull if is_root => {
+            Event::Failed(ExitCode::FILE_IO, NO_SPACE.to_owned())
+        }
         FailureReason::StorageFull => Event::Failed(ExitCode::FILE_IO, format!("{path}: {why}")),
         _ => Event::Failed(ExitCode::PARTIAL, format!("{path}: {why}")),
     }
@@ -435,7 +470,8 @@ fn changes(events: &Events) -> Report {
     Arc::new(move |change| events(Event::Change(change)))
 }
 
-/// Returns rsync's exit code for an error. The message has no address of a node, which the user has never seen.
+/// Returns rsync's exit code for an error. The message has no address of a node, which the user has
+/// never seen.
 fn explain(error: &TransferError) -> Error {
     match error {
         TransferError::Refused { refusal, .. }
@@ -478,17 +514,27 @@ mod tests {
         std::os::unix::fs::symlink(path("victim"), path("link")).unwrap();
         let (options, events): (_, Events) =
             (Arc::new(Options::parse(&["-a".into()]).unwrap()), Arc::new(drop));
-        let receiver = Receiver::new(&options, &[path("site/")], path("out").as_ref(), &events).unwrap();
+        let receiver =
+            Receiver::new(&options, &[path("site/")], path("out").as_ref(), &events).unwrap();
         runtime.block_on(Box::pin(async {
             let mut cx = Context::new(runtime.clone(), Output::new(false));
             let (node, own) =
-                crate::ssh::start_alone(&mut cx, LONGEST_WAIT, &|it| Ok(receiver.install(it))).await.unwrap();
+                crate::ssh::start_alone(&mut cx, LONGEST_WAIT, &|it| Ok(receiver.install(it)))
+                    .await
+                    .unwrap();
             for (source, file_name) in [("link", receiver.file_name.clone()), ("site/", None)] {
                 let (options, events, sources) =
                     (Arc::clone(&options), Arc::clone(&events), vec![path(source)]);
-                Sender { options, sources, file_name, events, local: Some(Arc::default()), retries: 0 }
-                    .run(&node, own)
-                    .await;
+                Sender {
+                    options,
+                    sources,
+                    file_name,
+                    events,
+                    local: Some(Arc::default()),
+                    retries: 0,
+                }
+                .run(&node, own)
+                .await;
             }
             cx.close().await;
         }));

@@ -34,7 +34,8 @@ impl ExitCode {
     /// The login has failed.
     pub(super) const UNREACHABLE: Self = Self(255);
 
-    /// Of several failures, the first one with the lowest rank decides. That of the whole run outweighs those of entries.
+    /// Of several failures, the first one with the lowest rank decides. That of the whole run
+    /// outweighs those of entries.
     pub(super) fn rank(&self) -> u8 {
         match *self {
             Self::PARTIAL => 1,

@@ -1,4 +1,5 @@
-//! rsync's filter rules, as "FILTER RULES" in its manual defines them. The first rule that matches decides.
+//! rsync's filter rules, as "FILTER RULES" in its manual defines them. The first rule that matches
+//! decides.
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
@@ -47,7 +48,8 @@ pub(super) enum Question {
 #[derive(Debug, Clone)]
 enum Rule {
     Matches(Arc<Matches>),
-    /// The name and the modifiers of a `dir-merge`, and the rules that it has read, the newest first.
+    /// The name and the modifiers of a `dir-merge`, and the rules that it has read, the newest
+    /// first.
     PerDirectory(Arc<(PathBuf, Vec<u8>)>, Vec<Rule>),
 }
 
@@ -66,7 +68,8 @@ struct Match {
     pattern: Pattern,
     /// The `DIR` of `DIR/***`.
     directory: Option<Pattern>,
-    /// Where in the absolute path the compared part begins, unless it does at the root of the transfer.
+    /// Where in the absolute path the compared part begins, unless it does at the root of the
+    /// transfer.
     start: Option<usize>,
     is_anchored: bool,
     is_only_name: bool,
@@ -77,7 +80,8 @@ struct Match {
     answers: [bool; 3],
 }
 
-/// Parses rules. Two modifiers are ours: `o` marks the patterns of `--exclude` and `--include`, and `h` those of this machine.
+/// Parses rules. Two modifiers are ours: `o` marks the patterns of `--exclude` and `--include`, and
+/// `h` those of this machine.
 pub(super) struct Parser<'a> {
     filter: Filter,
     read: Read<'a>,
@@ -124,24 +128,33 @@ impl<'a> Parser<'a> {
         if self.merged > MAX_MERGED {
             return Err(Error::new(
                 ExitCode::USAGE,
-                format!("{path:?} is one of more than {MAX_MERGED} merged files: does it merge itself?"),
+                format!(
+                    "{path:?} is one of more than {MAX_MERGED} merged files: does it merge itself?"
+                ),
             ));
         }
-        let content = content
-            .map_err(|e| Error::new(ExitCode::FILE_IO, format!("cannot read the rules in {path:?}: {e}")))?;
+        let content = content.map_err(|e| {
+            Error::new(ExitCode::FILE_IO, format!("cannot read the rules in {path:?}: {e}"))
+        })?;
         self.add_all(&content, modifiers)
             .map_err(|Error { code, message: why }| Error::new(code, format!("in {path:?}: {why}")))
     }
 
     fn add_all(&mut self, content: &[u8], modifiers: &[u8]) -> Result<(), Error> {
         if !has_any(modifiers, b"wC") {
-            return lines(content, self.filter.from0).try_for_each(|line| self.add(line, modifiers));
+            return lines(content, self.filter.from0)
+                .try_for_each(|line| self.add(line, modifiers));
         }
         let mut words = content.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         while let Some(word) = words.next() {
-            match has_any(modifiers, b"+-C") || word.contains(&b'_') || matches!(word, b"!" | b"clear") {
+            match has_any(modifiers, b"+-C")
+                || word.contains(&b'_')
+                || matches!(word, b"!" | b"clear")
+            {
                 true => self.add(word, modifiers)?,
-                false => self.add(&[word, words.next().unwrap_or_default()].join(&b' '), modifiers)?,
+                false => {
+                    self.add(&[word, words.next().unwrap_or_default()].join(&b' '), modifiers)?
+                }
             }
         }
         Ok(())
@@ -189,7 +202,10 @@ impl<'a> Parser<'a> {
             || has(b'+') && has_any(own, b"-C")
             || has_any(inherited, b"sr") && (has_any(own, b"sr") || !side.is_empty())
         {
-            return wrong(ExitCode::USAGE, "has an invalid modifier: see FILTER RULES in `man rsync`");
+            return wrong(
+                ExitCode::USAGE,
+                "has an invalid modifier: see FILTER RULES in `man rsync`",
+            );
         } else if has(b'x') {
             return wrong(
                 ExitCode::UNSUPPORTED,
@@ -202,7 +218,9 @@ impl<'a> Parser<'a> {
                 wrong(ExitCode::USAGE, "takes no pattern")
             };
         }
-        let Some(text) = text.filter(|text| !text.is_empty()).or(has(b'C').then_some(b".cvsignore")) else {
+        let Some(text) =
+            text.filter(|text| !text.is_empty()).or(has(b'C').then_some(b".cvsignore"))
+        else {
             return wrong(ExitCode::USAGE, "lacks its pattern");
         };
         if !is_merge {
@@ -273,7 +291,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Returns `rules` after each `dir-merge` that `is_due` has read its file. `seen` has the names of the earlier ones.
+    /// Returns `rules` after each `dir-merge` that `is_due` has read its file. `seen` has the names
+    /// of the earlier ones.
     fn merge(
         &mut self,
         rules: &[Rule],
@@ -295,7 +314,11 @@ impl<'a> Parser<'a> {
                     seen.push(name.clone());
                     let file = self.dir.join(name.file_name().unwrap_or_default());
                     match (self.read)(&file) {
-                        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+                        Err(e)
+                            if matches!(
+                                e.kind(),
+                                ErrorKind::NotFound | ErrorKind::NotADirectory
+                            ) => {}
                         content => self.add_content(&file, content, modifiers)?,
                     }
                     self.has_changed |= has_any(modifiers, b"nC") && !inherited.is_empty();
@@ -304,7 +327,10 @@ impl<'a> Parser<'a> {
                     if !std::mem::take(&mut self.is_cleared) && !has_any(modifiers, b"nC") {
                         own.extend_from_slice(inherited);
                     }
-                    merged.push(Rule::PerDirectory(Arc::clone(merge), self.merge(&own, is_due, seen)?));
+                    merged.push(Rule::PerDirectory(
+                        Arc::clone(merge),
+                        self.merge(&own, is_due, seen)?,
+                    ));
                 }
                 _ => merged.push(rule.clone()),
             }
@@ -316,11 +342,13 @@ impl<'a> Parser<'a> {
 impl Filter {
     /// Returns the rules for a transfer of the directory `root`.
     pub(super) fn at(&self, root: &Path) -> Self {
-        let root = std::path::absolute(Path::new(".").join(root)).unwrap_or_else(|_| root.to_owned());
+        let root =
+            std::path::absolute(Path::new(".").join(root)).unwrap_or_else(|_| root.to_owned());
         Self { root: Arc::new(normalize(&root)), ..self.clone() }
     }
 
-    /// Returns the rules before the first one that depends on where the transfer is, or on the files there.
+    /// Returns the rules before the first one that depends on where the transfer is, or on the
+    /// files there.
     pub(super) fn common(&self) -> Self {
         let rules = self
             .rules
@@ -334,18 +362,21 @@ impl Filter {
         self.rules.iter().any(|rule| matches!(rule, Rule::PerDirectory(..)))
     }
 
-    /// Adds the rules of the directory at `path` in the transfer. These must be the rules of its parent.
+    /// Adds the rules of the directory at `path` in the transfer. These must be the rules of its
+    /// parent.
     pub(super) fn enter(&self, path: &Path, read: Read<'_>) -> Result<Self, Error> {
         self.merge(&normalize(&self.root.join(path)), &|_| true, read)
     }
 
-    /// Adds the rules that a name such as `/.rsync-filter` finds above the first directory, which is at `path`.
+    /// Adds the rules that a name such as `/.rsync-filter` finds above the first directory, which
+    /// is at `path`.
     pub(super) fn scan_above(&self, path: &Path, read: Read<'_>) -> Result<Self, Error> {
         let first = normalize(&self.root.join(path));
         let above: Vec<_> = first.ancestors().skip(1).collect();
         above.into_iter().rev().try_fold(self.clone(), |filter, dir| {
-            let is_due =
-                |name: &Path| normalize(&first.join(name)).parent().is_some_and(|top| dir.starts_with(top));
+            let is_due = |name: &Path| {
+                normalize(&first.join(name)).parent().is_some_and(|top| dir.starts_with(top))
+            };
             filter.merge(dir, &is_due, read)
         })
     }
@@ -364,14 +395,23 @@ impl Filter {
         decide(&self.rules, &absolute, &is_match) == Some(true)
     }
 
-    fn merge(&self, dir: &Path, is_due: &dyn Fn(&Path) -> bool, read: Read<'_>) -> Result<Self, Error> {
+    fn merge(
+        &self,
+        dir: &Path,
+        is_due: &dyn Fn(&Path) -> bool,
+        read: Read<'_>,
+    ) -> Result<Self, Error> {
         if !self.has_merges() {
             return Ok(self.clone());
         }
         let mut parser = self.parser(dir, read);
         let rules = parser.merge(&self.rules, is_due, &mut Vec::new())?;
         // Most directories share the memory of their parent's rules.
-        Ok(if parser.has_changed { Self { rules: Arc::new(rules), ..self.clone() } } else { self.clone() })
+        Ok(if parser.has_changed {
+            Self { rules: Arc::new(rules), ..self.clone() }
+        } else {
+            self.clone()
+        })
     }
 
     fn parser<'a>(&self, dir: &'a Path, read: Read<'a>) -> Parser<'a> {
@@ -395,7 +435,8 @@ impl Match {
             self.pattern.matches(text)
                 || is_dir && self.directory.as_ref().is_some_and(|dir| dir.matches(text))
         };
-        let mut ends = (0..path.len()).rev().filter(|at| path[*at] == b'/').map(|at| &path[at + 1..]);
+        let mut ends =
+            (0..path.len()).rev().filter(|at| path[*at] == b'/').map(|at| &path[at + 1..]);
         match () {
             () if self.is_only_directory && !is_dir => false,
             () if self.is_anchored => fits(path),
@@ -408,9 +449,10 @@ impl Match {
 
 fn decide(rules: &[Rule], path: &[u8], is_match: &dyn Fn(&Match) -> bool) -> Option<bool> {
     rules.iter().find_map(|rule| match rule {
-        Rule::Matches(rules) => {
-            rules.literals.first(path, |at| is_match(&rules.list[at])).map(|at| rules.list[at].is_exclude)
-        }
+        Rule::Matches(rules) => rules
+            .literals
+            .first(path, |at| is_match(&rules.list[at]))
+            .map(|at| rules.list[at].is_exclude),
         Rule::PerDirectory(_, rules) => decide(rules, path, is_match),
     })
 }
@@ -420,7 +462,10 @@ fn split(line: &[u8]) -> (u8, &[u8], Option<&[u8]>) {
     let mut parts = line.splitn(2, |byte| b" _".contains(byte));
     let head = parts.next().unwrap_or_default();
     let long = NAMES.split(' ').map(str::as_bytes).find_map(|name| {
-        Some((&name[0], head.strip_prefix(&name[1..]).filter(|rest| matches!(rest, [] | [b',', ..]))?))
+        Some((
+            &name[0],
+            head.strip_prefix(&name[1..]).filter(|rest| matches!(rest, [] | [b',', ..]))?,
+        ))
     });
     let (kind, modifiers) = long.or(head.split_first()).unwrap_or((&b' ', head));
     (*kind, modifiers.strip_prefix(b",").unwrap_or(modifiers), parts.next())

@@ -56,7 +56,8 @@ pub(super) struct Changes {
 }
 
 impl Class {
-    pub(super) const ALL: [Self; 5] = [Self::File, Self::Directory, Self::Link, Self::Device, Self::Special];
+    pub(super) const ALL: [Self; 5] =
+        [Self::File, Self::Directory, Self::Link, Self::Device, Self::Special];
 
     pub(super) fn of(status: &Status) -> Self {
         match (status.attributes.kind, status.special) {
@@ -117,7 +118,9 @@ impl Flags {
 
 impl fmt::Display for Flags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Listed { update, class, changes } = self else { return f.write_str("*deleting  ") };
+        let Self::Listed { update, class, changes } = self else {
+            return f.write_str("*deleting  ");
+        };
         f.write_char(update.letter())?;
         f.write_char(class.letter())?;
         let Some(changes) = changes else { return f.write_str("+++++++++") };
@@ -134,7 +137,9 @@ impl fmt::Display for Flags {
             ('x', changes.attributes),
         ];
         let unset = if self.is_unchanged() { ' ' } else { '.' };
-        columns.into_iter().try_for_each(|(letter, is_set)| f.write_char(if is_set { letter } else { unset }))
+        columns
+            .into_iter()
+            .try_for_each(|(letter, is_set)| f.write_char(if is_set { letter } else { unset }))
     }
 }
 
@@ -166,8 +171,14 @@ impl From<String> for Flags {
             attributes: has('x'),
         };
         Self::Listed {
-            update: Update::ALL.into_iter().find(|it| update == Some(it.letter())).unwrap_or(Update::Kept),
-            class: Class::ALL.into_iter().find(|it| class == Some(it.letter())).unwrap_or(Class::File),
+            update: Update::ALL
+                .into_iter()
+                .find(|it| update == Some(it.letter()))
+                .unwrap_or(Update::Kept),
+            class: Class::ALL
+                .into_iter()
+                .find(|it| class == Some(it.letter()))
+                .unwrap_or(Class::File),
             changes: (!has('+')).then_some(changes),
         }
     }

@@ -1,9 +1,10 @@
-//! The end on the host. The command asks it for its events until the last one. `docs/formats/ssh.md` describes that.
+//! The end on the host. The command asks it for its events until the last one.
+//! `docs/formats/ssh.md` describes that.
 //!
 //! A slow reader of the output thus slows the transfer down, instead of filling a queue.
 //!
-//! A host keeps nothing between logins. After a loss, the next remote side gets the same job, and finds the
-//! complete files unchanged.
+//! A host keeps nothing between logins. After a loss, the next remote side gets the same job, and
+//! finds the complete files unchanged.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -56,7 +57,8 @@ pub(super) type Answer = Result<Option<OsString>, Error>;
 /// The events that wait, and the latest answer with its number.
 type Queue = Mutex<(mpsc::Receiver<Event>, Option<u64>, Vec<Event>)>;
 
-/// Gives the node of a host its job, and returns the [`Answer`] in JSON. `node` is set before the first call.
+/// Gives the node of a host its job, and returns the [`Answer`] in JSON. `node` is set before the
+/// first call.
 pub(crate) fn serve(
     job: &[u8],
     builder: NodeBuilder,
@@ -104,8 +106,12 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error
     let Job { words, lists, mut sources, destination, is_pull, file_name } =
         Bincode::decode(job).map_err(unknown)?;
     let paths = sources.iter().chain([&destination]).cloned().collect();
-    let mut options =
-        Options { paths, lists: Arc::new(Mutex::new(lists)), is_remote: true, ..Options::parse(&words)? };
+    let mut options = Options {
+        paths,
+        lists: Arc::new(Mutex::new(lists)),
+        is_remote: true,
+        ..Options::parse(&words)?
+    };
     for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir).filter(|_| !is_pull) {
         *dir = expand_home(dir)?;
     }
@@ -140,10 +146,14 @@ fn take(queue: &Queue, number: u64) -> Vec<Event> {
     if latest.replace(number) != Some(number) {
         *answer = Vec::new();
         let mut names = 0;
-        for event in waiting.recv_timeout(WAIT).into_iter().chain(waiting.try_iter()).take(MAX_EVENTS) {
+        for event in
+            waiting.recv_timeout(WAIT).into_iter().chain(waiting.try_iter()).take(MAX_EVENTS)
+        {
             names += match &event {
                 Event::Change(Change::Item(item)) => item.path.len() + item.link.len(),
-                Event::Change(Change::Notice(text) | Change::Warning(text) | Change::Error(text))
+                Event::Change(
+                    Change::Notice(text) | Change::Warning(text) | Change::Error(text),
+                )
                 | Event::Failed(_, text) => text.len(),
                 _ => 0,
             };
@@ -166,7 +176,8 @@ fn expand_home(typed: &OsStr) -> Result<OsString, Error> {
     Ok(Path::new(&home).join(names).into())
 }
 
-/// Lets the shell expand wildcards and a leading `~`, as it does for rsync. All other characters are quoted.
+/// Lets the shell expand wildcards and a leading `~`, as it does for rsync. All other characters
+/// are quoted.
 fn expand(typed: &OsStr) -> Result<Vec<OsString>, Error> {
     let is_wild = |byte: &u8| b"*?[]".contains(byte);
     if !typed.as_bytes().starts_with(b"~") && !typed.as_bytes().iter().any(is_wild) {
@@ -193,8 +204,9 @@ fn expand(typed: &OsStr) -> Result<Vec<OsString>, Error> {
         .arg("-c")
         .arg(OsString::from_vec(line))
         .envs(std::env::var_os(LOGIN_HOME).map(|home| ("HOME", home)));
-    let failed =
-        |why: String| Error::new(ExitCode::SELECTION, format!("cannot expand {}: {why}", typed.display()));
+    let failed = |why: String| {
+        Error::new(ExitCode::SELECTION, format!("cannot expand {}: {why}", typed.display()))
+    };
     let output = shell.stdin(Stdio::null()).output().map_err(|e| failed(e.to_string()))?;
     let paths = output.stdout.strip_suffix(b"\0").filter(|_| output.status.success());
     let paths = paths.ok_or_else(|| failed(String::from_utf8_lossy(&output.stderr).into()))?;

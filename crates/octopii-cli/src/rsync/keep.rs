@@ -1,4 +1,5 @@
-//! What the destination keeps: backups, its old versions until the end, its inodes, its space for zeroes, and its links to directories.
+//! What the destination keeps: backups, its old versions until the end, its inodes, its space for
+//! zeroes, and its links to directories.
 //!
 //! Each is a layer over the open destination, so the receiver renames and removes as always.
 
@@ -64,8 +65,12 @@ impl Keep {
         }
         if options.inplace && !options.dry_run {
             view = Arc::clone(keep.elsewhere.insert(Arc::new(Elsewhere::new(view, dir)))) as _;
-            let layer =
-                InPlace::new(view, keep.backups.clone(), options.sparse, Reporter(Arc::clone(report)));
+            let layer = InPlace::new(
+                view,
+                keep.backups.clone(),
+                options.sparse,
+                Reporter(Arc::clone(report)),
+            );
             view = Arc::clone(keep.in_place.insert(Arc::new(layer))) as _;
         }
         if options.sparse {
@@ -74,23 +79,27 @@ impl Keep {
         Ok((keep, view))
     }
 
-    /// Prepares for an entry of the source, before the receiver looks at its name. A directory that `follows` can be
-    /// a symbolic link at the destination.
+    /// Prepares for an entry of the source, before the receiver looks at its name. A directory that
+    /// `follows` can be a symbolic link at the destination.
     pub(super) fn prepare(&self, path: &Path, is_directory: bool, follows: bool) {
         self.backups.iter().for_each(|backups| backups.reserve(path));
         self.place.iter().filter(|_| is_directory).for_each(|place| place.add_dir(path, follows));
         self.delayed.iter().filter(|_| is_directory).for_each(|delayed| delayed.sweep(path));
     }
 
-    /// Returns the absolute path of an entry, if a followed link leads to it, or if it is a hidden file in the private directory.
+    /// Returns the absolute path of an entry, if a followed link leads to it, or if it is a hidden
+    /// file in the private directory.
     pub(super) fn behind_link(&self, path: &Path) -> Option<PathBuf> {
-        if let Some(diverted) = self.elsewhere.as_ref().and_then(|elsewhere| elsewhere.absolute(path)) {
+        if let Some(diverted) =
+            self.elsewhere.as_ref().and_then(|elsewhere| elsewhere.absolute(path))
+        {
             return Some(diverted);
         }
         Some(Path::new("/").join(self.place.as_ref()?.behind_link(path)?))
     }
 
-    /// Fails if `--inplace` would stage a new entry elsewhere, from where it could not get its name.
+    /// Fails if `--inplace` would stage a new entry elsewhere, from where it could not get its
+    /// name.
     pub(super) fn check_creatable(&self, path: &Path) -> io::Result<()> {
         match self.elsewhere.as_ref().zip(path.parent()) {
             Some((elsewhere, dir)) => elsewhere.check_writable(dir),
@@ -98,7 +107,8 @@ impl Keep {
         }
     }
 
-    /// Removes the expired hidden files outside the destination. Call it after the copy, which could continue them.
+    /// Removes the expired hidden files outside the destination. Call it after the copy, which
+    /// could continue them.
     pub(super) fn sweep(&self) {
         self.elsewhere.iter().for_each(|elsewhere| elsewhere.release());
         private_dir::sweep();
@@ -139,7 +149,8 @@ mod tests {
         let (path, mut options) = (dir.path().canonicalize().unwrap(), Options::default());
         options.keep_dirlinks = true;
         let report: Report = Arc::new(drop);
-        let open = || Keep::open(&options, RealVfs.open_dir(&path).unwrap(), &path, &report).unwrap();
+        let open =
+            || Keep::open(&options, RealVfs.open_dir(&path).unwrap(), &path, &report).unwrap();
         symlink(outside.path(), path.join("old")).unwrap();
         symlink("new", path.join("indirect")).unwrap();
         let (_, view) = open();

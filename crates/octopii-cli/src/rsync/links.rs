@@ -1,7 +1,7 @@
 //! The symbolic links in the paths that an operator types. All functions block.
 //!
-//! Root follows no [link of another user](foreign_links) that could lead it anywhere. Each function checks what it has opened,
-//! so a link that appears meanwhile does not help.
+//! Root follows no [link of another user](foreign_links) that could lead it anywhere. Each function
+//! checks what it has opened, so a link that appears meanwhile does not help.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -27,7 +27,8 @@ fn is_careful(options: &Options) -> bool {
     !options.insecure_links && rustix::process::geteuid().is_root()
 }
 
-/// Returns the absolute path without links, or `None` if any link may be followed. The path need not exist.
+/// Returns the absolute path without links, or `None` if any link may be followed. The path need
+/// not exist.
 pub(super) fn resolve(options: &Options, typed: &Path) -> io::Result<Option<PathBuf>> {
     if !is_careful(options) {
         return Ok(None);
@@ -81,5 +82,11 @@ pub(super) fn open_file(options: &Options, typed: &Path, flags: OFlags) -> io::R
     for name in real.parent().into_iter().flatten().skip(1) {
         dir = rustix::fs::openat(dir, name, lookup, Mode::empty())?;
     }
-    Ok(rustix::fs::openat(dir, real.file_name().ok_or(Errno::ISDIR)?, flags | OFlags::NOFOLLOW, mode)?.into())
+    Ok(rustix::fs::openat(
+        dir,
+        real.file_name().ok_or(Errno::ISDIR)?,
+        flags | OFlags::NOFOLLOW,
+        mode,
+    )?
+    .into())
 }

@@ -26,7 +26,8 @@ const MAX_WARNINGS: usize = 1024;
 
 /// Reads the rule files that directories have.
 ///
-/// One in UTF-16 causes only a warning. Such a `.gitignore` can lie anywhere in a backup, which rsync completes.
+/// One in UTF-16 causes only a warning. Such a `.gitignore` can lie anywhere in a backup, which
+/// rsync completes.
 #[derive(Default)]
 pub(super) struct RuleFiles {
     report: Option<Report>,
@@ -36,8 +37,9 @@ pub(super) struct RuleFiles {
 }
 
 impl Options {
-    /// Returns the content of a list or rule file on the machine of the command. `-` is standard input. The command
-    /// reads each file once, before the login, and the host gets the same content.
+    /// Returns the content of a list or rule file on the machine of the command. `-` is standard
+    /// input. The command reads each file once, before the login, and the host gets the same
+    /// content.
     pub(super) fn read(&self, name: &OsStr) -> io::Result<Vec<u8>> {
         let mut lists = self.lists.lock();
         if !lists.contains_key(name) && !self.is_remote {
@@ -59,7 +61,10 @@ impl Options {
             }
             lists.insert(name.to_owned(), content);
         }
-        lists.get(name).cloned().ok_or_else(|| io::Error::other("the command has not sent this file"))
+        lists
+            .get(name)
+            .cloned()
+            .ok_or_else(|| io::Error::other("the command has not sent this file"))
     }
 }
 
@@ -93,7 +98,9 @@ impl RuleFiles {
             && warned.len() < MAX_WARNINGS
             && warned.insert(path.to_owned())
         {
-            report(Change::Warning(format!("the rules in {path:?} match nothing, because {SAVE_AS_UTF8}")));
+            report(Change::Warning(format!(
+                "the rules in {path:?} match nothing, because {SAVE_AS_UTF8}"
+            )));
         }
     }
 }

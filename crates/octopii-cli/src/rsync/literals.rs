@@ -35,10 +35,14 @@ impl Literals {
     pub(super) fn first(&self, path: &[u8], matches: impl Fn(usize) -> bool) -> Option<usize> {
         let slashes = (0..path.len()).rev().take(self.longest + 1).filter(|at| path[*at] == b'/');
         let candidates = slashes.filter_map(|at| self.by_text.get(&path[at + 1..]));
-        let literal =
-            candidates.filter_map(|positions| positions.iter().copied().find(|at| matches(*at))).min();
-        let mut earlier =
-            self.others.iter().copied().take_while(|at| literal.is_none_or(|literal| *at < literal));
+        let literal = candidates
+            .filter_map(|positions| positions.iter().copied().find(|at| matches(*at)))
+            .min();
+        let mut earlier = self
+            .others
+            .iter()
+            .copied()
+            .take_while(|at| literal.is_none_or(|literal| *at < literal));
         earlier.find(|at| matches(*at)).or(literal)
     }
 }

@@ -13,7 +13,8 @@ use super::error::{Error, ExitCode};
 /// Declares [`Options`] and the table of their names. `--no-NAME` turns a switch off.
 macro_rules! options {
     (switches { $($switch:ident $names:literal)* } others { $($(#[$doc:meta])* $field:ident: $type:ty,)* }) => {
-        /// The options with an effect, under their long names. What an option implies is already set.
+        /// The options with an effect, under their long names. What an option implies is already
+        /// set.
         #[derive(Debug, Clone, Default)]
         pub(crate) struct Options {
             $(pub(super) $switch: bool,)*
@@ -122,7 +123,8 @@ const WITH_VALUE: &str = "exclude include exclude-from include-from filter f fil
 const ALWAYS_ON: &str = "dry-run n list-only remove-source-files help version V";
 
 /// The names in `--info`.
-const INFO: &str = "backup copy del flist misc mount name nonreg progress remove skip stats symsafe";
+const INFO: &str =
+    "backup copy del flist misc mount name nonreg progress remove skip stats symsafe";
 
 fn has(names: &str, name: &str) -> bool {
     names.split(' ').any(|known| known == name)
@@ -142,7 +144,8 @@ pub(super) fn listing() -> String {
     ];
     let group = |(title, names): (&str, [&str; 2])| {
         let names = names.iter().flat_map(|names| names.split_whitespace());
-        let names: Vec<_> = names.map(|name| format!("{}{name}", &"--"[..name.len().min(2)])).collect();
+        let names: Vec<_> =
+            names.map(|name| format!("{}{name}", &"--"[..name.len().min(2)])).collect();
         format!("\n{title}:\n  {}\n", names.join(" "))
     };
     groups.map(group).concat()
@@ -162,9 +165,13 @@ impl Options {
                     (parts.next().into_iter().collect(), parts.next())
                 }
                 [b'-', short @ ..] if !short.is_empty() => {
-                    let last = short.iter().position(|letter| takes_value(&char::from(*letter).to_string()));
-                    let (letters, value) = short.split_at(last.map_or(short.len(), |last| last + 1));
-                    let value = (!value.is_empty()).then(|| value.strip_prefix(b"=").unwrap_or(value));
+                    let last = short
+                        .iter()
+                        .position(|letter| takes_value(&char::from(*letter).to_string()));
+                    let (letters, value) =
+                        short.split_at(last.map_or(short.len(), |last| last + 1));
+                    let value =
+                        (!value.is_empty()).then(|| value.strip_prefix(b"=").unwrap_or(value));
                     (letters.chunks(1).collect(), value)
                 }
                 _ => {
@@ -177,9 +184,9 @@ impl Options {
             for name in names.into_iter().map(String::from_utf8_lossy) {
                 let typed = format!("{}{name}", if is_long { "--" } else { "-" });
                 if takes_value(&name) && value.is_none() {
-                    let next = rest
-                        .next()
-                        .ok_or_else(|| Error::new(ExitCode::USAGE, format!("{typed} needs a value")))?;
+                    let next = rest.next().ok_or_else(|| {
+                        Error::new(ExitCode::USAGE, format!("{typed} needs a value"))
+                    })?;
                     options.words.push(next.clone());
                     value = Some(next.as_bytes());
                 }
@@ -245,11 +252,13 @@ impl Options {
 
     /// Returns whether entries can go before the new ones have arrived.
     pub(super) fn may_remove_first(&self) -> bool {
-        self.delete_before || self.delete && self.can_repeat() && !(self.delete_delay || self.delete_after)
+        self.delete_before
+            || self.delete && self.can_repeat() && !(self.delete_delay || self.delete_after)
     }
 
-    /// Returns whether a second attempt is harmless. It must recognize the files of the first one by their times. A file that
-    /// is sent again would replace its backup, and half of the delayed updates would show.
+    /// Returns whether a second attempt is harmless. It must recognize the files of the first one
+    /// by their times. A file that is sent again would replace its backup, and half of the delayed
+    /// updates would show.
     pub(super) fn can_repeat(&self) -> bool {
         self.times && !(self.ignore_times || self.delay_updates || self.backup)
     }
@@ -263,10 +272,14 @@ impl Options {
         let (name, is_on) = typed.strip_prefix("no-").map_or((typed, true), |name| (name, false));
         let count = |times: &mut u8| *times = if is_on { times.saturating_add(1) } else { 0 };
         match name {
-            _ if !is_on && (name.starts_with("del") && name != "delay-updates" || has(ALWAYS_ON, name)) => {
+            _ if !is_on
+                && (name.starts_with("del") && name != "delay-updates" || has(ALWAYS_ON, name)) =>
+            {
                 return None;
             }
-            "archive" | "a" if is_on => "r l p t g o D".split(' ').try_for_each(|name| self.set(name))?,
+            "archive" | "a" if is_on => {
+                "r l p t g o D".split(' ').try_for_each(|name| self.set(name))?
+            }
             "D" => {
                 self.devices = is_on;
                 self.specials = is_on;
@@ -331,9 +344,14 @@ impl Options {
             "compress-choice" | "zc" => self.compress = text != "none",
             "info" => {
                 for word in text.to_lowercase().split(',').filter(|word| !word.is_empty()) {
-                    let (name, level) = word.split_at(word.trim_end_matches(char::is_numeric).len());
+                    let (name, level) =
+                        word.split_at(word.trim_end_matches(char::is_numeric).len());
                     let level = if name == "none" { 0 } else { level.parse().unwrap_or(1) };
-                    let names = if has("all none", name) { INFO } else { has(INFO, name).then_some(name)? };
+                    let names = if has("all none", name) {
+                        INFO
+                    } else {
+                        has(INFO, name).then_some(name)?
+                    };
                     self.info.extend(names.split(' ').map(|name| (name.to_owned(), level)));
                 }
             }
@@ -351,21 +369,25 @@ impl Options {
         }
         let needs_dirs = self.files_from.is_some() || self.list_only;
         self.dirs |= self.recursive || needs_dirs && !is_given("no-dirs no-d");
-        self.delete |= self.delete_delay || self.delete_after || self.delete_before || self.delete_excluded;
+        self.delete |=
+            self.delete_delay || self.delete_after || self.delete_before || self.delete_excluded;
         self.backup |= self.backup_dir.is_some();
         self.omit_dir_times |= self.backup && self.backup_dir.is_none();
         // rsync can have left partial files there, on either side.
         let partial_dir = self.partial_dir.clone().or(self.delay_updates.then(|| ".~tmp~".into()));
-        if let Some(dir) =
-            partial_dir.filter(|dir| !dir.is_empty() && dir != "." && !dir.as_bytes().starts_with(b"/"))
+        if let Some(dir) = partial_dir
+            .filter(|dir| !dir.is_empty() && dir != "." && !dir.as_bytes().starts_with(b"/"))
         {
             let dir = std::path::Path::new(&dir).join("");
-            self.rules.push(Rule::Filter([OsStr::new("-p "), dir.as_os_str()].into_iter().collect()));
+            self.rules
+                .push(Rule::Filter([OsStr::new("-p "), dir.as_os_str()].into_iter().collect()));
         }
         // A list is a dry run into an empty directory.
         if self.list_only {
             self.lists_targets = self.links;
-            "n l p t D no-existing no-H".split(' ').for_each(|name| self.set(name).unwrap_or_default());
+            "n l p t D no-existing no-H"
+                .split(' ')
+                .for_each(|name| self.set(name).unwrap_or_default());
             self.link_dest = Default::default();
             self.max_size = Default::default();
             self.min_size = Default::default();
@@ -421,7 +443,10 @@ mod tests {
     fn words_are_bundled_negated_and_mixed_with_paths() {
         let options = parse("a -avve ssh --no-p --exclude -x b -f-_y --suffix=.old -- -n");
         assert!(options.recursive && options.specials && !options.perms && !options.dry_run);
-        assert_eq!((options.verbose, options.rsh, options.suffix), (2, Some("ssh".into()), ".old".into()));
+        assert_eq!(
+            (options.verbose, options.rsh, options.suffix),
+            (2, Some("ssh".into()), ".old".into())
+        );
         assert_eq!(options.rules, [Rule::Exclude("-x".into()), Rule::Filter("-_y".into())]);
         assert_eq!(options.paths, ["a", "b", "-n"]);
         assert!(parse("--no-p -a a b").perms);
@@ -429,8 +454,12 @@ mod tests {
 
     #[test]
     fn a_list_turns_off_only_the_recursion_of_archive() {
-        assert!(!parse("-a --files-from=x a b").recursive && parse("-ra --files-from=x a b").recursive);
-        assert!(parse("--files-from=x a b").relative && !parse("--no-R --files-from=x a b").relative);
+        assert!(
+            !parse("-a --files-from=x a b").recursive && parse("-ra --files-from=x a b").recursive
+        );
+        assert!(
+            parse("--files-from=x a b").relative && !parse("--no-R --files-from=x a b").relative
+        );
     }
 
     #[test]

@@ -49,12 +49,20 @@ impl Printer {
             transferred: 0,
             shows_progress: false,
         };
-        printer.messages.log(if paths.is_pull { b"receiving file list" } else { b"building file list" });
+        printer.messages.log(if paths.is_pull {
+            b"receiving file list"
+        } else {
+            b"building file list"
+        });
         if options.level("flist") > 0 && options.dirs && (options.recursive || !options.list_only) {
             // These options make rsync read the whole list first.
-            let Options { delete_before, delete_after, delay_updates, prune_empty_dirs, .. } = **options;
-            let is_whole =
-                !options.recursive || delete_before || delete_after || delay_updates || prune_empty_dirs;
+            let Options { delete_before, delete_after, delay_updates, prune_empty_dirs, .. } =
+                **options;
+            let is_whole = !options.recursive
+                || delete_before
+                || delete_after
+                || delay_updates
+                || prune_empty_dirs;
             printer.line(match (is_whole, paths.is_pull) {
                 (false, false) => b"sending incremental file list",
                 (false, true) => b"receiving incremental file list",
@@ -76,11 +84,14 @@ impl Printer {
                 let end = if count == 1 { "y" } else { "ies" };
                 let path = path.strip_suffix(b"/").unwrap_or(&path);
                 let path = escape(path.strip_prefix(b"./").unwrap_or(path), &self.options);
-                self.created(&[format!("created {count} director{end} for ").as_bytes(), &path].concat());
+                self.created(
+                    &[format!("created {count} director{end} for ").as_bytes(), &path].concat(),
+                );
             }
             Event::Change(Change::Warning(why)) => self.warn(&why),
             Event::Change(Change::Notice(text)) => {
-                let line = match self.source_name.as_ref().filter(|_| text.starts_with(NOT_COPIED)) {
+                let line = match self.source_name.as_ref().filter(|_| text.starts_with(NOT_COPIED))
+                {
                     Some(name) => [NOT_COPIED.as_bytes(), b" \"", name, b"\""].concat(),
                     None => text.into_bytes(),
                 };
@@ -92,7 +103,8 @@ impl Printer {
             Event::Change(Change::Totals(totals)) => self.totals = totals,
             Event::Renamed(name) => {
                 self.source_name = Some(name);
-                self.destination.truncate(self.destination.iter().rposition(|it| *it == b'/').unwrap_or(0));
+                self.destination
+                    .truncate(self.destination.iter().rposition(|it| *it == b'/').unwrap_or(0));
             }
             Event::Progress(progress) => {
                 self.progress = progress;
@@ -148,8 +160,12 @@ impl Printer {
     }
 
     fn show_progress(&mut self, is_last: bool) {
-        let Progress { done_bytes: done, found_bytes: all, done_entries: settled, found_entries: found } =
-            self.progress;
+        let Progress {
+            done_bytes: done,
+            found_bytes: all,
+            done_entries: settled,
+            found_entries: found,
+        } = self.progress;
         let done = if is_last && !self.messages.has_failed() { all } else { done };
         let elapsed = self.started.elapsed();
         let rate = done as f64 / elapsed.as_secs_f64();
@@ -171,7 +187,10 @@ impl Printer {
             self.transferred,
             if is_last { 0 } else { found.saturating_sub(settled) },
         );
-        if self.options.level("progress") > 0 && !self.options.dry_run && (is_last || settled < found) {
+        if self.options.level("progress") > 0
+            && !self.options.dry_run
+            && (is_last || settled < found)
+        {
             write(line.as_bytes());
             self.shows_progress = true;
         }
@@ -188,8 +207,15 @@ impl Printer {
             self.show_progress(true);
         }
         self.end_progress();
-        let Totals { listed, created, deleted, transferred, listed_bytes, transferred_bytes, over_limit } =
-            self.totals;
+        let Totals {
+            listed,
+            created,
+            deleted,
+            transferred,
+            listed_bytes,
+            transferred_bytes,
+            over_limit,
+        } = self.totals;
         if over_limit > 0 {
             self.fail(
                 ExitCode::DELETE_LIMIT,
@@ -204,7 +230,8 @@ impl Printer {
                 .iter()
                 .zip(Class::ALL.map(|class| counts[class]))
                 .filter(|(_, n)| *n > 0);
-            let kinds: Vec<_> = kinds.map(|(kind, n)| format!("{kind}: {}", self.format.count(n))).collect();
+            let kinds: Vec<_> =
+                kinds.map(|(kind, n)| format!("{kind}: {}", self.format.count(n))).collect();
             let all = self.format.count(counts.total());
             if kinds.is_empty() { all } else { format!("{all} ({})", kinds.join(", ")) }
         };
@@ -240,10 +267,13 @@ impl Printer {
         );
         if self.options.level("stats") > 0 {
             self.line(text.as_bytes());
-            text.lines().filter(|line| !line.is_empty()).for_each(|line| self.messages.log(line.as_bytes()));
+            text.lines()
+                .filter(|line| !line.is_empty())
+                .for_each(|line| self.messages.log(line.as_bytes()));
         } else {
             self.messages.log(
-                format!("sent {sent} bytes  received {received} bytes  total size {listed_bytes}").as_bytes(),
+                format!("sent {sent} bytes  received {received} bytes  total size {listed_bytes}")
+                    .as_bytes(),
             );
         }
     }

@@ -47,12 +47,14 @@ impl Paths {
         let is_pull = from.is_some();
         let mut host = from.or(to.filter(|_| !options.list_only));
         // Errors name the host with this path.
-        host.iter_mut().for_each(|host| host.path = if is_pull { &sources[0] } else { &destination }.into());
+        host.iter_mut()
+            .for_each(|host| host.path = if is_pull { &sources[0] } else { &destination }.into());
         Ok(Self { sources, destination, host, is_pull })
     }
 }
 
-/// Returns the position of a colon that makes a path remote. It comes before any slash, and outside brackets.
+/// Returns the position of a colon that makes a path remote. It comes before any slash, and outside
+/// brackets.
 fn colon(typed: &OsStr) -> Option<usize> {
     let first = typed.as_bytes().split(|byte| *byte == b'/').next()?;
     let mut in_brackets = false;
@@ -70,24 +72,35 @@ fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, O
     if path.starts_with(b":") || login.eq_ignore_ascii_case(b"rsync:") && path.starts_with(b"//") {
         return Err(Error::new(
             ExitCode::UNSUPPORTED,
-            format!("{shown} is on an rsync daemon, which Octopii does not support: write host:path"),
+            format!(
+                "{shown} is on an rsync daemon, which Octopii does not support: write host:path"
+            ),
         ));
     }
-    let host = HostPath::parse(OsStr::from_bytes(login)).map_err(|why| Error::new(ExitCode::USAGE, why))?;
+    let host = HostPath::parse(OsStr::from_bytes(login))
+        .map_err(|why| Error::new(ExitCode::USAGE, why))?;
     let host = host.or(first.filter(|_| at == 0).cloned());
     let host = host.ok_or_else(|| {
-        Error::new(ExitCode::USAGE, format!("{shown} names no host: write ./{shown} for a local path"))
+        Error::new(
+            ExitCode::USAGE,
+            format!("{shown} names no host: write ./{shown} for a local path"),
+        )
     })?;
     Ok((Some(host), OsStr::from_bytes(if path.is_empty() { b"." } else { path }).to_owned()))
 }
 
 /// Returns the command that logs in.
 pub(super) fn login_program(options: &Options) -> OsString {
-    let set =
-        ["RSYNC_RSH", "OCTOPII_SSH"].into_iter().filter_map(std::env::var_os).find(|line| !line.is_empty());
+    let set = ["RSYNC_RSH", "OCTOPII_SSH"]
+        .into_iter()
+        .filter_map(std::env::var_os)
+        .find(|line| !line.is_empty());
     let mut line = options.rsh.clone().or(set).unwrap_or("ssh".into());
     line.extend(
-        [(options.ipv4, " -4"), (options.ipv6, " -6")].iter().filter(|it| it.0).map(|it| OsStr::new(it.1)),
+        [(options.ipv4, " -4"), (options.ipv6, " -6")]
+            .iter()
+            .filter(|it| it.0)
+            .map(|it| OsStr::new(it.1)),
     );
     line
 }
@@ -96,7 +109,8 @@ pub(super) fn login_program(options: &Options) -> OsString {
 pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
     let Some(line) = &options.rsync_path else { return Ok(Launch::Script) };
     let line = line.to_str().unwrap_or_default().trim_end();
-    let (before, last) = line.split_at(line.rfind([' ', '\t', '\n', ';', '&', '|']).map_or(0, |at| at + 1));
+    let (before, last) =
+        line.split_at(line.rfind([' ', '\t', '\n', ';', '&', '|']).map_or(0, |at| at + 1));
     // Such a shell would expand the variables of the script.
     let starts_shell = |word: &str| match word.strip_prefix('-').unwrap_or_default() {
         long if long.starts_with('-') => long == "-login" || long == "-shell",
@@ -104,7 +118,10 @@ pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
     };
     match last.rsplit('/').next() {
         Some("rsync")
-            if before.split_whitespace().skip_while(|it| !it.ends_with("sudo")).any(starts_shell) =>
+            if before
+                .split_whitespace()
+                .skip_while(|it| !it.ends_with("sudo"))
+                .any(starts_shell) =>
         {
             Err(Error::new(
                 ExitCode::UNSUPPORTED,

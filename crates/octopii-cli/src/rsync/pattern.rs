@@ -24,7 +24,10 @@ impl Pattern {
         let is_wild = has_wildcards(text);
         while let Some(&byte) = text.split_off_first() {
             let token = match byte {
-                b'*' if tokens.pop_if(|last| matches!(last, Token::Star | Token::Stars)).is_some() => {
+                b'*' if tokens
+                    .pop_if(|last| matches!(last, Token::Star | Token::Stars))
+                    .is_some() =>
+                {
                     Some(Token::Stars)
                 }
                 b'*' => Some(Token::Star),
@@ -43,7 +46,8 @@ impl Pattern {
         self.0.first() == Some(&Token::Stars)
     }
 
-    /// After a mismatch, only the latest `*` and the latest `**` take more bytes, so no pattern needs exponential time.
+    /// After a mismatch, only the latest `*` and the latest `**` take more bytes, so no pattern
+    /// needs exponential time.
     pub(super) fn matches(&self, text: &[u8]) -> bool {
         let mut token = 0;
         let mut at = 0;
@@ -65,7 +69,8 @@ impl Pattern {
                 }
                 _ => {
                     star = star.filter(|(_, end)| text.get(*end).is_some_and(|byte| *byte != b'/'));
-                    let latest = star.as_mut().or(stars.as_mut().filter(|(_, end)| *end < text.len()));
+                    let latest =
+                        star.as_mut().or(stars.as_mut().filter(|(_, end)| *end < text.len()));
                     let Some((wildcard, end)) = latest else { return false };
                     *end += 1;
                     token = *wildcard;
@@ -93,15 +98,16 @@ fn class(text: &mut &[u8]) -> Option<Token> {
     };
     let mut members = [false; 256];
     loop {
-        let end = text.starts_with(b"[:").then(|| text.iter().position(|byte| *byte == b']')).flatten();
+        let end =
+            text.starts_with(b"[:").then(|| text.iter().position(|byte| *byte == b']')).flatten();
         if let Some(name) = end.and_then(|end| text[2..end].strip_suffix(b":")) {
             let has = named_class(name)?;
             (0..=u8::MAX).filter(has).for_each(|byte| members[usize::from(byte)] = true);
             *text = &text[name.len() + 4..];
         } else {
             let first = take(text)?;
-            let is_range =
-                matches!(text, [b'-', last, ..] if *last != b']') && text.split_off_first().is_some();
+            let is_range = matches!(text, [b'-', last, ..] if *last != b']')
+                && text.split_off_first().is_some();
             let last = if is_range { take(text)?.max(first) } else { first };
             members[usize::from(first)..=usize::from(last)].fill(true);
         }
@@ -154,18 +160,23 @@ mod tests {
             );
         }
         assert!(
-            ["[", "[a", "[[:nine:]]"].iter().all(|it| !Pattern::new(it.as_bytes()).matches(it.as_bytes()))
+            ["[", "[a", "[[:nine:]]"]
+                .iter()
+                .all(|it| !Pattern::new(it.as_bytes()).matches(it.as_bytes()))
         );
     }
 
     /// Tries every split, which takes exponential time.
     fn matches_by_definition(pattern: &[u8], text: &[u8]) -> bool {
-        let after = |rest, most| (0..=most).any(|taken: usize| matches_by_definition(rest, &text[taken..]));
+        let after =
+            |rest, most| (0..=most).any(|taken: usize| matches_by_definition(rest, &text[taken..]));
         match pattern {
             [] => text.is_empty(),
             [b'*', b'*', rest @ ..] => after(rest, text.len()),
             [b'*', rest @ ..] => after(rest, text.iter().take_while(|byte| **byte != b'/').count()),
-            [first, rest @ ..] => text.first() == Some(first) && matches_by_definition(rest, &text[1..]),
+            [first, rest @ ..] => {
+                text.first() == Some(first) && matches_by_definition(rest, &text[1..])
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! A run, as the command sees it: a local copy, a push or a pull.
 //!
-//! A local copy is a node that sends to itself, through a tunnel in memory. Its content takes a bulk connection in
-//! memory, or is cloned (`octopii-transfer/src/directory/receiver/clones.rs`).
+//! A local copy is a node that sends to itself, through a tunnel in memory. Its content takes a
+//! bulk connection in memory, or is cloned (`octopii-transfer/src/directory/receiver/clones.rs`).
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -30,10 +30,12 @@ use crate::exit::{Failure, Kind};
 use crate::process::signals::Stop;
 use crate::ssh::{self, Hosts, Session, Task};
 
-/// Length of an outage that a run without `--timeout` survives, if it cannot log in again. TCP gives up at about this time.
+/// Length of an outage that a run without `--timeout` survives, if it cannot log in again. TCP
+/// gives up at about this time.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
 
-/// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a timeout.
+/// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a
+/// timeout.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// A longer `--timeout` waits no longer, because the settings of a node end at a year.
@@ -64,26 +66,32 @@ pub(super) async fn run(
         destination = dir.path().join("list/").into();
         cx.dirs.push(dir);
     }
-    let receiver =
-        (is_pull || host.is_none()).then(|| Receiver::new(&options, &sources, destination.as_ref(), &events));
+    let receiver = (is_pull || host.is_none())
+        .then(|| Receiver::new(&options, &sources, destination.as_ref(), &events));
     let receiver = receiver.transpose()?;
     let signal = Stop::listen().and_then(Stop::or_hangup).map_err(refusal)?;
     // A file can be past the last check of its transfer, and still wait for its backup.
     let mut stop = Stop(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
-    let permit = |builder| Ok(receiver.iter().fold(builder, |builder, receiver| receiver.install(builder)));
+    let permit =
+        |builder| Ok(receiver.iter().fold(builder, |builder, receiver| receiver.install(builder)));
     let file_name = receiver.as_ref().and_then(|receiver| receiver.file_name.clone());
     let retries = if may_continue(&options, is_pull) { RETRIES } else { 0 };
     let own = Arc::clone(&options);
     let local = receiver.as_ref().filter(|_| host.is_none()).map(|it| Arc::clone(&it.local_source));
-    let sender = Sender { options: own, sources, file_name, events: Arc::clone(&events), local, retries };
+    let sender =
+        Sender { options: own, sources, file_name, events: Arc::clone(&events), local, retries };
     let Some(host) = host else {
         let (node, own) = ssh::start_alone(cx, LONGEST_WAIT, &permit).await.map_err(refusal)?;
         let sent = stop.guard_transfer(&node, STOPPED, pin!(sender.run(&node, own))).await;
         return sent.map(|sent| events(Event::End(sent))).map_err(refusal);
     };
     // `--list-only` and the checks of the options depend on the number of paths.
-    let words =
-        options.words.iter().cloned().chain(options.paths.iter().take(2).map(|_| ".".into())).collect();
+    let words = options
+        .words
+        .iter()
+        .cloned()
+        .chain(options.paths.iter().take(2).map(|_| ".".into()))
+        .collect();
     let lists = options.lists.lock().clone();
     let sources = sender.sources.clone();
     let file_name = sender.file_name.clone();
@@ -131,7 +139,10 @@ pub(super) async fn run(
 fn transport() -> Result<Transport, Error> {
     let Some(word) = std::env::var_os("OCTOPII_TRANSPORT") else { return Ok(Transport::Auto) };
     let unknown = |_| {
-        Error::new(ExitCode::USAGE, format!("OCTOPII_TRANSPORT is {word:?}: set it to auto, udp, tcp or ssh"))
+        Error::new(
+            ExitCode::USAGE,
+            format!("OCTOPII_TRANSPORT is {word:?}: set it to auto, udp, tcp or ssh"),
+        )
     };
     Transport::from_str(&word.to_string_lossy(), false).map_err(unknown)
 }
@@ -142,7 +153,8 @@ fn data_port() -> Result<u16, Error> {
     crate::args::data_port(&word.to_string_lossy()).map_err(wrong)
 }
 
-/// Returns whether a new remote side, which knows nothing of the lost one, can safely do the job again.
+/// Returns whether a new remote side, which knows nothing of the lost one, can safely do the job
+/// again.
 fn may_continue(options: &Options, is_pull: bool) -> bool {
     // The moved sources would be missing from the list, and `--delete` would remove their copies.
     let forgets_sources = is_pull && options.remove_source_files;
@@ -155,7 +167,8 @@ fn may_continue(options: &Options, is_pull: bool) -> bool {
 fn silence(options: &Options, is_pull: bool) -> Duration {
     match options.time_limit() {
         Some(limit) => limit.min(MAX_TIMEOUT) + TIMEOUT_MARGIN,
-        // Another login also finds a host that has restarted, or follows a laptop into another network.
+        // Another login also finds a host that has restarted, or follows a laptop into another
+        // network.
         None if may_continue(options, is_pull) => ssh::SILENCE,
         None => LONGEST_OUTAGE,
     }
@@ -200,7 +213,8 @@ impl Host<'_> {
         let mut pushing = pin!(pushing);
         let ended = tokio::try_join!(&mut pushing, self.listen(receiver, events));
         if ended.is_err() {
-            // Dropping the transfer first would cancel it, and the receiver would remove its partial file.
+            // Dropping the transfer first would cancel it, and the receiver would remove its
+            // partial file.
             self.session.node().abort_transfers();
         }
         let (pushed, pulled) = ended?;
@@ -225,12 +239,15 @@ impl Host<'_> {
             for event in answer.into_iter().map(Event::restored) {
                 match &event {
                     // The lost host has ended the transfer, and may have had errors to report.
-                    Event::End(_) if lacks_events => return Err(lost("its last messages are missing")),
+                    Event::End(_) if lacks_events => {
+                        return Err(lost("its last messages are missing"));
+                    }
                     Event::End(sent) => {
-                        let defect = receiver.filter(|_| !has_failed).and_then(|it| it.defect.lock().take());
-                        defect
-                            .into_iter()
-                            .for_each(|Error { code, message: why }| events(Event::Failed(code, why)));
+                        let defect =
+                            receiver.filter(|_| !has_failed).and_then(|it| it.defect.lock().take());
+                        defect.into_iter().for_each(|Error { code, message: why }| {
+                            events(Event::Failed(code, why))
+                        });
                         return Ok(*sent);
                     }
                     Event::Failed(..) | Event::Change(Change::Error(_)) => has_failed = true,
@@ -264,14 +281,18 @@ impl Host<'_> {
         failures: &mut u32,
     ) -> Result<Resp, Failure> {
         let peer = self.session.node().peer(self.addr);
-        let limit = self.limit.map_or(CALL_TIMEOUT.max(self.silence + TIMEOUT_MARGIN), |it| it + WAIT);
+        let limit =
+            self.limit.map_or(CALL_TIMEOUT.max(self.silence + TIMEOUT_MARGIN), |it| it + WAIT);
         loop {
             let status = match peer.call(method, request, limit).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
             if status.code == Code::DeadlineExceeded && self.limit.is_some() {
-                return Err(Failure::new(Kind::Unknown, "the host has not answered within the --timeout"));
+                return Err(Failure::new(
+                    Kind::Unknown,
+                    "the host has not answered within the --timeout",
+                ));
             }
             tokio::time::sleep(PAUSE).await;
             *failures += 1;

@@ -1,5 +1,5 @@
-//! What a run covers, as far as its words tell: the sources, `--files-from` and the rules. The receiving end needs no
-//! answer of the sender for this, so a pull need not trust the host.
+//! What a run covers, as far as its words tell: the sources, `--files-from` and the rules. The
+//! receiving end needs no answer of the sender for this, so a pull need not trust the host.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -73,7 +73,8 @@ pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
         Rule::IncludeFrom(name) => parser.add_file(name.as_ref(), b"o+"),
         Rule::Filter(rule) => parser.add(rule.as_bytes(), b""),
     })?;
-    if options.backup && options.backup_dir.is_none() && options.delete && !options.delete_excluded {
+    if options.backup && options.backup_dir.is_none() && options.delete && !options.delete_excluded
+    {
         parser.add(&[b"P *", options.suffix.as_bytes()].concat(), b"")?;
     }
     if options.cvs_exclude {
@@ -90,7 +91,9 @@ pub(super) fn arguments(
     each: &mut dyn FnMut(Argument),
 ) -> Result<(), Error> {
     let Some(list) = &options.files_from else {
-        return sources.iter().try_for_each(|source| split(source.as_bytes(), options).map(&mut *each));
+        return sources
+            .iter()
+            .try_for_each(|source| split(source.as_bytes(), options).map(&mut *each));
     };
     let [dir] = sources else {
         return Err(Error::new(
@@ -104,7 +107,10 @@ pub(super) fn arguments(
     lines(&content, options.from0).try_for_each(|line| {
         let argument = split(line, options)?;
         let base = normalize(&argument.base);
-        each(Argument { base: Path::new(dir).join(base.strip_prefix("/").unwrap_or(&base)), ..argument });
+        each(Argument {
+            base: Path::new(dir).join(base.strip_prefix("/").unwrap_or(&base)),
+            ..argument
+        });
         Ok(())
     })
 }
@@ -119,7 +125,9 @@ fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
         None => usize::from(typed.starts_with(b"/")),
     };
     let (base, name) = typed.split_at(cut);
-    if options.files_from.is_none() && path(name).components().any(|part| part == Component::ParentDir) {
+    if options.files_from.is_none()
+        && path(name).components().any(|part| part == Component::ParentDir)
+    {
         return Err(Error::new(
             ExitCode::USAGE,
             format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", path(typed)),
@@ -132,15 +140,18 @@ fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
 }
 
 impl Scope {
-    /// `sources` can have wildcards that the host expands. `rename` is the new name of a single file.
+    /// `sources` can have wildcards that the host expands. `rename` is the new name of a single
+    /// file.
     pub(super) fn new(
         options: &Options,
         sources: &[OsString],
         rename: Option<&OsStr>,
     ) -> Result<Self, Error> {
-        // Only in a pull do the sources that the command has typed differ from these, by their host.
-        let expands =
-            !options.is_remote && options.files_from.is_none() && sources.first() != options.paths.first();
+        // Only in a pull do the sources that the command has typed differ from these, by their
+        // host.
+        let expands = !options.is_remote
+            && options.files_from.is_none()
+            && sources.first() != options.paths.first();
         let mut roles = BTreeMap::new();
         let mut wildcards = Vec::new();
         let mut home = None;
@@ -152,7 +163,8 @@ impl Scope {
             {
                 home = Some(OnceLock::new());
             }
-            let implied = name.ancestors().skip(1).filter(|dir| implies_root || *dir != Path::new(""));
+            let implied =
+                name.ancestors().skip(1).filter(|dir| implies_root || *dir != Path::new(""));
             for (path, role) in implied.map(|dir| (dir, Role::Implied)).chain([(&*name, role)]) {
                 *roles.entry(path.as_os_str().to_owned()).or_default() |= 1 << role as u8;
                 let text = path.as_os_str().as_bytes();
@@ -162,8 +174,7 @@ impl Scope {
             }
         })?;
         if home.is_some() && options.relative {
-            let why =
-                "with -R, the host would choose the directories of `~`: write `~/./PATH`, or the whole path";
+            let why = "with -R, the host would choose the directories of `~`: write `~/./PATH`, or the whole path";
             return Err(Error::new(ExitCode::UNSUPPORTED, why));
         }
         if let Some(name) = rename {
@@ -189,25 +200,28 @@ impl Scope {
         })
     }
 
-    /// Returns whether the command has asked for this entry, and has not excluded it. Nobody can check the rules
-    /// behind one that depends on the files of the sender.
+    /// Returns whether the command has asked for this entry, and has not excluded it. Nobody can
+    /// check the rules behind one that depends on the files of the sender.
     pub(super) fn admits(&self, path: &Path, is_dir: bool) -> bool {
         if self.is_renamed {
             return self.has(path, Role::Named);
         }
-        let is_wanted = self.is_named(path) || path.parent().is_some_and(|dir| self.deletes_in(dir));
+        let is_wanted =
+            self.is_named(path) || path.parent().is_some_and(|dir| self.deletes_in(dir));
         is_dir && self.has(path, Role::Implied)
             || (is_wanted || is_dir && self.takes_as_home(path))
                 && !self.common.excludes(Question::Hide, path, is_dir)
     }
 
     fn takes_as_home(&self, path: &Path) -> bool {
-        path.iter().count() == 1 && self.home.as_ref().is_some_and(|home| home.set(path.into()).is_ok())
+        path.iter().count() == 1
+            && self.home.as_ref().is_some_and(|home| home.set(path.into()).is_ok())
     }
 
     /// Returns whether the command has asked for the content of a directory.
     pub(super) fn deletes_in(&self, dir: &Path) -> bool {
-        self.has(dir, Role::Content) || self.recursive && dir.ancestors().any(|dir| self.is_named(dir))
+        self.has(dir, Role::Content)
+            || self.recursive && dir.ancestors().any(|dir| self.is_named(dir))
     }
 
     /// Returns whether a directory is in the transfer only because `-R` names a path below it.
@@ -225,7 +239,8 @@ impl Scope {
         self.roles.keys().next().map_or(OsStr::new(""), |name| name)
     }
 
-    /// Returns whether the rules keep an entry below the destination `root` from `--delete`. Blocks.
+    /// Returns whether the rules keep an entry below the destination `root` from `--delete`.
+    /// Blocks.
     pub(super) fn protects(
         &self,
         root: &Path,
@@ -237,8 +252,8 @@ impl Scope {
         Ok(self.enter(root, path.parent().unwrap_or(path))?.excludes(question, path, is_dir))
     }
 
-    /// Returns the rules in a directory. Call it before the run changes a rule file there: as in rsync, the earlier
-    /// rules decide about removals. Blocks.
+    /// Returns the rules in a directory. Call it before the run changes a rule file there: as in
+    /// rsync, the earlier rules decide about removals. Blocks.
     pub(super) fn enter(&self, root: &Path, dir: &Path) -> io::Result<Filter> {
         let dir = if self.filter.has_merges() { dir } else { Path::new("") };
         let mut entered = self.entered.lock();
@@ -273,10 +288,13 @@ impl Scope {
 
     fn has(&self, path: &Path, role: Role) -> bool {
         // As in a shell, a wildcard matches neither a leading dot nor the empty path.
-        let shape =
-            |path: &Path| path.iter().map(|name| name.as_bytes().starts_with(b".")).collect::<Vec<_>>();
+        let shape = |path: &Path| {
+            path.iter().map(|name| name.as_bytes().starts_with(b".")).collect::<Vec<_>>()
+        };
         let matches = |(typed, pattern, own): &(PathBuf, Pattern, Role)| {
-            *own == role && pattern.matches(path.as_os_str().as_bytes()) && shape(typed) == shape(path)
+            *own == role
+                && pattern.matches(path.as_os_str().as_bytes())
+                && shape(typed) == shape(path)
         };
         self.roles.get(path.as_os_str()).is_some_and(|roles| roles >> role as u8 & 1 == 1)
             || self.wildcards.iter().any(matches)

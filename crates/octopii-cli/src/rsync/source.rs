@@ -1,4 +1,5 @@
-//! The sending end: a view of rsync's file list as one directory, which an ordinary transfer then sends.
+//! The sending end: a view of rsync's file list as one directory, which an ordinary transfer then
+//! sends.
 
 mod errors;
 mod removal;
@@ -13,7 +14,9 @@ use std::{fmt, io};
 
 use octopii::internal::ViewError;
 use octopii::transfer::{self};
-use octopii_vfs::{Attributes, ExtendedAttributes, FileHandle, Names, OpenMode, Status, Timestamp, VfsDir};
+use octopii_vfs::{
+    Attributes, ExtendedAttributes, FileHandle, Names, OpenMode, Status, Timestamp, VfsDir,
+};
 use parking_lot::Mutex;
 
 use self::removal::Removal;
@@ -34,13 +37,19 @@ pub(super) struct Source {
     latest: Mutex<Option<(OsString, Found)>>,
     removal: Removal,
     shows_only_hard_links: AtomicBool,
-    /// The real paths of large files, and the path in the list that has asked for each of them first.
+    /// The real paths of large files, and the path in the list that has asked for each of them
+    /// first.
     origins: Mutex<BTreeMap<PathBuf, PathBuf>>,
 }
 
 impl Source {
-    /// Looks the sources up. `report` hears of those that are missing or skipped, and of later errors.
-    pub(super) fn new(options: &Options, sources: &[OsString], report: Report) -> Result<Arc<Self>, Error> {
+    /// Looks the sources up. `report` hears of those that are missing or skipped, and of later
+    /// errors.
+    pub(super) fn new(
+        options: &Options,
+        sources: &[OsString],
+        report: Report,
+    ) -> Result<Arc<Self>, Error> {
         let tree = Tree::new(options, sources, report)?;
         Ok(Arc::new(Self {
             tree,
@@ -70,7 +79,8 @@ impl Source {
         self.shows_only_hard_links.store(is_on, Ordering::Relaxed);
     }
 
-    /// Returns the name of the only entry, which can also be an empty directory. The name of the root is empty.
+    /// Returns the name of the only entry, which can also be an empty directory. The name of the
+    /// root is empty.
     pub(super) fn single_file(&self) -> Option<OsString> {
         self.tree.only_entry()
     }
@@ -91,8 +101,9 @@ impl Source {
         }
     }
 
-    /// Removes the sources that have a copy. Call it only when all copies have their final names, and no further
-    /// attempt with `--delete` follows, which would remove the copies too. Returns whether it has removed any.
+    /// Removes the sources that have a copy. Call it only when all copies have their final names,
+    /// and no further attempt with `--delete` follows, which would remove the copies too. Returns
+    /// whether it has removed any.
     pub(super) fn remove_stored(&self, is_stopped: &dyn Fn() -> bool) -> bool {
         self.removal.run(&|why| self.tree.errors.once(why), is_stopped)
     }
@@ -101,9 +112,12 @@ impl Source {
     pub(super) fn may_move_in_rounds(&self) -> bool {
         let options = &self.tree.options;
         let harms_copies = options.delete || options.backup || options.delay_updates;
-        // A moved entry can have hidden its namesake in another source, have held rules, or have led to other entries.
-        let follows_links = options.copy_links || options.copy_dirlinks || options.copy_unsafe_links;
-        let has_rule_files = !super::scope::filter(options).is_ok_and(|filter| !filter.has_merges());
+        // A moved entry can have hidden its namesake in another source, have held rules, or have
+        // led to other entries.
+        let follows_links =
+            options.copy_links || options.copy_dirlinks || options.copy_unsafe_links;
+        let has_rule_files =
+            !super::scope::filter(options).is_ok_and(|filter| !filter.has_merges());
         let changes_list = follows_links || has_rule_files || self.tree.common_base().is_none();
         self.is_moving() && !harms_copies && !changes_list
     }
@@ -166,7 +180,10 @@ impl VfsDir for Source {
             }
             found => found.inspect_err(|e| self.tree.errors.note(e))?,
         };
-        if self.shows_only_hard_links.load(Ordering::Relaxed) && !found.is_dir() && found.status.links == 1 {
+        if self.shows_only_hard_links.load(Ordering::Relaxed)
+            && !found.is_dir()
+            && found.status.links == 1
+        {
             return Err(io::Error::other(ViewError::Hidden));
         }
         if self.is_moving() && !found.is_dir() {
@@ -204,8 +221,10 @@ impl VfsDir for Source {
 
     fn origin(&self, path: &Path) -> Option<PathBuf> {
         let origin = self.find(path).ok()?.canonical_base()?.join(path);
-        // Overlapping arguments list a file twice. With one origin, each copy would count as a restart of the other.
-        let is_first = self.origins.lock().entry(origin.clone()).or_insert_with(|| path.to_owned()) == path;
+        // Overlapping arguments list a file twice. With one origin, each copy would count as a
+        // restart of the other.
+        let is_first =
+            self.origins.lock().entry(origin.clone()).or_insert_with(|| path.to_owned()) == path;
         is_first.then_some(origin)
     }
 
@@ -215,7 +234,10 @@ impl VfsDir for Source {
 
     fn list(&self, path: &Path) -> io::Result<Names> {
         let Some((new, _)) = self.renamed.get() else {
-            return self.tree.list(path).inspect(|names| self.tree.report_reserved(path, names.clone()));
+            return self
+                .tree
+                .list(path)
+                .inspect(|names| self.tree.report_reserved(path, names.clone()));
         };
         Ok((path == Path::new("")).then(|| new.clone()).into_iter().collect())
     }

@@ -19,7 +19,8 @@ impl HostPath {
     /// Returns `None` if the text has another form. The caller has ruled out peers and local files.
     pub(crate) fn parse(typed: &OsStr) -> Result<Option<Self>, String> {
         let Some((login, path)) = split(typed.as_bytes()) else { return Ok(None) };
-        let (user, host) = login.rsplit_once('@').map_or((None, login), |(user, host)| (Some(user), host));
+        let (user, host) =
+            login.rsplit_once('@').map_or((None, login), |(user, host)| (Some(user), host));
         let shown = typed.display();
         // ssh would read it as an option.
         if login.starts_with('-') || host.trim_start_matches('[').starts_with('-') {
@@ -30,7 +31,8 @@ impl HostPath {
             !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || others.contains(c))
         };
         let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        let is_host = bracketed.map_or(consists_of(host, "._-+"), |host| consists_of(host, "._-:%"));
+        let is_host =
+            bracketed.map_or(consists_of(host, "._-+"), |host| consists_of(host, "._-:%"));
         if !is_host || !user.is_none_or(|user| consists_of(user, "._-+@\\")) {
             return Ok(None);
         }
@@ -46,7 +48,9 @@ impl HostPath {
             return Err(format!("{shown} is a URL: write [user@]host:path for ssh"));
         }
         if matches!(path, [b'~', next, ..] if *next != b'/') {
-            return Err(format!("{shown}: only ~/ stands for a home directory; write the whole path"));
+            return Err(format!(
+                "{shown}: only ~/ stands for a home directory; write the whole path"
+            ));
         }
         let user = user.map(str::to_owned);
         let host = bracketed.unwrap_or(host).to_owned();
@@ -59,7 +63,8 @@ impl HostPath {
     }
 }
 
-/// Returns whether a typed path ends with this name. A slash or a dot behind the name asks for a directory.
+/// Returns whether a typed path ends with this name. A slash or a dot behind the name asks for a
+/// directory.
 pub(crate) fn names_file(typed: &OsStr, name: &OsStr) -> bool {
     typed.as_bytes().rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
 }
@@ -115,9 +120,10 @@ mod tests {
 
     #[test]
     fn other_texts_are_no_addresses() {
-        for typed in
-            ["web1", ":dir", "./a:b", "/a:b", "a b:c", "$(x):y", "`x`@a:b", "@a:b", "a@:b", "[::1:x", "[]:x"]
-        {
+        for typed in [
+            "web1", ":dir", "./a:b", "/a:b", "a b:c", "$(x):y", "`x`@a:b", "@a:b", "a@:b",
+            "[::1:x", "[]:x",
+        ] {
             assert_eq!(parse(typed), Ok(None), "{typed}");
         }
     }

@@ -1,7 +1,8 @@
 //! The script that finds or installs Octopii on a host, and this side of the dialogue with it.
 //!
-//! A constant script passes the login shell. Paths and keys follow in frames, so no shell needs quoting. Only
-//! `octopii rsync` lets `/bin/sh` on the host expand a path, with everything but its wildcards quoted.
+//! A constant script passes the login shell. Paths and keys follow in frames, so no shell needs
+//! quoting. Only `octopii rsync` lets `/bin/sh` on the host expand a path, with everything but its
+//! wildcards quoted.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -21,12 +22,13 @@ const MAX_TEXT: u64 = 1 << 20;
 /// Time limit for each piece of an upload.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// It passes the login shell inside single quotes. For csh and fish, it must therefore contain no `'`, `!` or
-/// backslash, and become one line. It contains nothing that the user has typed.
+/// It passes the login shell inside single quotes. For csh and fish, it must therefore contain no
+/// `'`, `!` or backslash, and become one line. It contains nothing that the user has typed.
 ///
-/// `holds` tries a place with a tiny program, which detects `noexec`, and then with the upload. Unlike `df`, that also
-/// detects quotas. If the upload does not fit, it discards the rest, and the next place asks for it again.
-/// In a directory of others without the sticky bit, they could exchange the program.
+/// `holds` tries a place with a tiny program, which detects `noexec`, and then with the upload.
+/// Unlike `df`, that also detects quotas. If the upload does not fit, it discards the rest, and the
+/// next place asks for it again. In a directory of others without the sticky bit, they could
+/// exchange the program.
 const SCRIPT: &str = r#"
     fits() { [ "$("$1" remote $v --probe 2>/dev/null </dev/null)" = "$m $v" ]; };
     for p in octopii "$HOME/.cargo/bin/octopii" "$HOME/.local/bin/octopii"; do
@@ -92,16 +94,19 @@ pub(super) fn command(launch: &Launch, task: Task, transport: Transport) -> Stri
     }
 }
 
-/// Returns the same command for a program that starts its arguments without a shell, as `docker exec` does.
+/// Returns the same command for a program that starts its arguments without a shell, as
+/// `docker exec` does.
 ///
-/// A program that joins the words for a shell, as ssh does, would run a garbled line. That ends with [`JOINED`] first.
+/// A program that joins the words for a shell, as ssh does, would run a garbled line. That ends
+/// with [`JOINED`] first.
 pub(super) fn as_words(command: &str) -> [String; 4] {
     let line = format!(r#": ; [ "$0" = octopii ] || exit {JOINED}; {command}"#);
     ["/bin/sh", "-c", &line, "octopii"].map(str::to_owned)
 }
 
 fn script(transport: Transport, protocol: u32) -> String {
-    // A remote side that does not know its address listens only on loopback, and the command does not dial it.
+    // A remote side that does not know its address listens only on loopback, and the command does
+    // not dial it.
     let hiding = if transport == Transport::Ssh { "unset SSH_CONNECTION; " } else { "" };
     let script: Vec<_> = SCRIPT.split_whitespace().collect();
     format!("/bin/sh -c 'm={MARKER}; v={protocol}; {hiding}{}'", script.join(" "))
@@ -114,8 +119,8 @@ pub(super) enum Step {
     Ready,
     /// No suitable Octopii is installed. The script asks for the digest and the size of this one.
     Which,
-    /// The binary is not in the cache either, or did not fit into the last place. The script waits for it on this system,
-    /// as `uname -sm` prints it.
+    /// The binary is not in the cache either, or did not fit into the last place. The script waits
+    /// for it on this system, as `uname -sm` prints it.
     Absent(String),
 }
 
@@ -125,8 +130,8 @@ pub(super) struct Dialogue {
     pub(super) stdin: ChildStdin,
 }
 
-/// Opens this program. On Linux, that works even if its file has been replaced. Elsewhere, the host detects a
-/// replacement by the digest.
+/// Opens this program. On Linux, that works even if its file has been replaced. Elsewhere, the host
+/// detects a replacement by the digest.
 pub(super) fn open_own_binary() -> io::Result<File> {
     if cfg!(target_os = "linux") {
         File::open("/proc/self/exe")
@@ -142,7 +147,8 @@ pub(super) fn own_system() -> String {
 }
 
 impl Dialogue {
-    /// Returns the next line of the script. Skips the text of login scripts, whose last line may have no end.
+    /// Returns the next line of the script. Skips the text of login scripts, whose last line may
+    /// have no end.
     pub(super) async fn next(&mut self) -> io::Result<Step> {
         let mut text = (&mut self.stdout).take(MAX_TEXT);
         let mut last = String::new();
@@ -152,9 +158,9 @@ impl Dialogue {
                 return Err(match last.is_empty() {
                     true => io::ErrorKind::UnexpectedEof.into(),
                     // For example, the shell of an account without logins.
-                    false => {
-                        io::Error::other(format!("the host has not run the command, but printed {last:?}"))
-                    }
+                    false => io::Error::other(format!(
+                        "the host has not run the command, but printed {last:?}"
+                    )),
                 });
             }
             let line = String::from_utf8_lossy(&bytes);
@@ -162,10 +168,14 @@ impl Dialogue {
                 Some("ready\n") => return Ok(Step::Ready),
                 Some("which\n") => return Ok(Step::Which),
                 Some(step) if step.ends_with("\r\n") => {
-                    return Err(io::Error::other("the login has a terminal, which alters data: turn it off"));
+                    return Err(io::Error::other(
+                        "the login has a terminal, which alters data: turn it off",
+                    ));
                 }
                 Some(step) if step.starts_with("absent ") => {
-                    return Ok(Step::Absent(step["absent ".len()..].trim().chars().take(100).collect()));
+                    return Ok(Step::Absent(
+                        step["absent ".len()..].trim().chars().take(100).collect(),
+                    ));
                 }
                 _ if line.trim().is_empty() => {}
                 _ => last = line.trim().chars().take(200).collect(),

@@ -35,7 +35,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
         Self { frames: Frames::new(reader), writer }
     }
 
-    /// Returns a future that moves the frames of `pipe`, until the other side closes the channel or sends nothing for `silence`.
+    /// Returns a future that moves the frames of `pipe`, until the other side closes the channel or
+    /// sends nothing for `silence`.
     pub(super) fn carry(
         self,
         pipe: &Pipe,
@@ -66,7 +67,9 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
         let mut job = Vec::new();
         let body = loop {
             match self.frames.next(limit).await? {
-                Some((Kind::Job, body)) if !body.is_empty() && job.len() < MAX_JOB => job.extend(body),
+                Some((Kind::Job, body)) if !body.is_empty() && job.len() < MAX_JOB => {
+                    job.extend(body)
+                }
                 Some((Kind::Message, body)) => break body,
                 Some(_) => return Err(unexpected()),
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -79,7 +82,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
     }
 }
 
-/// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for each other.
+/// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for
+/// each other.
 #[cfg(target_os = "linux")]
 pub(super) fn enlarge(end: impl std::os::fd::AsFd) {
     // It can be a socket, or the user can be at the limit for pipes.

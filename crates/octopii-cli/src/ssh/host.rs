@@ -1,7 +1,8 @@
 //! One host of a command: chooses between UDP and the tunnel, and logs in again after a loss.
 //!
-//! The node knows a host under one address for the whole command. If possible, that is its UDP address, even in a
-//! tunnel: the other hosts relay to that address. A host that has moved into its tunnel stays there.
+//! The node knows a host under one address for the whole command. If possible, that is its UDP
+//! address, even in a tunnel: the other hosts relay to that address. A host that has moved into its
+//! tunnel stays there.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -43,10 +44,12 @@ const LOST_CHECKS: u32 = 6;
 /// Interval of the checks of both paths.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time that the command waits longer than the remote side, so that it has ended before another login.
+/// Time that the command waits longer than the remote side, so that it has ended before another
+/// login.
 const LOST_DELAY: Duration = Duration::from_secs(5);
 
-/// First and longest pause before another login. The pause doubles until a login lasts for the longest one.
+/// First and longest pause before another login. The pause doubles until a login lasts for the
+/// longest one.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -85,7 +88,8 @@ pub(super) struct State {
 #[derive(Debug, Clone)]
 pub(super) struct Reached {
     pub(super) addr: SocketAddr,
-    /// Paths with which the node fetches or lists what the host shares: the first of the requested ones, at least one.
+    /// Paths with which the node fetches or lists what the host shares: the first of the requested
+    /// ones, at least one.
     pub(super) shared: Vec<String>,
 }
 
@@ -105,7 +109,8 @@ impl Host {
         let mut pause = FIRST_PAUSE;
         loop {
             let port = self.addr().map_or(self.request.port, |addr| addr.port());
-            let login = self.common.logins.start(&self.target, Request { port, ..self.request.clone() });
+            let login =
+                self.common.logins.start(&self.target, Request { port, ..self.request.clone() });
             let Some(login) = unless(&mut closing, Box::pin(login)).await else { return };
             let begun = Instant::now();
             let was_connected = login.is_ok();
@@ -138,7 +143,8 @@ impl Host {
         self.state.borrow().reached.as_ref().map(|reached| reached.addr)
     }
 
-    /// Warns if the host has not got the port that the user has chosen. Its firewall then probably blocks UDP.
+    /// Warns if the host has not got the port that the user has chosen. Its firewall then probably
+    /// blocks UDP.
     fn warn_of_other_port(&self, port: u16) {
         let chosen = self.request.port;
         if chosen != 0 && chosen != port {
@@ -159,13 +165,14 @@ impl Host {
             self.warn_of_other_port(started.addr.port());
         }
         let (pongs, latest) = watch::channel(Pong::default());
-        let moving = channel.carry(pipe, self.request.silence() + LOST_DELAY, |message| match message {
-            Message::Pong(pong) => {
-                pongs.send_replace(pong);
-                Ok(())
-            }
-            _ => Err(unexpected()),
-        });
+        let moving =
+            channel.carry(pipe, self.request.silence() + LOST_DELAY, |message| match message {
+                Message::Pong(pong) => {
+                    pongs.send_replace(pong);
+                    Ok(())
+                }
+                _ => Err(unexpected()),
+            });
         let serving = async {
             tokio::select! {
                 ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
@@ -190,7 +197,8 @@ impl Host {
         let Common { node, tunnels, logins, .. } = &*self.common;
         let known = self.addr();
         let may_tunnel = matches!(logins.transport, Transport::Auto | Transport::Ssh);
-        let (path, word) = if logins.transport == Transport::Tcp { ("TCP", "tcp") } else { ("UDP", "udp") };
+        let (path, word) =
+            if logins.transport == Transport::Tcp { ("TCP", "tcp") } else { ("UDP", "udp") };
         let direct = match started.is_known && !known.is_some_and(|addr| tunnels.contains(addr)) {
             true => tokio::select! {
                 biased;
@@ -203,7 +211,9 @@ impl Host {
         let addr = known.or(direct).unwrap_or_else(|| self.tunnel_address(started));
         match direct {
             Some(_) => self.report(word, format_args!("connected over {path}, to {addr}")),
-            None if may_tunnel => self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?,
+            None if may_tunnel => {
+                self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?
+            }
             None => {
                 let host = &self.target.host;
                 let message = format!(
@@ -214,8 +224,10 @@ impl Host {
         }
         // A host must not answer for the sources of another one.
         let more = started.more.iter().flatten().take(self.request.more.len());
-        let reached =
-            Some(Reached { addr, shared: [&started.shared].into_iter().chain(more).cloned().collect() });
+        let reached = Some(Reached {
+            addr,
+            shared: [&started.shared].into_iter().chain(more).cloned().collect(),
+        });
         self.state.send_replace(State { reached, loss: None });
         let mut throttle = Throttle::default();
         loop {
@@ -230,21 +242,27 @@ impl Host {
                 lost = pings.until_udp_is_lost() => lost.map(|()| true)?,
             };
             if is_lost {
-                self.enter_tunnel(addr, pipe, "UDP no longer gets through: continuing through ssh").await?;
-            } else if pings.is_ssh_faster(Sending::measure(node, self.node_id), &mut throttle).await? {
+                self.enter_tunnel(addr, pipe, "UDP no longer gets through: continuing through ssh")
+                    .await?;
+            } else if pings
+                .is_ssh_faster(Sending::measure(node, self.node_id), &mut throttle)
+                .await?
+            {
                 self.enter_tunnel(addr, pipe, "UDP is throttled: continuing through ssh").await?;
             }
         }
     }
 
-    /// Returns the first address at which the remote side answers over UDP. Behind a translating router, only
-    /// the name of the host leads there. A host with a `known` address must keep it.
+    /// Returns the first address at which the remote side answers over UDP. Behind a translating
+    /// router, only the name of the host leads there. A host with a `known` address must keep it.
     async fn dial(&self, listens: SocketAddr, known: Option<SocketAddr>) -> Option<SocketAddr> {
         let mut dials = JoinSet::new();
         let dial = |dials: &mut JoinSet<_>, addr| {
             let peer = self.common.node.peer(addr);
             let expected = self.node_id;
-            dials.spawn(async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) });
+            dials.spawn(async move {
+                peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr)
+            });
         };
         let (found, mut resolved) = oneshot::channel::<Vec<SocketAddr>>();
         dial(&mut dials, known.unwrap_or(listens));
@@ -254,7 +272,14 @@ impl Host {
             // A look-up cannot be cancelled, and the end of the command must not wait for it.
             let resolving = std::thread::Builder::new().spawn(move || {
                 let name = program.setting(&target.login(), "hostname").unwrap_or(target.host);
-                found.send((name, listens.port()).to_socket_addrs().into_iter().flatten().take(8).collect())
+                found.send(
+                    (name, listens.port())
+                        .to_socket_addrs()
+                        .into_iter()
+                        .flatten()
+                        .take(8)
+                        .collect(),
+                )
             });
             if let Err(e) = resolving {
                 tracing::debug!("cannot look up the host: {e}");
@@ -279,8 +304,9 @@ impl Host {
         }
     }
 
-    /// Reserves `addr` for this host, unless another host has it. Hosts at two sites can have the same private address
-    /// and port. Under one address, only one of them would get the files, and both would be reported with its result.
+    /// Reserves `addr` for this host, unless another host has it. Hosts at two sites can have the
+    /// same private address and port. Under one address, only one of them would get the files, and
+    /// both would be reported with its result.
     fn claim(&self, addr: SocketAddr) -> bool {
         *self.common.owners.lock().entry(addr).or_insert(self.index) == self.index
     }
@@ -297,8 +323,8 @@ impl Host {
         SocketAddr::new(Ipv4Addr::from_bits(own).into(), addr.port())
     }
 
-    /// Moves the host into its tunnel. Transfers in progress continue there. Later ones use a new connection, with
-    /// large datagrams.
+    /// Moves the host into its tunnel. Transfers in progress continue there. Later ones use a new
+    /// connection, with large datagrams.
     async fn enter_tunnel(&self, addr: SocketAddr, pipe: &Arc<Pipe>, news: &str) -> io::Result<()> {
         self.common.tunnels.open(addr, Arc::<Pipe>::clone(pipe));
         node::connect(&self.common.node, addr, self.request.silence()).await?;
@@ -308,9 +334,10 @@ impl Host {
 
     fn report(&self, via: &str, news: std::fmt::Arguments<'_>) {
         let peer = self.target.to_string();
-        self.common
-            .output
-            .result(format_args!("{peer}  {news}"), &json!({ "event": "path", "peer": peer, "via": via }));
+        self.common.output.result(
+            format_args!("{peer}  {news}"),
+            &json!({ "event": "path", "peer": peer, "via": via }),
+        );
     }
 }
 
@@ -329,10 +356,11 @@ impl Pings<'_> {
             .map_err(io::Error::other)
     }
 
-    /// Waits until a dial that has begun together with this call should have succeeded. If no datagram reaches
-    /// the host, that takes two round trips, or one and [`FIRST_DATAGRAM`].
+    /// Waits until a dial that has begun together with this call should have succeeded. If no
+    /// datagram reaches the host, that takes two round trips, or one and [`FIRST_DATAGRAM`].
     async fn until_udp_is_blocked(&mut self) -> io::Result<()> {
-        // The first ping waits for a busy host, which could otherwise answer before it has read its UDP socket.
+        // The first ping waits for a busy host, which could otherwise answer before it has read its
+        // UDP socket.
         tokio::join!(self.ping(), sleep(FIRST_DATAGRAM)).0?;
         if self.ping().await?.has_received_udp {
             sleep(UDP_DELAY).await;
@@ -340,8 +368,8 @@ impl Pings<'_> {
         Ok(())
     }
 
-    /// Waits until a call that has begun together with this one should have succeeded. A host that is only slow
-    /// delays the pings too.
+    /// Waits until a call that has begun together with this one should have succeeded. A host that
+    /// is only slow delays the pings too.
     async fn until_udp_is_lost(&mut self) -> io::Result<()> {
         for _ in 0..LOST_CHECKS {
             self.ping().await?;
@@ -350,13 +378,16 @@ impl Pings<'_> {
         Ok(())
     }
 
-    /// Checks the busier direction of UDP. If it seems throttled, measures the ssh connection in that direction.
+    /// Checks the busier direction of UDP. If it seems throttled, measures the ssh connection in
+    /// that direction.
     async fn is_ssh_faster(&mut self, own: Sending, throttle: &mut Throttle) -> io::Result<bool> {
         let begun = Instant::now();
         let Some(of_host) = self.ping().await?.sending else { return Ok(false) };
         let ping = begun.elapsed();
         let is_pull = of_host.rate > own.rate;
-        let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else { return Ok(false) };
+        let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else {
+            return Ok(false);
+        };
         if is_pull { queue(self.pipe, &Message::Pad(len)) } else { pad(self.pipe, len) }?;
         // The answer arrives behind the padding.
         self.ping().await?;
@@ -365,7 +396,10 @@ impl Pings<'_> {
 }
 
 /// Returns `None` if the command closes before `work` ends.
-async fn unless<T>(closing: &mut watch::Receiver<bool>, work: impl Future<Output = T>) -> Option<T> {
+async fn unless<T>(
+    closing: &mut watch::Receiver<bool>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     tokio::select! {
         biased;
         _ = closing.wait_for(|is_closing| *is_closing) => None,

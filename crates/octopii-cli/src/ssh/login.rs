@@ -36,7 +36,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time limit for each other answer of a host.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time after which a terminal shows the messages of a login. They may ask the user to do something.
+/// Time after which a terminal shows the messages of a login. They may ask the user to do
+/// something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
 const NO_FULL_PATH: &str =
@@ -61,7 +62,8 @@ pub(crate) struct Hosts {
     pub(crate) time_limit: Option<Duration>,
     /// Time without data after which a host is lost.
     pub(crate) silence: Duration,
-    /// Number of files and directories to send. A host that has got them all removes abandoned partial files.
+    /// Number of files and directories to send. A host that has got them all removes abandoned
+    /// partial files.
     pub(crate) items: u64,
     pub(crate) transport: Transport,
     /// Port on which each host should listen, or 0 for a free one.
@@ -76,7 +78,8 @@ pub(super) struct Logins {
     pub(super) transport: Transport,
     /// The command for the login shell.
     command: String,
-    /// Whether the user has chosen how that command starts Octopii, as with `--rsync-path='sudo rsync'`.
+    /// Whether the user has chosen how that command starts Octopii, as with
+    /// `--rsync-path='sudo rsync'`.
     has_own_launch: bool,
     may_upload: bool,
     time_limit: Option<Duration>,
@@ -119,8 +122,9 @@ impl From<io::Error> for Obstacle {
 impl Logins {
     pub(super) fn new(hosts: &Hosts, output: Output, executor: Executor) -> Self {
         let program = Program(hosts.program.clone());
-        let takes_turns =
-            hosts.paths.len() > 1 && program.is_openssh() && std::fs::File::open("/dev/tty").is_ok();
+        let takes_turns = hosts.paths.len() > 1
+            && program.is_openssh()
+            && std::fs::File::open("/dev/tty").is_ok();
         Self {
             program,
             transport: hosts.transport,
@@ -136,17 +140,20 @@ impl Logins {
         }
     }
 
-    /// Starts the remote side on `host` with `request`. Needs one ssh connection, or two if one of several hosts
-    /// asks a question. Version 0.1.1 can need a further one.
+    /// Starts the remote side on `host` with `request`. Needs one ssh connection, or two if one of
+    /// several hosts asks a question. Version 0.1.1 can need a further one.
     pub(super) async fn start(&self, host: &HostPath, request: Request) -> Result<Login, Failure> {
-        // Version 0.1.1 would create a directory at the full path of a file. It is first asked to share such a path, which
-        // fails if the path is absent.
+        // Version 0.1.1 would create a directory at the full path of a file. It is first asked to
+        // share such a path, which fails if the path is absent.
         if request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name)) {
             let sharing = Request { task: Task::plain_share(), ..request.clone() };
-            let login = self.request(host, sharing).await.map_err(|failure| match failure.to_string() {
-                text if is_missing_path(&text) => Failure::failed(format!("{text}; {NO_FULL_PATH}")),
-                _ => failure,
-            })?;
+            let login =
+                self.request(host, sharing).await.map_err(|failure| match failure.to_string() {
+                    text if is_missing_path(&text) => {
+                        Failure::failed(format!("{text}; {NO_FULL_PATH}"))
+                    }
+                    _ => failure,
+                })?;
             if login.started.more.is_some() {
                 return Ok(login);
             }
@@ -169,7 +176,9 @@ impl Logins {
                 let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
                 let sent = channel.send(&Message::Start(request)).await;
                 match sent.and(channel.receive(self.answer_timeout()).await) {
-                    Ok(Message::Started(started)) => return Ok(Login { process, channel, started }),
+                    Ok(Message::Started(started)) => {
+                        return Ok(Login { process, channel, started });
+                    }
                     Ok(Message::Failed(reason)) => {
                         drop(channel);
                         process.end().await;
@@ -203,12 +212,14 @@ impl Logins {
     /// Returns when the script has printed its first line.
     async fn log_in(&self, login: &str) -> Result<(Process, Dialogue, Step), Failure> {
         let _permit = self.in_progress.acquire().await.map_err(Failure::failed)?;
-        // Several hosts log in at once, without questions. Those that need an answer then take turns.
+        // Several hosts log in at once, without questions. Those that need an answer then take
+        // turns.
         let line = std::slice::from_ref(&self.command);
-        let FailedLogin { failure, ending } = match self.attempt(login, line, self.terminal.is_none()).await {
-            Ok(started) => return Ok(started),
-            Err(failed) => failed,
-        };
+        let FailedLogin { failure, ending } =
+            match self.attempt(login, line, self.terminal.is_none()).await {
+                Ok(started) => return Ok(started),
+                Err(failed) => failed,
+            };
         let second = match (ending, &self.terminal) {
             (Some(ending), Some(terminal)) if ending.needs_answer() => {
                 let _turn = terminal.lock().await;
@@ -294,20 +305,30 @@ impl Logins {
     }
 
     /// Answers the script until the remote side runs.
-    async fn bootstrap(&self, login: &str, dialogue: &mut Dialogue, first: Step) -> Result<(), Obstacle> {
+    async fn bootstrap(
+        &self,
+        login: &str,
+        dialogue: &mut Dialogue,
+        first: Step,
+    ) -> Result<(), Obstacle> {
         if first == Step::Ready {
             return Ok(());
         }
+        let binary = self
+            .binary
+            .get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?)))
+            .await;
         let binary =
-            self.binary.get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?))).await;
-        let binary = *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
+            *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
         dialogue.name(binary).await?;
-        let system =
-            match timeout(self.answer_timeout(), dialogue.next()).await.map_err(io::Error::from)?? {
-                Step::Ready => return Ok(()),
-                Step::Absent(system) => system,
-                Step::Which => return Err(unexpected().into()),
-            };
+        let system = match timeout(self.answer_timeout(), dialogue.next())
+            .await
+            .map_err(io::Error::from)??
+        {
+            Step::Ready => return Ok(()),
+            Step::Absent(system) => system,
+            Step::Which => return Err(unexpected().into()),
+        };
         if system != bootstrap::own_system() {
             return Err(Obstacle::Missing(format!("this program does not run on {system}")));
         }

@@ -16,10 +16,12 @@ pub(super) const PROTOCOL: u32 = 1;
 /// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
 pub(super) const RSYNC_PROTOCOL: u32 = 2;
 
-/// The same for a [`Task::Share`] that follows links. An earlier version would ignore that, and omit their content.
+/// The same for a [`Task::Share`] that follows links. An earlier version would ignore that, and
+/// omit their content.
 pub(super) const LINKS_PROTOCOL: u32 = 3;
 
-/// Default time without data after which the remote side ends. The command sends a ping every second.
+/// Default time without data after which the remote side ends. The command sends a ping every
+/// second.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
 
 /// Begins the lines that the host prints before the first frame.
@@ -35,7 +37,8 @@ pub(super) enum Message {
     Failed(String),
     Ping(u64),
     Pong(Pong),
-    /// Asks for this number of bytes of padding. Only a host that reports its [`Sending`] knows this message.
+    /// Asks for this number of bytes of padding. Only a host that reports its [`Sending`] knows
+    /// this message.
     Pad(u32),
 }
 
@@ -46,11 +49,13 @@ pub(super) struct Request {
     pub(super) identity: String,
     /// Node of the command. The other certificates belong to hosts, which can only relay.
     pub(super) client: NodeId,
-    /// UDP port of an earlier remote side that this one replaces, the port that the user has chosen, or 0.
+    /// UDP port of an earlier remote side that this one replaces, the port that the user has
+    /// chosen, or 0.
     pub(super) port: u16,
     pub(super) path: OsString,
     pub(super) task: Task,
-    /// Name of the only file that the command sends, and a task that replaces `task`. Version 0.1.1 ignores both.
+    /// Name of the only file that the command sends, and a task that replaces `task`. Version 0.1.1
+    /// ignores both.
     pub(super) file: Option<(OsString, Task)>,
     /// Further paths to share. Version 0.1.1 ignores them.
     #[serde(default)]
@@ -61,12 +66,14 @@ pub(super) struct Request {
     /// Whether the remote side takes part in bulk connections. Version 0.1.2 ignores it.
     #[serde(default)]
     pub(super) bulk: bool,
-    /// Seconds without data after which the remote side ends. Version 0.1.3 ignores it, and waits for 30 s.
+    /// Seconds without data after which the remote side ends. Version 0.1.3 ignores it, and waits
+    /// for 30 s.
     pub(super) silence: Option<u32>,
     /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
     #[serde(default)]
     pub(super) items: u64,
-    /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has frames of its own.
+    /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has
+    /// frames of its own.
     #[serde(skip)]
     pub(super) job: Vec<u8>,
 }
@@ -91,7 +98,8 @@ pub(crate) enum Task {
     },
     /// Is one end of `octopii rsync`.
     Rsync,
-    /// Stores versions in the path, and switches between them. The job is the command after a switch.
+    /// Stores versions in the path, and switches between them. The job is the command after a
+    /// switch.
     Release,
 }
 
@@ -120,7 +128,8 @@ pub(super) struct Started {
     pub(super) is_known: bool,
     /// Path with which the command fetches or lists what is shared, or the answer to a job.
     pub(super) shared: String,
-    /// The same for as many of the further paths as the host shares, in their order. `None` from version 0.1.1.
+    /// The same for as many of the further paths as the host shares, in their order. `None` from
+    /// version 0.1.1.
     pub(super) more: Option<Vec<String>>,
 }
 

@@ -20,7 +20,8 @@ use crate::exit::Failure;
 /// Reason for the refusal of everything but the task.
 pub(super) const NOT_REQUESTED: &str = "the command has not asked for this transfer";
 
-/// Time limit for a host to reach another one. Firewalls between hosts are common, and the command can supply both.
+/// Time limit for a host to reach another one. Firewalls between hosts are common, and the command
+/// can supply both.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Gives a node its task.
@@ -49,10 +50,11 @@ pub(super) async fn start(
     let dir = private_dir().map_err(no_temporary_directory)?;
     let mut config = temporary_config(dir.path(), bind, identity);
     config.transfer.offer_timeout = silence;
-    let defaults = Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
+    let defaults =
+        Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
     config.limits = if listens { defaults } else { Limits { handshakes: 0, ..defaults } };
-    // Without a state directory, the data directory holds the state of transfers. Otherwise, it can go now, and a
-    // killed process leaves nothing behind.
+    // Without a state directory, the data directory holds the state of transfers. Otherwise, it can
+    // go now, and a killed process leaves nothing behind.
     let needs_dir = config.transfer.state_dir.is_none();
     let mut settings = Settings::default();
     // The ssh connection is the only fallback, so no host opens a further port by default.
@@ -61,15 +63,21 @@ pub(super) async fn start(
     // A connection must survive until it has moved from UDP into the tunnel.
     settings.endpoint.idle_timeout = Some(silence);
     settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
-    let builder = OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone()).defer_sweeps();
-    let builder = builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
+    let builder =
+        OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone()).defer_sweeps();
+    let builder =
+        builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
     let node = cx.start(permit(builder)?).await?;
     cx.dirs.extend(needs_dir.then_some(dir));
     Ok(node)
 }
 
 /// Opens a new connection through a tunnel, within `limit`.
-pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr, limit: Duration) -> io::Result<()> {
+pub(super) async fn connect(
+    node: &OctopiiNode,
+    addr: SocketAddr,
+    limit: Duration,
+) -> io::Result<()> {
     let connecting = async {
         loop {
             match node.peer(addr).reconnect().await {
@@ -82,16 +90,20 @@ pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr, limit: Duratio
     tokio::time::timeout(limit, connecting).await?
 }
 
-/// Creates a temporary directory for this user alone, in the first place that has room for a few small files.
+/// Creates a temporary directory for this user alone, in the first place that has room for a few
+/// small files.
 pub(crate) fn private_dir() -> io::Result<TempDir> {
     let create = |base: &Path| -> io::Result<TempDir> {
-        let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(base)?;
+        let dir =
+            tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(base)?;
         tempfile::tempfile_in(&dir)?.write_all(&[0; 32 << 10])?;
         Ok(dir)
     };
-    // A starting node syncs several files. In memory, that takes no time, and works beside a full disk.
-    let others =
-        [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()].into_iter().chain(std::env::home_dir());
+    // A starting node syncs several files. In memory, that takes no time, and works beside a full
+    // disk.
+    let others = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()]
+        .into_iter()
+        .chain(std::env::home_dir());
     // A bare chroot has none of these.
     let others = others.chain(["/".into()]);
     others.fold(create("/dev/shm".as_ref()), |created, base| created.or_else(|_| create(&base)))

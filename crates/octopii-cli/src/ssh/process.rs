@@ -27,11 +27,13 @@ use crate::ticket;
 const OPENSSH_OPTIONS: [&str; 5] =
     ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
 
-/// Messages of OpenSSH that an answer of the user can avoid. Its exit code is the same for every error.
+/// Messages of OpenSSH that an answer of the user can avoid. Its exit code is the same for every
+/// error.
 const NEEDS_ANSWER: [&str; 3] =
     ["Permission denied", "Host key verification failed", "authentication failures"];
 
-/// Messages of programs that have taken a whole line for the name of a program. Not all of them exit as a shell does.
+/// Messages of programs that have taken a whole line for the name of a program. Not all of them
+/// exit as a shell does.
 const NOT_STARTED: [&str; 3] = ["executable file", "no such file or directory", "name too long"];
 
 /// Maximum number and length of the kept lines of standard error.
@@ -44,7 +46,8 @@ const LINES_IN_ERROR: usize = 3;
 /// Time for ssh to end after its input has ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time for the last lines after ssh has ended. A shared connection in the background can keep the pipe open.
+/// Time for the last lines after ssh has ended. A shared connection in the background can keep the
+/// pipe open.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
 /// The same after a success. The warnings of the host are in the pipe by then.
@@ -88,8 +91,8 @@ impl Program {
             .is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
     }
 
-    /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question. `persists` is
-    /// whether a connection that it opens for sharing continues in the background.
+    /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
+    /// `persists` is whether a connection that it opens for sharing continues in the background.
     pub(super) fn spawn(
         &self,
         login: &str,
@@ -101,7 +104,8 @@ impl Program {
         if self.is_openssh() {
             command.args(OPENSSH_OPTIONS);
             if !persists {
-                // Ctrl-C would end the other logins that share the connection. An existing one is still used.
+                // Ctrl-C would end the other logins that share the connection. An existing one is
+                // still used.
                 command.arg("-oControlMaster=no");
             }
             if !may_ask {
@@ -112,7 +116,12 @@ impl Program {
                     .env("SSH_ASKPASS", "false");
             }
         }
-        command.arg(login).args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .arg(login)
+            .args(words)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn()?;
         let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
@@ -127,12 +136,14 @@ impl Program {
         Ok((Process { child, output, messages, reading }, stdout, stdin))
     }
 
-    /// Returns a setting that the configuration of OpenSSH has for a host. Connects to nothing. Blocks.
+    /// Returns a setting that the configuration of OpenSSH has for a host. Connects to nothing.
+    /// Blocks.
     pub(super) fn setting(&self, login: &str, key: &str) -> Option<String> {
         if !self.is_openssh() {
             return None;
         }
-        let settings = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
+        let settings =
+            self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
         String::from_utf8_lossy(&settings)
             .lines()
             .find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(' ')?.to_owned()))
@@ -164,7 +175,8 @@ impl Process {
     /// Waits for the end of the program. The caller has closed its input.
     pub(super) async fn end(mut self) -> Ending {
         let draining = async {
-            let mut output = Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
+            let mut output =
+                Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
             tokio::io::copy(&mut output, &mut tokio::io::sink()).await.ok()?;
             // If ssh stays after the end of its output, it carries the sessions of others.
             self.output = None;
@@ -180,7 +192,8 @@ impl Process {
             tracing::debug!("another process keeps the standard error of ssh open");
         }
         let lines = &self.messages.lock().lines;
-        let last: Vec<_> = lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
+        let last: Vec<_> =
+            lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
         Ending { status, messages: last.join(" / ") }
     }
 }
@@ -210,12 +223,14 @@ impl Ending {
     /// Returns whether the program may have failed because it has no shell for the line.
     pub(super) fn may_lack_shell(&self) -> bool {
         let messages = self.messages.to_lowercase();
-        matches!(self.code(), Some(126 | 127)) || NOT_STARTED.iter().any(|words| messages.contains(words))
+        matches!(self.code(), Some(126 | 127))
+            || NOT_STARTED.iter().any(|words| messages.contains(words))
     }
 
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.
     pub(super) fn reason(&self, error: &io::Error) -> String {
-        let is_end = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
+        let is_end =
+            matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
         match self.status {
             Some(_) if is_end && !self.messages.is_empty() => self.messages.clone(),
             Some(status) if is_end => format!("ssh has ended ({status})"),

@@ -16,9 +16,9 @@ use octopii::internal::pipe::Pipe;
 use octopii::internal::{BulkRoute, CopyLinks};
 use octopii::network::Tunnels;
 use octopii::transfer::{
-    Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
-    Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path,
-    encode_name,
+    Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk,
+    ReceivedTree, Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy,
+    TreeTerms, display_path, encode_name,
 };
 use octopii::{NodeBuilder, NodeId, OctopiiNode, TransferError};
 use tempfile::TempDir;
@@ -29,7 +29,8 @@ use super::address::names_file;
 use super::bootstrap::open_own_binary;
 use super::channel::{Channel, enlarge, pad, queue, unexpected};
 use super::message::{
-    LINKS_PROTOCOL, MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, SILENCE, Started, Task,
+    LINKS_PROTOCOL, MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, SILENCE, Started,
+    Task,
 };
 use super::node::{self, NOT_REQUESTED, Network};
 use super::throttle::Sending;
@@ -41,23 +42,26 @@ use crate::output::advice;
 use crate::process::hook::{Hook, REMOTE_OUTPUT};
 use crate::process::signals::Stop;
 
-/// Time for an earlier remote side to free its port and its partial files, and interval of the checks.
+/// Time for an earlier remote side to free its port and its partial files, and interval of the
+/// checks.
 const HANDOVER: Duration = Duration::from_secs(5);
 const HANDOVER_CHECK: Duration = Duration::from_millis(50);
 
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
 const TUNNEL_PORT: u16 = 22;
 
-/// Prepares a node for the job of [`Task::Rsync`], and returns the answer. The cell gets the node when it runs.
+/// Prepares a node for the job of [`Task::Rsync`], and returns the answer. The cell gets the node
+/// when it runs.
 type Serve = fn(&[u8], NodeBuilder, Arc<OnceLock<OctopiiNode>>) -> (NodeBuilder, String);
 
 /// Serves a command that speaks `protocol`. A probe only confirms it.
 pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<(), Failure> {
     let Remote { protocol, probe: is_probe, sha256, unlink } = args;
-    // The program needs its file no longer. If that goes now, a killed process leaves nothing behind.
+    // The program needs its file no longer. If that goes now, a killed process leaves nothing
+    // behind.
     if let Some(file) = unlink {
-        let removed =
-            std::fs::remove_file(&file).and_then(|()| file.parent().map_or(Ok(()), std::fs::remove_dir));
+        let removed = std::fs::remove_file(&file)
+            .and_then(|()| file.parent().map_or(Ok(()), std::fs::remove_dir));
         removed.unwrap_or_else(|e| tracing::warn!("cannot remove {}: {e}", display_path(&file)));
     }
     if ![PROTOCOL, RSYNC_PROTOCOL, LINKS_PROTOCOL].contains(&protocol) {
@@ -84,11 +88,17 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
     let (node, started) = match start(cx, request, &tunnels, serve).await {
         Ok(started) => started,
         Err(failure) => {
-            return channel.send(&Message::Failed(failure.to_string())).await.map_err(Failure::failed);
+            return channel
+                .send(&Message::Failed(failure.to_string()))
+                .await
+                .map_err(Failure::failed);
         }
     };
-    let client: IpAddr =
-        if started.addr.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    let client: IpAddr = if started.addr.is_ipv4() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        Ipv6Addr::LOCALHOST.into()
+    };
     tunnels.open(SocketAddr::new(client, TUNNEL_PORT), Arc::<Pipe>::clone(&pipe));
     channel.send(&Message::Started(started)).await.map_err(Failure::failed)?;
     let measured = node.clone();
@@ -98,7 +108,11 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
                 let sending = Some(Sending::measure(&measured, command));
                 queue(
                     &pipe,
-                    &Message::Pong(Pong { number, has_received_udp: tunnels.has_received_udp(), sending }),
+                    &Message::Pong(Pong {
+                        number,
+                        has_received_udp: tunnels.has_received_udp(),
+                        sending,
+                    }),
                 )
             }
             Message::Pad(len) => pad(&pipe, len),
@@ -149,7 +163,8 @@ async fn start(
     serve: Serve,
 ) -> Result<(OctopiiNode, Started), Failure> {
     let silence = request.silence();
-    let Request { identity, client, port, path: typed, task, file, more, tcp, bulk, job, .. } = request;
+    let Request { identity, client, port, path: typed, task, file, more, tcp, bulk, job, .. } =
+        request;
     let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let (shares, mut shared) = match task {
@@ -178,9 +193,12 @@ async fn start(
         }
         Task::Release => {
             let hook: Hook = serde_json::from_slice(&job).map_err(Failure::failed)?;
-            Ok(builder.router(direct::serve(Arc::clone(&own), client, expand(&typed)?, move |version| {
-                hook.clone().run(version, REMOTE_OUTPUT)
-            })))
+            Ok(builder.router(direct::serve(
+                Arc::clone(&own),
+                client,
+                expand(&typed)?,
+                move |version| hook.clone().run(version, REMOTE_OUTPUT),
+            )))
         }
         Task::Receive { delete, force, archive, dry_run } => {
             let Place { path, name, missing, stand_in } = place.clone();
@@ -196,16 +214,20 @@ async fn start(
             let trees = ClientTrees { client, force, dry_run, inbox, missing, _stand_in: stand_in };
             Ok(builder.any_order(true).receive(INBOX, files).receive_trees(INBOX, trees))
         }
-        Task::Share { archive, copied } => Ok(shares.iter().fold(builder, |builder, (name, path)| {
-            let share = SharedPath::new(path).name(name).permits(move |peer| peer.node_id == client);
-            let share = share.among(Arc::clone(&real)).copy_links(copied.selected());
-            builder.share_path(if archive { share.archive() } else { share })
-        })),
+        Task::Share { archive, copied } => {
+            Ok(shares.iter().fold(builder, |builder, (name, path)| {
+                let share =
+                    SharedPath::new(path).name(name).permits(move |peer| peer.node_id == client);
+                let share = share.among(Arc::clone(&real)).copy_links(copied.selected());
+                builder.share_path(if archive { share.archive() } else { share })
+            }))
+        }
     };
     let network = Network { bind, listens: true, tunnels, is_tcp: tcp, silence };
     let mut node = node::start(cx, identity.clone(), network, &permit).await;
     if node.is_err() && bind.port() != 0 {
-        // A simultaneous command can have taken the port since the check, or another program has it for TCP.
+        // A simultaneous command can have taken the port since the check, or another program has it
+        // for TCP.
         let free = SocketAddr::new(bind.ip(), 0);
         node = node::start(cx, identity, Network { bind: free, ..network }, &permit).await;
     }
@@ -229,7 +251,8 @@ fn warn_of_links<'a>(task: Task, typed: impl Iterator<Item = &'a OsString>) {
     }
     let paths: Vec<_> = typed.filter_map(|typed| expand(typed).ok()).collect();
     advice::warn_of_foreign_links(&paths);
-    if matches!(task, Task::Share { archive: true, copied } if copied.selected() != CopyLinks::All) {
+    if matches!(task, Task::Share { archive: true, copied } if copied.selected() != CopyLinks::All)
+    {
         advice::warn_of_followed_links(paths.iter());
     }
 }
@@ -259,12 +282,15 @@ fn expand(typed: &OsStr) -> Result<PathBuf, Failure> {
     let typed = Path::new(if typed.is_empty() { ".".as_ref() } else { typed });
     match (typed.strip_prefix("~"), std::env::home_dir()) {
         (Ok(below), Some(home)) => Ok(home.join(below)),
-        (Ok(_), None) => Err(Failure::failed("the login has no home directory: write the whole path")),
+        (Ok(_), None) => {
+            Err(Failure::failed("the login has no home directory: write the whole path"))
+        }
         (Err(_), _) => Ok(typed.to_owned()),
     }
 }
 
-/// Returns the directory to receive into. If `typed` is the full path for the only `file`, also returns its name.
+/// Returns the directory to receive into. If `typed` is the full path for the only `file`, also
+/// returns its name.
 fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<String>), Failure> {
     let path = expand(typed)?;
     if !path.exists() && !path.parent().is_some_and(Path::is_dir) {
@@ -285,8 +311,9 @@ fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<St
     })
 }
 
-/// Returns the paths to share by their names, and how the command fetches each of the `typed` ones. Ends before a further
-/// path that cannot be shared, which the command then asks for with another login.
+/// Returns the paths to share by their names, and how the command fetches each of the `typed` ones.
+/// Ends before a further path that cannot be shared, which the command then asks for with another
+/// login.
 ///
 /// Of an absent path with wildcards, the part that exists is shared. The command matches the rest.
 fn shares<'a>(
@@ -296,10 +323,13 @@ fn shares<'a>(
     let mut fetched = Vec::new();
     for typed in typed {
         let path = expand(typed)?;
-        let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new(""));
+        let existing =
+            path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new(""));
         let slash = if typed.as_encoded_bytes().ends_with(b"/") { "/" } else { "" };
         let (path, rest) = match encode_name(path.strip_prefix(existing).unwrap_or(&path)) {
-            rest if rest.contains(WILDCARDS) => (Path::new(".").join(existing), format!("/{rest}{slash}")),
+            rest if rest.contains(WILDCARDS) => {
+                (Path::new(".").join(existing), format!("/{rest}{slash}"))
+            }
             _ => (path.clone(), String::new()),
         };
         let name = shared_name(&path);
@@ -328,8 +358,8 @@ async fn reclaim(addr: SocketAddr) -> SocketAddr {
 
 /// Creates the destination durably, like `mkdir -p`. The receiver would close it to other users.
 ///
-/// Returns the real paths of the directories that were missing, from the inside. A dry run gets an empty directory
-/// in their place.
+/// Returns the real paths of the directories that were missing, from the inside. A dry run gets an
+/// empty directory in their place.
 fn prepare_directory(dir: &Path, dry_run: bool) -> Result<(Vec<PathBuf>, Option<TempDir>), String> {
     let shown = display_path(dir);
     if dir.metadata().is_ok_and(|found| !found.is_dir()) {
@@ -338,9 +368,15 @@ fn prepare_directory(dir: &Path, dry_run: bool) -> Result<(Vec<PathBuf>, Option<
         ));
     }
     let dir = Path::new(".").join(dir);
-    let real = dir.ancestors().find_map(|it| Some(it.canonicalize().ok()?.join(dir.strip_prefix(it).ok()?)));
-    let missing =
-        real.iter().flat_map(|real| real.ancestors()).take_while(|it| !it.exists()).map(Into::into).collect();
+    let real = dir
+        .ancestors()
+        .find_map(|it| Some(it.canonicalize().ok()?.join(dir.strip_prefix(it).ok()?)));
+    let missing = real
+        .iter()
+        .flat_map(|real| real.ancestors())
+        .take_while(|it| !it.exists())
+        .map(Into::into)
+        .collect();
     let prepared = match dry_run {
         true if dir.exists() => Ok(None),
         true => check_creatable(&dir).and_then(|()| node::private_dir()).map(Some),
@@ -456,7 +492,11 @@ mod tests {
                 std::fs::create_dir(dir.path().join(name)).unwrap();
             }
             std::fs::write(dir.path().join("site/page"), "page").unwrap();
-            Self { runtime: OctopiiRuntime::new(1), authority: ClusterAuthority::generate().unwrap(), dir }
+            Self {
+                runtime: OctopiiRuntime::new(1),
+                authority: ClusterAuthority::generate().unwrap(),
+                dir,
+            }
         }
 
         fn path(&self, name: &str) -> PathBuf {
@@ -517,12 +557,19 @@ mod tests {
         let scene = Scene::new();
         scene.runtime.block_on(Box::pin(async {
             let remote = scene
-                .remote(Task::Receive { delete: false, force: false, archive: false, dry_run: false })
+                .remote(Task::Receive {
+                    delete: false,
+                    force: false,
+                    archive: false,
+                    dry_run: false,
+                })
                 .await;
             let addr = remote.local_addr();
             let stranger = scene.node(&ClusterAuthority::generate().unwrap(), CLIENT).await;
             stranger.connect(addr).await.unwrap_err();
-            scene.is_refused(&scene.node(&scene.authority, OTHER_HOST).await, addr, "has not asked").await;
+            scene
+                .is_refused(&scene.node(&scene.authority, OTHER_HOST).await, addr, "has not asked")
+                .await;
             let client = scene.node(&scene.authority, CLIENT).await;
             client.transfer(scene.path("site"), addr).delete().await.unwrap_err();
             client.transfer(scene.path("site"), addr).await.unwrap();
@@ -544,7 +591,8 @@ mod tests {
             scene.is_refused(&client, addr, "has not asked").await;
             // The host cannot use the connection of a pull to send something else.
             let connections = remote.connections();
-            let back = connections.iter().find(|connection| connection.peer.node_id == CLIENT).unwrap();
+            let back =
+                connections.iter().find(|connection| connection.peer.node_id == CLIENT).unwrap();
             scene.is_refused(&remote, back.remote, "has not asked").await;
         }));
     }

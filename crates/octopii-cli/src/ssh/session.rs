@@ -1,7 +1,7 @@
 //! The local node of a command, connected to all its hosts.
 //!
-//! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the standard verifier and
-//! older hosts accept them.
+//! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
+//! standard verifier and older hosts accept them.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
@@ -29,7 +29,8 @@ use crate::exit::{Failure, Kind};
 use crate::output::warnings::WARNINGS;
 use crate::process::signals::Stop;
 
-/// A node with a temporary authority, and the remote sides of its hosts. End it with [`finish`](Self::finish).
+/// A node with a temporary authority, and the remote sides of its hosts. End it with
+/// [`finish`](Self::finish).
 pub(crate) struct Session {
     common: Arc<Common>,
     /// The hosts that the node has reached.
@@ -38,8 +39,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Logs in to all hosts and connects to them. Fails if none is reached, or when `stop` completes. Prints the
-    /// error of each host if there are several.
+    /// Logs in to all hosts and connects to them. Fails if none is reached, or when `stop`
+    /// completes. Prints the error of each host if there are several.
     pub(crate) async fn open(
         cx: &mut Context,
         hosts: &Hosts,
@@ -48,14 +49,16 @@ impl Session {
     ) -> Result<Self, Failure> {
         let &Hosts { ref paths, task, retries, silence, items, .. } = hosts;
         let output = cx.output;
-        // ssh has verified the host and carries the keys, so a wrong clock on either side need not stop the command.
+        // ssh has verified the host and carries the keys, so a wrong clock on either side need not
+        // stop the command.
         let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
         let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Failure::failed);
         let client = node_id("client", rustix::system::uname().nodename().to_bytes());
         let tunnels = Tunnels::default();
         let tcp = hosts.transport == Transport::Tcp;
         // A host name selects both address families.
-        let bind = client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
+        let bind =
+            client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
         let network = Network { bind, listens: false, tunnels: &tunnels, is_tcp: tcp, silence };
         let node = node::start(cx, issue(client)?, network, permit).await?;
         let bulk = hosts.transport == Transport::Auto;
@@ -77,7 +80,8 @@ impl Session {
         let mut states = Vec::new();
         for (index, target) in paths.iter().cloned().enumerate() {
             // A command can name a host several times, with different directories.
-            let earlier = paths[..index].iter().filter(|other| other.login() == target.login()).count();
+            let earlier =
+                paths[..index].iter().filter(|other| other.login() == target.login()).count();
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
             let path = target.path.clone().into();
             let file = hosts.file.clone().map(|name| (name, task));
@@ -85,18 +89,32 @@ impl Session {
             let more = hosts.more.clone();
             // Only one remote side on a host can have the port, and a tunnel needs none.
             let is_first = paths[..index].iter().all(|other| other.host != target.host);
-            let port = if is_first && hosts.transport != Transport::Ssh { hosts.data_port } else { 0 };
+            let port =
+                if is_first && hosts.transport != Transport::Ssh { hosts.data_port } else { 0 };
             let silence = Some(silence.as_secs().try_into().unwrap_or(u32::MAX));
             let job = hosts.job.clone();
-            let request =
-                Request { identity, client, port, path, task, file, more, tcp, bulk, silence, items, job };
+            let request = Request {
+                identity,
+                client,
+                port,
+                path,
+                task,
+                file,
+                more,
+                tcp,
+                bulk,
+                silence,
+                items,
+                job,
+            };
             let common = Arc::clone(&session.common);
             let state = watch::Sender::default();
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
             session.tasks.spawn_on(host.run(), session.common.node.executor().handle());
         }
-        let waited = stop.guard("stopped before the transfer began", pin!(session.wait_for(states))).await;
+        let waited =
+            stop.guard("stopped before the transfer began", pin!(session.wait_for(states))).await;
         if let Err(failure) = waited.flatten() {
             session.close().await;
             return Err(failure);
@@ -104,24 +122,31 @@ impl Session {
         Ok(session)
     }
 
-    async fn wait_for(&mut self, states: Vec<(HostPath, watch::Receiver<State>)>) -> Result<(), Failure> {
+    async fn wait_for(
+        &mut self,
+        states: Vec<(HostPath, watch::Receiver<State>)>,
+    ) -> Result<(), Failure> {
         let all = states.len();
         let mut failures = Vec::new();
         for (target, mut state) in states {
-            let settled = state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
+            let settled =
+                state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
             let State { reached, loss } = settled.map(|state| state.clone()).unwrap_or_default();
             if let Some(reached) = reached {
                 WARNINGS.lock().name_host(reached.addr, target.login());
                 self.hosts.push((target, reached, state));
                 continue;
             }
-            let failure = loss.unwrap_or_else(|| Failure::failed(format!("the login to {target} has ended")));
+            let failure =
+                loss.unwrap_or_else(|| Failure::failed(format!("the login to {target} has ended")));
             if all == 1 {
                 return Err(failure);
             }
-            let object =
-                json!({ "peer": target.to_string(), "success": false, "error": failure.to_string() });
-            self.common.output.quiet(false).result(format_args!("{target}  failed: {failure}"), &object);
+            let object = json!({ "peer": target.to_string(), "success": false, "error": failure.to_string() });
+            self.common
+                .output
+                .quiet(false)
+                .result(format_args!("{target}  failed: {failure}"), &object);
             self.common.output.repeat_failure(format_args!("{target}  {failure}"));
             failures.push(failure);
         }
@@ -140,7 +165,10 @@ impl Session {
 
     /// Returns the hosts that the node has reached.
     pub(crate) fn peers(&self) -> Vec<(String, Address)> {
-        self.hosts.iter().map(|(target, reached, _)| (target.to_string(), reached.addr.into())).collect()
+        self.hosts
+            .iter()
+            .map(|(target, reached, _)| (target.to_string(), reached.addr.into()))
+            .collect()
     }
 
     /// Returns the address of the first host.
@@ -148,7 +176,8 @@ impl Session {
         self.hosts[0].1.addr
     }
 
-    /// Returns the paths with which the node fetches or lists the shares of the first host. There is at least one.
+    /// Returns the paths with which the node fetches or lists the shares of the first host. There
+    /// is at least one.
     pub(crate) fn shared(&self) -> Vec<String> {
         self.hosts[0].1.shared.clone()
     }
@@ -158,9 +187,11 @@ impl Session {
         self.hosts[0].2.borrow().loss.is_some()
     }
 
-    /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has given it up.
+    /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has
+    /// given it up.
     pub(crate) async fn is_restored(&self, addr: SocketAddr) -> bool {
-        let Some((.., state)) = self.hosts.iter().find(|(_, reached, _)| reached.addr == addr) else {
+        let Some((.., state)) = self.hosts.iter().find(|(_, reached, _)| reached.addr == addr)
+        else {
             return false;
         };
         state.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
@@ -171,9 +202,10 @@ impl Session {
         let outcome = outcome.map_err(|failure| match &self.hosts[..] {
             [(target, _, state)] if failure.kind != Kind::Stopped => match &state.borrow().loss {
                 // The error of the transfer is only a consequence.
-                Some(loss) => {
-                    Failure::new(loss.kind, format!("{target}: {loss}; repeat the command to continue"))
-                }
+                Some(loss) => Failure::new(
+                    loss.kind,
+                    format!("{target}: {loss}; repeat the command to continue"),
+                ),
                 None => failure.naming(&target.to_string()),
             },
             _ => failure,
@@ -191,7 +223,8 @@ impl Session {
     }
 }
 
-/// Starts a node for both ends of a local copy. Returns it with the address under which it reaches itself, in memory.
+/// Starts a node for both ends of a local copy. Returns it with the address under which it reaches
+/// itself, in memory.
 ///
 /// The copy survives a suspension of the process for `silence`.
 pub(crate) async fn start_alone(
@@ -200,7 +233,8 @@ pub(crate) async fn start_alone(
     permit: Permit<'_>,
 ) -> Result<(OctopiiNode, SocketAddr), Failure> {
     let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
-    let identity = authority.issue_as(node_id("local", b""), PeerRole::Client).map_err(Failure::failed)?;
+    let identity =
+        authority.issue_as(node_id("local", b""), PeerRole::Client).map_err(Failure::failed)?;
     let tunnels = Tunnels::default();
     let [bind, own] = [0, 22].map(|port| (Ipv4Addr::LOCALHOST, port).into());
     tunnels.open(own, Arc::new(Pipe::looped()));
@@ -213,7 +247,8 @@ pub(crate) async fn start_alone(
     Ok((node, own))
 }
 
-/// Returns an id that is the same when the command is repeated, so that interrupted transfers resume.
+/// Returns an id that is the same when the command is repeated, so that interrupted transfers
+/// resume.
 fn node_id(role: &str, name: &[u8]) -> NodeId {
     let digest: [u8; 32] = Sha256::new().chain_update(role).chain_update(name).finalize().into();
     NodeId::from_le_bytes(*digest.first_chunk().expect("8 of 32 bytes")) >> 2

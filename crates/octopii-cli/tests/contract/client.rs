@@ -24,7 +24,8 @@ fn main() -> ExitCode {
     let nodes = std::env::var("OCTOPII_NODES").unwrap();
     let nodes: Vec<Address> = nodes.split(',').map(|node| node.parse().unwrap()).collect();
     let authority = local_authority(&RealVfs, &state_dir().unwrap()).unwrap();
-    let identity = authority.issue_as(1000 + u64::from(std::process::id()), PeerRole::Client).unwrap();
+    let identity =
+        authority.issue_as(1000 + u64::from(std::process::id()), PeerRole::Client).unwrap();
     let args: Vec<_> = std::env::args().skip(1).collect();
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     let runtime = OctopiiRuntime::new(1);
@@ -50,7 +51,8 @@ async fn run(kv: &Kv, args: &[&str]) -> Result<u8, Status> {
         }
         ["put", key, value] => kv.put(key, value).await.map(|_| DONE),
         ["put", key, value, revision] => {
-            let put = kv.transaction().when_revision(key, revision.parse().unwrap()).put(key, value);
+            let put =
+                kv.transaction().when_revision(key, revision.parse().unwrap()).put(key, value);
             Ok(if put.commit().await?.succeeded { DONE } else { REFUSED })
         }
         ["watch", prefix, from] => watch(kv, prefix, from.parse().unwrap()).await,
@@ -96,7 +98,8 @@ async fn lock(kv: &Kv, name: &str, ttl: Duration, wait: Option<Duration>) -> Res
         return Ok(FAILED);
     }
     // This is a call of its own, so its error says nothing about the work before it.
-    let has_lasted = lock.release_checked().await.inspect_err(|status| eprintln!("{status}")).unwrap_or(true);
+    let has_lasted =
+        lock.release_checked().await.inspect_err(|status| eprintln!("{status}")).unwrap_or(true);
     Ok(if has_lasted { DONE } else { FAILED })
 }
 

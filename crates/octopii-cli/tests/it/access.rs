@@ -8,12 +8,20 @@ use crate::{Running, failed, free_addresses, stderr, succeeded};
 
 /// Starts a `kv lock` whose command ends with its standard input, and waits until it has the lock.
 fn hold(cluster: &Cluster, name: &str, identity: &str) -> Child {
-    let lock = ["kv", "lock", name, "--ttl", "5s", "--node", &cluster.first, "--identity", identity];
+    let lock =
+        ["kv", "lock", name, "--ttl", "5s", "--node", &cluster.first, "--identity", identity];
     let mut command = cluster.home.command(&lock);
     command.args(["--", "sh", "-c", "echo held; exec cat 2>&-"]);
-    let mut holder =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    assert_eq!(BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap(), "held");
+    let mut holder = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    assert_eq!(
+        BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap(),
+        "held"
+    );
     holder
 }
 
@@ -61,7 +69,8 @@ fn watch_goes_on_with_a_renewed_certificate() {
     put("before");
     cluster.issue("101", "next.pem", &["--certificate-ttl", "1h"]);
     cluster.issue("101", "app.pem", &["--certificate-ttl", "8s"]);
-    let watch = ["kv", "watch", "key", "--from", "1", "--node", &cluster.first, "--identity", "app.pem"];
+    let watch =
+        ["kv", "watch", "key", "--from", "1", "--node", &cluster.first, "--identity", "app.pem"];
     let mut watcher = Running::spawn(&mut cluster.home.command(&watch));
     assert_eq!(watcher.line()["value"], "before");
     std::fs::rename(path("next.pem"), path("app.pem")).unwrap();
@@ -78,10 +87,14 @@ fn receiver_and_share_remember_a_revocation() {
     succeeded(&home.run(&["cluster", "issue", "--id", "2", "--out", "receiver.pem"]));
     cluster.issue("101", "stolen.pem", &[]);
     let addr = free_addresses(1)[0].to_string();
-    let listen = |command| home.start(&[command, "inbox", "--bind", &addr, "--identity", "receiver.pem"]);
+    let listen =
+        |command| home.start(&[command, "inbox", "--bind", &addr, "--identity", "receiver.pem"]);
     let mut receiver = listen("recv");
     let revoke = ["cluster", "revoke", "101", "--authority", "octopii-authority.pem"];
-    succeeded(&home.run(&[&revoke[..], &["--node", &addr, "--identity", "octopii-operator.pem"]].concat()));
+    succeeded(
+        &home
+            .run(&[&revoke[..], &["--node", &addr, "--identity", "octopii-operator.pem"]].concat()),
+    );
     receiver.kill();
     for command in ["recv", "share"] {
         let _restarted = listen(command);
@@ -114,7 +127,8 @@ fn send_does_not_repeat_old_revocations() {
     let cluster = Cluster::new();
     succeeded(&cluster.operator(&["cluster", "revoke", "201"]));
     cluster.write("file", &"content".repeat(200_000));
-    let sent = cluster.home.run(&["send", "file", &cluster.first, "--identity", "octopii-operator.pem"]);
+    let sent =
+        cluster.home.run(&["send", "file", &cluster.first, "--identity", "octopii-operator.pem"]);
     succeeded(&sent);
     assert!(!stderr(&sent).contains("revoked"), "{}", stderr(&sent));
 }
@@ -127,14 +141,25 @@ fn every_receiver_gets_the_revocation_whatever_its_role() {
     cluster.issue("101", "stolen.pem", &[]);
     let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
     let listen = |at: usize| {
-        home.start(&["recv", &format!("in{at}"), "--bind", &addresses[at], "--identity", "receiver.pem"])
+        home.start(&[
+            "recv",
+            &format!("in{at}"),
+            "--bind",
+            &addresses[at],
+            "--identity",
+            "receiver.pem",
+        ])
     };
     let _receivers = [0, 1].map(listen);
-    let revoke = ["cluster", "revoke", "101", "--at-receivers", "--authority", "octopii-authority.pem"];
+    let revoke =
+        ["cluster", "revoke", "101", "--at-receivers", "--authority", "octopii-authority.pem"];
     failed(&cluster.operator(&revoke), 1, "a node of a cluster answers, so nothing was revoked");
-    succeeded(&home.run(
-        &[&revoke[..], &["--node", &addresses.join(","), "--identity", "octopii-operator.pem"]].concat(),
-    ));
+    succeeded(
+        &home.run(
+            &[&revoke[..], &["--node", &addresses.join(","), "--identity", "octopii-operator.pem"]]
+                .concat(),
+        ),
+    );
     for addr in &addresses {
         let refused = stderr(&home.run(&["ls", addr, "--identity", "stolen.pem"]));
         assert!(refused.contains("is revoked"), "{refused}");

@@ -25,7 +25,8 @@ fn backup_leaves_a_damaged_node() {
     let run = |line: String| home.run(&words(&line));
     succeeded(&run(format!("kv put key {} --node {a}", "x".repeat(20_000))));
     succeeded(&run(format!("cluster backup first --node {a}")));
-    let blobs = fs::File::options().write(true).open(home.path().join("1/state/store/keyspaces/1/blobs/0"));
+    let blobs =
+        fs::File::options().write(true).open(home.path().join("1/state/store/keyspaces/1/blobs/0"));
     blobs.unwrap().write_all_at(b"y", 10_000).unwrap();
 
     let cause = format!("{a}: the node cannot read its state");
@@ -40,7 +41,11 @@ fn backup_leaves_a_damaged_node() {
         stderr(&saved).contains("begins again")
     }));
     succeeded(&home.run(&words("cluster restore second --data-dir new")));
-    failed(&run(format!("cluster backup missing/third --node {b}")), 1, "create its directory first");
+    failed(
+        &run(format!("cluster backup missing/third --node {b}")),
+        1,
+        "create its directory first",
+    );
 }
 
 #[test]
@@ -50,8 +55,11 @@ fn node_does_not_start_after_an_interrupted_restore() {
     let (home, addr) = (&store.home, &store.address);
     succeeded(&home.run(&["cluster", "backup", "file", "--node", addr]));
     store.node.kill();
-    let mut restoring =
-        home.command(&words("cluster restore - --data-dir new")).stdin(Stdio::piped()).spawn().unwrap();
+    let mut restoring = home
+        .command(&words("cluster restore - --data-dir new"))
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
     let backup = fs::read(home.path().join("file")).unwrap();
     restoring.stdin.as_mut().unwrap().write_all(&backup[..10_000]).unwrap();
     while fs::read_dir(home.path().join("new/state")).map_or(0, Iterator::count) == 0 {

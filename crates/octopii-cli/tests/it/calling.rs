@@ -27,7 +27,11 @@ fn methods_are_listed_and_called_in_json() {
 
     failed(&home.run(&["call", &address, "octopii.nothing"]), 1, "no method");
     failed(&home.run(&["call", &address, "octopii.status", "text"]), 1, "not JSON");
-    failed(&home.run(&["call", &address, "octopii.status", "7"]), 1, "the request is 7 instead of null");
+    failed(
+        &home.run(&["call", &address, "octopii.status", "7"]),
+        1,
+        "the request is 7 instead of null",
+    );
     failed(&home.run(&["call", &address, "octopii.echo", "7"]), 1, "takes bytes");
 }
 
@@ -37,11 +41,19 @@ fn invalid_request_error_shows_type() {
     let home = Home::new();
     let address = free_addresses(1)[0].to_string();
     let member = format!("1={address}");
-    let mut node =
-        home.start(&["node", "--data-dir", "n", "--id", "1", "--bind", &address, "--member", &member]);
+    let mut node = home.start(&[
+        "node",
+        "--data-dir",
+        "n",
+        "--id",
+        "1",
+        "--bind",
+        &address,
+        "--member",
+        &member,
+    ]);
     assert_eq!(node.line()["event"], "ready");
-    let takes =
-        r#"octopii.member(MembershipChange) -> null where MembershipChange = {"Add": {id: u64, addr: "#;
+    let takes = r#"octopii.member(MembershipChange) -> null where MembershipChange = {"Add": {id: u64, addr: "#;
     for (request, problem) in [
         (r#"{"Add": {"id": 2}}"#, r#"Add lacks the field "addr""#),
         (r#"{"Add": {"id": 2, "address": "x"}}"#, r#"Add has no field "address""#),
@@ -87,8 +99,8 @@ fn host_names_are_accepted_as_addresses() {
         4,
         "the node is listed once, above the cluster version and the verdict: {shown}"
     );
-    // Calling another machine requires an identity of its authority, even with a host name. An unknown host
-    // name is an error.
+    // Calling another machine requires an identity of its authority, even with a host name. An
+    // unknown host name is an error.
     failed(
         &home.run(&["call", "host.invalid:4701", "octopii.status"]),
         4,
@@ -97,7 +109,8 @@ fn host_names_are_accepted_as_addresses() {
     failed(&home.run(&["call", "192.0.2.1:4701", "octopii.status"]), 1, "needs an identity");
     succeeded(&home.run(&["cluster", "init"]));
     let identified = ["--identity", "octopii-operator.pem"];
-    let call = home.run(&[&["call", "host.invalid:4701", "octopii.status"][..], &identified].concat());
+    let call =
+        home.run(&[&["call", "host.invalid:4701", "octopii.status"][..], &identified].concat());
     failed(&call, 4, "host.invalid:4701 cannot be found");
 }
 

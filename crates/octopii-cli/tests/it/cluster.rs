@@ -34,10 +34,21 @@ impl Cluster {
     }
 
     fn start_node(&mut self, id: u64) {
-        let members: Vec<_> = self.addresses.iter().map(|(id, addr)| format!("{id}={addr}")).collect();
-        let (id_text, bind, dir) = (id.to_string(), self.addresses[&id].to_string(), format!("node{id}"));
-        let mut args =
-            vec!["node", "--config", "node.toml", "--id", &id_text, "--bind", &bind, "--data-dir", &dir];
+        let members: Vec<_> =
+            self.addresses.iter().map(|(id, addr)| format!("{id}={addr}")).collect();
+        let (id_text, bind, dir) =
+            (id.to_string(), self.addresses[&id].to_string(), format!("node{id}"));
+        let mut args = vec![
+            "node",
+            "--config",
+            "node.toml",
+            "--id",
+            &id_text,
+            "--bind",
+            &bind,
+            "--data-dir",
+            &dir,
+        ];
         for member in &members {
             args.extend(["--member", member]);
         }
@@ -53,8 +64,10 @@ impl Cluster {
     }
 
     fn status(&self, node: u64) -> serde_json::Value {
-        let shown = succeeded(&self.home.run(&["--json", "cluster", "status", "--node", &self.node(node)]));
-        let mut lines = shown.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+        let shown =
+            succeeded(&self.home.run(&["--json", "cluster", "status", "--node", &self.node(node)]));
+        let mut lines =
+            shown.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
         lines.find(|status| status["node_id"] == node).unwrap()
     }
 
@@ -73,7 +86,8 @@ impl Cluster {
     fn client(&self, runtime: &OctopiiRuntime, nodes: Vec<SocketAddr>) -> Client {
         let authority =
             octopii::identity::local_authority(&RealVfs, &self.home.path().join("state")).unwrap();
-        Client::new(runtime, &authority.issue(1 << 40).unwrap(), nodes, Duration::from_secs(10)).unwrap()
+        Client::new(runtime, &authority.issue(1 << 40).unwrap(), nodes, Duration::from_secs(10))
+            .unwrap()
     }
 
     /// Checks that one node returns the expected value of every key.
@@ -118,9 +132,20 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
             "ok\n"
         );
     }
-    assert_eq!(succeeded(&cluster.home.run(&["kv", "get", "by1", "--node", &cluster.node(3)])), "x\n");
-    failed(&cluster.home.run(&["kv", "get", "absent", "--node", &cluster.node(2)]), 5, "no such key: absent");
-    failed(&cluster.home.run(&["kv", "del", "absent", "--node", &cluster.node(2)]), 5, "no such key: absent");
+    assert_eq!(
+        succeeded(&cluster.home.run(&["kv", "get", "by1", "--node", &cluster.node(3)])),
+        "x\n"
+    );
+    failed(
+        &cluster.home.run(&["kv", "get", "absent", "--node", &cluster.node(2)]),
+        5,
+        "no such key: absent",
+    );
+    failed(
+        &cluster.home.run(&["kv", "del", "absent", "--node", &cluster.node(2)]),
+        5,
+        "no such key: absent",
+    );
 
     let leader = cluster.leader();
     let survivors: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -160,7 +185,8 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
     cluster.nodes.get_mut(&wiped).unwrap().kill();
     std::fs::remove_dir_all(cluster.home.path().join(format!("node{wiped}"))).unwrap();
     let (id_text, bind) = (wiped.to_string(), cluster.node(wiped));
-    let members: Vec<_> = cluster.addresses.iter().map(|(id, addr)| format!("{id}={addr}")).collect();
+    let members: Vec<_> =
+        cluster.addresses.iter().map(|(id, addr)| format!("{id}={addr}")).collect();
     let mut args = vec!["node", "--id", &id_text, "--bind", &bind, "--data-dir", "wiped"];
     members.iter().for_each(|member| args.extend(["--member", member]));
     failed(&cluster.home.run(&args), 1, "under a new id");
@@ -215,16 +241,27 @@ fn up_runs_a_cluster_until_it_is_stopped() {
     succeeded(&home.run(&["kv", "put", "greeting", "hello", "--node", &node]));
     // After one node is killed, the others continue, and the command reports the failure.
     assert!(
-        std::process::Command::new("kill").args(["-9", &pids[0].to_string()]).status().unwrap().success()
+        std::process::Command::new("kill")
+            .args(["-9", &pids[0].to_string()])
+            .status()
+            .unwrap()
+            .success()
     );
     assert_eq!(line()["event"], "down");
     assert_eq!(succeeded(&home.run(&["kv", "get", "greeting", "--node", &node])), "hello\n");
     assert!(
-        std::process::Command::new("kill").args(["-INT", &up.id().to_string()]).status().unwrap().success()
+        std::process::Command::new("kill")
+            .args(["-INT", &up.id().to_string()])
+            .status()
+            .unwrap()
+            .success()
     );
     assert!(up.wait().unwrap().success());
     for pid in pids {
-        assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "process {pid} still runs");
+        assert!(
+            !std::path::Path::new(&format!("/proc/{pid}")).exists(),
+            "process {pid} still runs"
+        );
     }
 }
 
@@ -246,12 +283,15 @@ fn up_can_be_stopped_while_its_nodes_start() {
 fn status_lists_missing_voters() {
     let mut cluster = Cluster::start();
     let addr = free_addresses(1)[0].to_string();
-    let _fourth = cluster.home.start(&["node", "--id", "4", "--bind", &addr, "--data-dir", "node4"]);
+    let _fourth =
+        cluster.home.start(&["node", "--id", "4", "--bind", &addr, "--data-dir", "node4"]);
     cluster.leader();
     cluster.nodes.remove(&3);
     let asked = format!("{},{addr}", cluster.node(1));
     let shown = succeeded(&cluster.home.run(&["cluster", "status", "--node", &asked]));
-    let row = |id: &str| shown.lines().find(|line| line.starts_with(id)).unwrap_or_else(|| panic!("{shown}"));
+    let row = |id: &str| {
+        shown.lines().find(|line| line.starts_with(id)).unwrap_or_else(|| panic!("{shown}"))
+    };
     assert!(row("3 ").contains(&cluster.node(3)) && row("3 ").contains("unreachable"), "{shown}");
     assert!(row("4 ").contains("no member"), "{shown}");
     assert!(shown.contains(&format!("octopii cluster add 4 {addr}")), "{shown}");
@@ -268,7 +308,9 @@ fn status_says_when_a_member_may_stop() {
     let mut cluster = Cluster::start();
     let all = cluster.all();
     let status = |cluster: &Cluster, options: &str| {
-        cluster.home.run(&format!("cluster status --node {all} {options}").split(' ').collect::<Vec<_>>())
+        cluster
+            .home
+            .run(&format!("cluster status --node {all} {options}").split(' ').collect::<Vec<_>>())
     };
     let shown = crate::with_spare_voter(|| status(&cluster, "--wait 60s --may-stop 3"));
     assert!(shown.ends_with("voters that may still fail: 1\nnode 3 may stop\n"), "{shown}");
@@ -289,14 +331,22 @@ fn transfer_of_the_leadership_can_be_awaited() {
     let cluster = Cluster::start();
     let next = cluster.leader() % 3 + 1;
     let all = cluster.all();
-    let transfer =
-        ["cluster", "transfer-leader", "--wait", &next.to_string(), "--timeout=60s", "--node", &all];
+    let transfer = [
+        "cluster",
+        "transfer-leader",
+        "--wait",
+        &next.to_string(),
+        "--timeout=60s",
+        "--node",
+        &all,
+    ];
     // On a busy machine, another voter can win.
-    assert!((0..10).any(|_| cluster.home.run(&transfer).status.success() && cluster.status(next)["role"] == "leader"));
+    assert!((0..10).any(|_| cluster.home.run(&transfer).status.success()
+        && cluster.status(next)["role"] == "leader"));
 }
 
-/// The cluster uses only host names, as in environments with changing IP addresses. The names are typed,
-/// stored and shown.
+/// The cluster uses only host names, as in environments with changing IP addresses. The names are
+/// typed, stored and shown.
 #[test]
 fn cluster_works_with_host_names() {
     let home = Home::new();
@@ -319,11 +369,17 @@ fn cluster_works_with_host_names() {
     nodes[2].kill();
     succeeded(&home.run(&["kv", "put", "greeting", "hello again", "--node", &name(1)]));
     nodes[2] = start(3, &[]);
-    assert_eq!(succeeded(&home.run(&["kv", "get", "greeting", "--node", &name(3)])), "hello again\n");
+    assert_eq!(
+        succeeded(&home.run(&["kv", "get", "greeting", "--node", &name(3)])),
+        "hello again\n"
+    );
     // A node can be added by host name through any member.
     let fourth = start(4, &[]);
     succeeded(&home.run(&["cluster", "add", "4", &name(4), "--node", &name(3)]));
-    assert_eq!(succeeded(&home.run(&["kv", "get", "greeting", "--node", &name(4)])), "hello again\n");
+    assert_eq!(
+        succeeded(&home.run(&["kv", "get", "greeting", "--node", &name(4)])),
+        "hello again\n"
+    );
     let shown = succeeded(&home.run(&["--json", "cluster", "status", "--node", &name(1)]));
     let statuses: Vec<serde_json::Value> =
         shown.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -340,7 +396,8 @@ fn cluster_works_with_host_names() {
     }
 }
 
-/// A node waits for members with names that cannot be resolved yet, and reports which one is missing.
+/// A node waits for members with names that cannot be resolved yet, and reports which one is
+/// missing.
 #[test]
 fn node_waits_for_unresolved_member() {
     let home = Home::new();
@@ -356,7 +413,11 @@ fn node_waits_for_unresolved_member() {
     let mut printed = String::new();
     while !printed.contains("node-2.invalid:4701 cannot be found") {
         printed.clear();
-        assert_ne!(std::io::BufRead::read_line(&mut log, &mut printed).unwrap(), 0, "the node has ended");
+        assert_ne!(
+            std::io::BufRead::read_line(&mut log, &mut printed).unwrap(),
+            0,
+            "the node has ended"
+        );
     }
     assert!(printed.contains("WARN"), "{printed}");
     let status = home.run(&["--json", "cluster", "status", "--node", &own]);

@@ -9,7 +9,8 @@ use crate::{Home, free_addresses, succeeded};
 #[test]
 fn slow_transfers_are_compressed_unless_the_user_declines() {
     let home = Home::new();
-    let text = |lines: u32| (0..lines).map(|n| format!("line {n} of some log\n")).collect::<String>();
+    let text =
+        |lines: u32| (0..lines).map(|n| format!("line {n} of some log\n")).collect::<String>();
     fs::create_dir_all(home.path().join("site")).unwrap();
     fs::write(home.path().join("site/large"), text(50_000)).unwrap();
     fs::write(home.path().join("site/small"), text(20_000)).unwrap();
@@ -30,9 +31,11 @@ fn slow_transfers_are_compressed_unless_the_user_declines() {
             &["get", &shared, name],
         ];
         for command in commands {
-            let printed =
-                succeeded(&home.run(&[&["--json"], command, &["--limit-rate", "3M", flag]].concat()));
-            let mut lines = printed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            let printed = succeeded(
+                &home.run(&[&["--json"], command, &["--limit-rate", "3M", flag]].concat()),
+            );
+            let mut lines =
+                printed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
             let sent = lines.find_map(|line| line["sent_bytes"].as_u64()).expect(&printed);
             assert_eq!(sent < 500_000, name == "auto", "{command:?}: {printed}");
         }

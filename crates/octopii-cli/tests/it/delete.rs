@@ -59,11 +59,14 @@ fn dry_run_lists_changes_and_only_delete_removes() {
     let lines: Vec<Value> =
         succeeded(&output).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let (summary, planned) = lines.split_last().unwrap();
-    let mut planned: Vec<_> =
-        planned.iter().map(|line| format!("{} {}", line["would"], line["path"]).replace('"', "")).collect();
+    let mut planned: Vec<_> = planned
+        .iter()
+        .map(|line| format!("{} {}", line["would"], line["path"]).replace('"', ""))
+        .collect();
     planned.sort();
     assert_eq!(planned, ["remove a/2.jpg", "remove old", "remove old/3.jpg", "send new.jpg"]);
-    let counts = ["dry_run", "stored", "unchanged", "removed", "failed"].map(|key| summary[key].clone());
+    let counts =
+        ["dry_run", "stored", "unchanged", "removed", "failed"].map(|key| summary[key].clone());
     assert_eq!(Value::from(counts.to_vec()), json!([true, 1, 1, 3, 0]));
     assert_eq!(paths(&home.path().join("in")), before, "the dry run changed something");
     let printed = succeeded(&home.run(&["send", "--dry-run", "photos", &address]));
@@ -113,9 +116,11 @@ fn two_sources_with_one_name_are_refused() {
     let (home, _receiver, address) = receiving(&["--delete", "--existing", "replace"]);
     std::fs::create_dir_all(home.path().join("other/a")).unwrap();
     std::fs::write(home.path().join("other/a/1.jpg"), b"other").unwrap();
-    for sources in
-        [["photos/a", "other/a/"], ["photos/a/1.jpg", "other/a/1.jpg"], ["other/a", "photos/old/../a/."]]
-    {
+    for sources in [
+        ["photos/a", "other/a/"],
+        ["photos/a/1.jpg", "other/a/1.jpg"],
+        ["other/a", "photos/old/../a/."],
+    ] {
         let output = home.run(&[&["send"], &sources[..], &[&address, "--delete"]].concat());
         failed(&output, 1, "would both arrive as");
     }

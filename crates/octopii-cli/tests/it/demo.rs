@@ -8,13 +8,19 @@ use crate::{Home, failed, stderr, stdout, succeeded};
 fn demo_succeeds_with_a_given_file() {
     let home = Home::new();
     let file = home.path().join("mine.bin");
-    std::fs::write(&file, (0..3_000_000u32).map(|n| n.wrapping_mul(n) as u8).collect::<Vec<_>>()).unwrap();
+    std::fs::write(&file, (0..3_000_000u32).map(|n| n.wrapping_mul(n) as u8).collect::<Vec<_>>())
+        .unwrap();
     let output = home.run(&["demo", "--file", "mine.bin"]);
     let shown = succeeded(&output);
     assert_eq!(stderr(&output), "", "log lines would stand between the steps");
-    let sum = String::from_utf8(Command::new("sha256sum").arg(&file).output().unwrap().stdout).unwrap();
+    let sum =
+        String::from_utf8(Command::new("sha256sum").arg(&file).output().unwrap().stdout).unwrap();
     let digest = sum.split_whitespace().next().unwrap();
-    assert_eq!(shown.matches(digest).count(), 3, "sender and both receivers show the digest:\n{shown}");
+    assert_eq!(
+        shown.matches(digest).count(),
+        3,
+        "sender and both receivers show the digest:\n{shown}"
+    );
     for claim in [
         "form a cluster",
         "both received files are identical to the sent file",
@@ -71,7 +77,9 @@ fn interrupted_demo_removes_its_files() {
     let mut lines = std::io::BufReader::new(demo.stdout.take().unwrap());
     std::io::BufRead::read_line(&mut lines, &mut String::new()).unwrap();
     assert_ne!(std::fs::read_dir(&temporary).unwrap().count(), 0);
-    assert!(Command::new("kill").args(["-INT", &demo.id().to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill").args(["-INT", &demo.id().to_string()]).status().unwrap().success()
+    );
     failed(&demo.wait_with_output().unwrap(), 130, "stopped before");
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
 }

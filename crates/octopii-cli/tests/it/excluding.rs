@@ -39,9 +39,15 @@ fn patterns_apply_to_the_paths_on_the_command_line() {
 #[test]
 fn patterns_are_read_from_a_pipe() {
     let (home, _receiver, address) = receiving();
-    let mut command = home.command(&["send", "conf", "server.key", &address, "--exclude-from", "/dev/stdin"]);
+    let mut command =
+        home.command(&["send", "conf", "server.key", &address, "--exclude-from", "/dev/stdin"]);
     let mut sender = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    sender.stdin.take().unwrap().write_all("\u{feff}*.key\r\n# secrets\r\ntoken\r".as_bytes()).unwrap();
+    sender
+        .stdin
+        .take()
+        .unwrap()
+        .write_all("\u{feff}*.key\r\n# secrets\r\ntoken\r".as_bytes())
+        .unwrap();
     succeeded(&sender.wait_with_output().unwrap());
     assert_eq!(received(&home), ["conf/app"]);
 }

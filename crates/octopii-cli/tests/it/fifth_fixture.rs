@@ -1,4 +1,5 @@
-//! Tests that the data of commit 3d68cae opens. `crates/octopii/tests/fixtures/data-dir-5/README.md` describes it.
+//! Tests that the data of commit 3d68cae opens.
+//! `crates/octopii/tests/fixtures/data-dir-5/README.md` describes it.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +15,8 @@ const LABELS: [&str; 2] = ["web1", "web2"];
 
 /// Returns the answers of the release.
 fn expected() -> Value {
-    serde_json::from_str(include_str!("../../../octopii/tests/fixtures/data-dir-5/expected.json")).unwrap()
+    serde_json::from_str(include_str!("../../../octopii/tests/fixtures/data-dir-5/expected.json"))
+        .unwrap()
 }
 
 /// Returns the version of the open rollout of a release.
@@ -31,14 +33,17 @@ fn unpacked() -> Home {
     home
 }
 
-/// The state of a follower mixes its id with the device, the inode and the boot id, which an upgrade keeps. A copy has others, so
-/// this mixes the id with those. The next process then replaces the killed one, instead of waiting for its lease to expire.
+/// The state of a follower mixes its id with the device, the inode and the boot id, which an
+/// upgrade keeps. A copy has others, so this mixes the id with those. The next process then
+/// replaces the killed one, instead of waiting for its lease to expire.
 fn adopt_follower(home: &Home, dir: &str, id: u64) {
     let dir = home.path().join(dir);
     let found = fs::metadata(&dir).unwrap();
     // Only Linux has a boot id.
     let boot = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let digest = Sha256::digest([&found.dev().to_le_bytes()[..], &found.ino().to_le_bytes(), &boot].concat());
+    let digest = Sha256::digest(
+        [&found.dev().to_le_bytes()[..], &found.ino().to_le_bytes(), &boot].concat(),
+    );
     let mark = u64::from_le_bytes(digest[..8].try_into().unwrap());
 
     let mut state = fs::read(dir.join("state")).unwrap();
@@ -73,7 +78,8 @@ impl<'a> Cluster<'a> {
         Self { node: start_node(home), started }
     }
 
-    /// Returns whether the machine has stalled for so long that the killed followers can have expired.
+    /// Returns whether the machine has stalled for so long that the killed followers can have
+    /// expired.
     fn has_stalled(&self) -> bool {
         self.started.elapsed() >= LEASE
     }
@@ -93,8 +99,10 @@ impl<'a> Cluster<'a> {
     /// Checks the status and the content of the releases of a part.
     fn check_part(&self, part: &str) {
         for (name, released) in expected()[part].as_object().unwrap() {
-            // After a restore, the node becomes the holder of each version when it has verified its copy.
-            let found = self.await_status(name, |found| is_same(&found["versions"], &released["versions"]));
+            // After a restore, the node becomes the holder of each version when it has verified its
+            // copy.
+            let found =
+                self.await_status(name, |found| is_same(&found["versions"], &released["versions"]));
             let mut released = released.clone();
             if self.has_stalled() && part == "early" {
                 released["followers"] = found["followers"].clone();
@@ -113,7 +121,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Starts both followers of a release in their directories. Their commands write to the file `NAME.reloads`.
+    /// Starts both followers of a release in their directories. Their commands write to the file
+    /// `NAME.reloads`.
     fn follow(&self, name: &str) -> [Running; 2] {
         LABELS.map(|label| {
             let line = format!("release follow {name} {name}-{label} --label {label}");
@@ -138,15 +147,20 @@ impl<'a> Cluster<'a> {
         let ended = self.await_status("running", |status| status["rollout"]["state"] != "running");
         if self.has_stalled() && ended["rollout"]["state"] != "done" {
             let version = rolled_out("running");
-            self.node.ask(&format!("release use running {version} --batch 1 --wait 60s --expect 2"));
+            self.node
+                .ask(&format!("release use running {version} --batch 1 --wait 60s --expect 2"));
             return;
         }
-        assert_same(&ended, &json!({ "current": rolled_out("running"), "rollout": { "state": "done" } }));
+        assert_same(
+            &ended,
+            &json!({ "current": rolled_out("running"), "rollout": { "state": "done" } }),
+        );
         // The first follower has had its turn before the upgrade.
         self.check_followers("running", "new", "web2 new\n");
     }
 
-    /// Starts the followers of the halted rollout, and waits until they have replaced the killed ones.
+    /// Starts the followers of the halted rollout, and waits until they have replaced the killed
+    /// ones.
     fn follow_halted(&self) -> [Running; 2] {
         let mut followers = self.follow("halted");
         // The turn has belonged to the killed process.

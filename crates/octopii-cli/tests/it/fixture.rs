@@ -20,12 +20,15 @@ pub(crate) fn objects(output: &Output) -> Vec<Value> {
     succeeded(output).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Returns whether an answer equals that of the release. Objects can have further fields, and the store a later revision.
+/// Returns whether an answer equals that of the release. Objects can have further fields, and the
+/// store a later revision.
 pub(crate) fn is_same(found: &Value, released: &Value) -> bool {
     match (found, released) {
-        (Value::Object(fields), Value::Object(released)) => released.iter().all(|(name, released)| {
-            fields.get(name).is_some_and(|field| name == "revision" || is_same(field, released))
-        }),
+        (Value::Object(fields), Value::Object(released)) => {
+            released.iter().all(|(name, released)| {
+                fields.get(name).is_some_and(|field| name == "revision" || is_same(field, released))
+            })
+        }
         (Value::Array(items), Value::Array(released)) if items.len() == released.len() => {
             items.iter().zip(released).all(|(item, released)| is_same(item, released))
         }
@@ -56,7 +59,8 @@ impl<'a> Node<'a> {
     /// Starts a new cluster from the backup of the fixture.
     pub(crate) fn restore(home: &'a Home) -> Self {
         succeeded(&home.run(&["cluster", "restore", "store.backup", "--data-dir", "restored"]));
-        fs::rename(home.path().join("releases.backup"), home.path().join("restored/releases")).unwrap();
+        fs::rename(home.path().join("releases.backup"), home.path().join("restored/releases"))
+            .unwrap();
         let addr = free_addresses(1)[0];
         Node::start(home, &format!("--data-dir restored --bind {addr} --member 1={addr}"))
     }

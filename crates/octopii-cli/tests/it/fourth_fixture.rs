@@ -1,4 +1,5 @@
-//! Tests that the data of commit 5c5066d opens. `crates/octopii/tests/fixtures/data-dir-4/README.md` describes it.
+//! Tests that the data of commit 5c5066d opens.
+//! `crates/octopii/tests/fixtures/data-dir-4/README.md` describes it.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -18,7 +19,8 @@ const RELOAD: &str = "echo $(cat page) >>../../../../reloads";
 
 /// Returns the answers of the release.
 fn expected() -> Value {
-    serde_json::from_str(include_str!("../../../octopii/tests/fixtures/data-dir-4/expected.json")).unwrap()
+    serde_json::from_str(include_str!("../../../octopii/tests/fixtures/data-dir-4/expected.json"))
+        .unwrap()
 }
 
 /// Returns the number of the version that has this page.
@@ -54,7 +56,8 @@ fn assert_whole(dir: &Path, page: &str) {
     assert!(dir.join("empty").is_dir());
 }
 
-/// Checks that `path` is a file of the fixture, and no new copy. No copy can get the inode of an open file.
+/// Checks that `path` is a file of the fixture, and no new copy. No copy can get the inode of an
+/// open file.
 #[track_caller]
 fn assert_reused(original: &File, path: &Path) {
     assert_eq!(fs::metadata(path).unwrap().ino(), original.metadata().unwrap().ino());
@@ -86,18 +89,24 @@ impl Node<'_> {
         }
     }
 
-    /// Changes the long values of a part. These commands take revisions and leases from the tables, without the values.
+    /// Changes the long values of a part. These commands take revisions and leases from the tables,
+    /// without the values.
     fn check_metadata(&self, part: &str) {
         let long = format!("app/{part}/long");
         let before = self.ask(&format!("kv list {long}"));
-        let put_if =
-            |revision: &Value| self.run_limited(&format!("kv put {long} new --if-revision {revision}"));
+        let put_if = |revision: &Value| {
+            self.run_limited(&format!("kv put {long} new --if-revision {revision}"))
+        };
         assert_eq!(put_if(&before["created"]).status.code(), Some(6));
         succeeded(&put_if(&before["modified"]));
         let after = self.ask(&format!("kv list {long}"));
         assert_same(&after, &json!({ "value": "new", "created": before["created"] }));
 
-        failed(&self.run_limited(&format!("kv del app/{part}/foreign")), 1, "a lease of another holder");
+        failed(
+            &self.run_limited(&format!("kv del app/{part}/foreign")),
+            1,
+            "a lease of another holder",
+        );
         succeeded(&self.run_limited(&format!("kv del app/{part}/leased")));
         assert!(self.ask_all(&format!("kv list app/{part}/leased")).is_empty());
     }
@@ -147,7 +156,10 @@ fn member_has_its_records_and_versions() {
     if start.elapsed() >= LEASE {
         for status in [&mut found, &mut released] {
             status["followers"] = json!([]);
-            status["versions"].as_array_mut().unwrap().retain(|version| version["committed"] == true);
+            status["versions"]
+                .as_array_mut()
+                .unwrap()
+                .retain(|version| version["committed"] == true);
         }
     }
     assert_same(&found, &released);
@@ -198,7 +210,10 @@ fn follower_continues_with_its_versions() {
     node.switch("put site next", "next");
     assert_reused(&tool, &current.join("tool"));
     // The follower's state says that its command has already run for the current version.
-    assert_eq!(fs::read_to_string(home.path().join("reloads")).unwrap(), "previous\nstaged\nnext\n");
+    assert_eq!(
+        fs::read_to_string(home.path().join("reloads")).unwrap(),
+        "previous\nstaged\nnext\n"
+    );
 }
 
 #[test]
@@ -260,8 +275,9 @@ fn backup_restores_the_early_part_with_its_releases() {
 #[test]
 fn next_backup_adds_to_the_directory_of_releases() {
     let home = unpacked();
-    let files =
-        |page: &str| home.path().join(format!("releases.backup/site/versions/{}/files", version(page)));
+    let files = |page: &str| {
+        home.path().join(format!("releases.backup/site/versions/{}/files", version(page)))
+    };
     let tool = File::open(files("current").join("tool")).unwrap();
     Node::open(&home).ask("cluster backup next.backup --releases releases.backup");
     for page in ["previous", "current", "staged"] {

@@ -9,7 +9,8 @@ use crate::{Home, Running, failed, succeeded, three_free_ports};
 
 /// Returns the response to a request with the token in the file that `event` names.
 fn ask(home: &Home, event: &Value, line: &str, body: &str) -> String {
-    let token = std::fs::read_to_string(home.path().join(event["token_file"].as_str().unwrap())).unwrap();
+    let token =
+        std::fs::read_to_string(home.path().join(event["token_file"].as_str().unwrap())).unwrap();
     assert!(!event.to_string().contains(token.trim()));
     ask_with(event, &token, line, body)
 }
@@ -18,8 +19,9 @@ fn ask_with(event: &Value, token: &str, line: &str, body: &str) -> String {
     let host = event["url"].as_str().unwrap().strip_prefix("http://").unwrap();
     let (mut stream, mut response) = (TcpStream::connect(host).unwrap(), String::new());
     let (token, len) = (token.trim(), body.len());
-    let head =
-        format!("{line} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n");
+    let head = format!(
+        "{line} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n"
+    );
     stream.write_all(format!("{head}Content-Length: {len}\r\n\r\n{body}").as_bytes()).unwrap();
     stream.read_to_string(&mut response).unwrap();
     response

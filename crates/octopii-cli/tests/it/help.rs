@@ -15,14 +15,23 @@ fn short_help_of_a_transfer_fits_a_screen() {
     for command in ["send", "get"] {
         let short = help(&[command, "-h"], 80);
         assert!(short.lines().count() < 24 && widest(&short) <= 80, "{short}");
-        assert_eq!(short.lines().filter(|line| line.trim_start().starts_with('-')).count(), 8, "{short}");
-        assert!(!short.contains("--limit-rate") && help(&[command, "--help"], 80).contains("--limit-rate"));
+        assert_eq!(
+            short.lines().filter(|line| line.trim_start().starts_with('-')).count(),
+            8,
+            "{short}"
+        );
+        assert!(
+            !short.contains("--limit-rate")
+                && help(&[command, "--help"], 80).contains("--limit-rate")
+        );
     }
 }
 
 #[test]
 fn help_wraps_to_the_terminal_and_ends_with_examples() {
-    for command in [&[][..], &["send"], &["get"], &["rsync"], &["node"], &["cluster"], &["release", "put"]] {
+    for command in
+        [&[][..], &["send"], &["get"], &["rsync"], &["node"], &["cluster"], &["release", "put"]]
+    {
         let args = [command, &["--help"]].concat();
         for (columns, limit) in [(80, 80), (300, 100)] {
             let text = help(&args, columns);
@@ -30,7 +39,10 @@ fn help_wraps_to_the_terminal_and_ends_with_examples() {
             let (_, last) = text.trim_end().rsplit_once("\n\n").unwrap();
             assert!(last.starts_with("Examples:\n  octopii "), "{text}");
         }
-        assert!(help(&args, 80).lines().count() > help(&args, 100).lines().count() || command.is_empty());
+        assert!(
+            help(&args, 80).lines().count() > help(&args, 100).lines().count()
+                || command.is_empty()
+        );
     }
 }
 
@@ -47,7 +59,10 @@ fn commands_for_files_come_first_however_the_help_is_requested() {
 #[test]
 fn unknown_option_of_a_copy_leads_to_rsync() {
     let error = stderr(&Home::new().run(&["send", "-u", ".", "web1:"]));
-    assert!(error.contains("`octopii rsync` has the options") && !error.contains("as a value"), "{error}");
+    assert!(
+        error.contains("`octopii rsync` has the options") && !error.contains("as a value"),
+        "{error}"
+    );
     let typo = stderr(&Home::new().run(&["send", "--delte", ".", "web1:"]));
     assert!(typo.contains("'--delete'") && !typo.contains("rsync"), "{typo}");
 }

@@ -1,9 +1,10 @@
-//! Kills a sender, a receiver or a relay during a transfer. The other processes, or the next one, must
-//! continue.
+//! Kills a sender, a receiver or a relay during a transfer. The other processes, or the next one,
+//! must continue.
 //!
-//! By default the tests use a small file and kill each kind of process once or twice. With `OCTOPII_KILLS=20`
-//! they kill each 20 times, at random points of a file of 1 GiB (`OCTOPII_KILL_MIB`). `just kills` does this.
-//! Every second transfer to one receiver uses compression.
+//! By default the tests use a small file and kill each kind of process once or twice. With
+//! `OCTOPII_KILLS=20` they kill each 20 times, at random points of a file of 1 GiB
+//! (`OCTOPII_KILL_MIB`). `just kills` does this. Every second transfer to one receiver uses
+//! compression.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -24,8 +25,8 @@ const UNDER_WAY: u64 = 25 * MIB;
 /// Maximum number of bytes that are sent again because of a kill.
 const AGAIN: u64 = 64 * MIB;
 
-/// Maximum number of bytes that a sender reads in addition to the content: libraries, state, read-ahead, and
-/// the distance from a checkpoint.
+/// Maximum number of bytes that a sender reads in addition to the content: libraries, state,
+/// read-ahead, and the distance from a checkpoint.
 const ASIDE: u64 = 12 * MIB;
 
 fn setting(name: &str, default: u64) -> u64 {
@@ -56,9 +57,11 @@ impl Scene {
         // Differs for each kill and each run.
         let random = u64::from(std::process::id()) ^ name.len() as u64;
         // Every second range of 64 KiB is compressible.
-        let word =
-            |n: u64| if n >> 13 & 1 == 0 { (n ^ random).wrapping_mul(0x9e37_79b9_7f4a_7c15) } else { n };
-        let content = crate::words((size / 8).try_into().unwrap(), |n| word(u64::from(n)).to_le_bytes());
+        let word = |n: u64| {
+            if n >> 13 & 1 == 0 { (n ^ random).wrapping_mul(0x9e37_79b9_7f4a_7c15) } else { n }
+        };
+        let content =
+            crate::words((size / 8).try_into().unwrap(), |n| word(u64::from(n)).to_le_bytes());
         std::fs::write(home.path().join("file"), content).unwrap();
         // The rate makes the transfer last a few seconds.
         let rate = (size / 3).to_string();
@@ -96,13 +99,15 @@ impl Scene {
 
     /// Returns a random number from `from` to `to`.
     fn between(&mut self, from: u64, to: u64) -> u64 {
-        self.random =
-            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         from + (self.random >> 33) % (to - from)
     }
 
-    /// Returns the position for a kill. More data than can be in transit is synced before it, and enough
-    /// remains after it.
+    /// Returns the position for a kill. More data than can be in transit is synced before it, and
+    /// enough remains after it.
     fn point(&mut self) -> u64 {
         self.between(56 * MIB, self.size - 32 * MIB)
     }
@@ -110,12 +115,17 @@ impl Scene {
     /// Returns the length of the partial file at receiver `i`.
     fn part(&self, i: usize) -> u64 {
         let entries = std::fs::read_dir(self.inbox(i)).unwrap().map(|entry| entry.unwrap().path());
-        let parts = entries.filter(|path| path.extension().is_some_and(|extension| extension == "part"));
-        parts.filter_map(|path| path.metadata().ok()).map(|metadata| metadata.len()).max().unwrap_or(0)
+        let parts =
+            entries.filter(|path| path.extension().is_some_and(|extension| extension == "part"));
+        parts
+            .filter_map(|path| path.metadata().ok())
+            .map(|metadata| metadata.len())
+            .max()
+            .unwrap_or(0)
     }
 
-    /// Waits until receiver `i` has written this many bytes. Checks that the final name does not exist
-    /// meanwhile.
+    /// Waits until receiver `i` has written this many bytes. Checks that the final name does not
+    /// exist meanwhile.
     fn until(&self, i: usize, written: u64, sender: &mut Child) {
         let begun = Instant::now();
         loop {
@@ -127,14 +137,21 @@ impl Scene {
             if let Some(status) = sender.try_wait().unwrap() {
                 panic!("the sender ended: {status}");
             }
-            assert!(begun.elapsed() < Duration::from_secs(120), "{found} of {written} bytes in two minutes");
+            assert!(
+                begun.elapsed() < Duration::from_secs(120),
+                "{found} of {written} bytes in two minutes"
+            );
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
     /// Checks that receiver `i` has the complete file and no other files.
     fn arrived(&self, i: usize) {
-        let same = Command::new("cmp").arg("file").arg(self.place(i)).current_dir(self.home.path()).status();
+        let same = Command::new("cmp")
+            .arg("file")
+            .arg(self.place(i))
+            .current_dir(self.home.path())
+            .status();
         assert!(same.unwrap().success());
         let left: Vec<_> = std::fs::read_dir(self.inbox(i)).unwrap().collect();
         assert_eq!(left.len(), 1, "{left:?}");
@@ -187,10 +204,16 @@ fn after_sender_kill_the_next_one_resumes() {
         // This is the maximum number of bytes in transit. Some of them were still written.
         let again = (written + UNDER_WAY).saturating_sub(resumed);
         most = most.max(again);
-        assert!(again <= AGAIN, "{again} bytes may have been sent again: {resumed} of {written} resumed");
+        assert!(
+            again <= AGAIN,
+            "{again} bytes may have been sent again: {resumed} of {written} resumed"
+        );
         // The sender must not read, and therefore not hash, the resumed part.
         assert!(read >= scene.size - resumed, "only {read} bytes were read");
-        assert!(read <= scene.size - resumed + ASIDE, "{read} bytes read after {resumed} were resumed");
+        assert!(
+            read <= scene.size - resumed + ASIDE,
+            "{read} bytes read after {resumed} were resumed"
+        );
         scene.clear();
     }
     println!("sender: {runs} kills, at most {} MiB may have been sent again", most / MIB);
@@ -219,7 +242,10 @@ fn after_receiver_kill_the_sender_resumes() {
         assert!(again <= AGAIN, "{again} bytes were sent again after {written} had been written");
         assert!(again < written, "the transfer started from the beginning");
         assert!(read >= scene.size + again, "only {read} bytes were read");
-        assert!(read <= scene.size + again + ASIDE, "{read} bytes read, {again} of them sent again");
+        assert!(
+            read <= scene.size + again + ASIDE,
+            "{read} bytes read, {again} of them sent again"
+        );
         scene.clear();
     }
     println!("receiver: {runs} kills, at most {} MiB were sent again", most / MIB);
@@ -236,7 +262,9 @@ struct Supply {
 impl Supply {
     fn of(log: ChildStderr) -> Self {
         let (tx, lines) = channel();
-        std::thread::spawn(move || BufReader::new(log).lines().try_for_each(|line| tx.send(line.unwrap())));
+        std::thread::spawn(move || {
+            BufReader::new(log).lines().try_for_each(|line| tx.send(line.unwrap()))
+        });
         Self { lines, from: BTreeMap::new(), all: Vec::new() }
     }
 
@@ -250,7 +278,8 @@ impl Supply {
             self.all.push(line);
         }
         let mut chain = Vec::new();
-        while let Some((peer, _)) = self.from.iter().find(|(_, from)| from.as_ref() == chain.last()) {
+        while let Some((peer, _)) = self.from.iter().find(|(_, from)| from.as_ref() == chain.last())
+        {
             chain.push(peer.clone());
         }
         chain
@@ -289,7 +318,8 @@ fn after_relay_kill_the_others_receive_everything() {
         assert_eq!(chain.len(), 3, "{:?}", supply.from);
         // Kill either the middle receiver or the first one. Both are relays.
         let place = if run / 2 % 2 == 0 { 1 } else { 0 };
-        let number = |address: &String| scene.addresses.iter().position(|other| other == address).unwrap();
+        let number =
+            |address: &String| scene.addresses.iter().position(|other| other == address).unwrap();
         let [victim, next] = [number(&chain[place]), number(&chain[place + 1])];
         let at = scene.point();
         scene.until(victim, at, &mut sender);
@@ -302,7 +332,12 @@ fn after_relay_kill_the_others_receive_everything() {
         }
         let output = sender.wait_with_output().unwrap();
         supply.end();
-        assert_eq!(output.status.code(), Some(if is_restarted { 0 } else { 1 }), "{:#?}", supply.all);
+        assert_eq!(
+            output.status.code(),
+            Some(if is_restarted { 0 } else { 1 }),
+            "{:#?}",
+            supply.all
+        );
         for line in stdout(&output).lines() {
             let result: Value = serde_json::from_str(line).unwrap();
             let i = scene.addresses.iter().position(|address| result["peer"] == **address).unwrap();
@@ -351,6 +386,9 @@ fn standard_input_is_sent_under_the_given_name() {
         .output()
         .unwrap();
     succeeded(&sent);
-    let same = Command::new("cmp").args(["file", "in0/from a pipe"]).current_dir(scene.home.path()).status();
+    let same = Command::new("cmp")
+        .args(["file", "in0/from a pipe"])
+        .current_dir(scene.home.path())
+        .status();
     assert!(same.unwrap().success());
 }

@@ -21,8 +21,12 @@ impl Script {
         command
             .arg(script)
             .env("KV", format!("{} kv --node {}", env!("CARGO_BIN_EXE_octopii"), store.address));
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         Self { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child }
     }
 
@@ -74,7 +78,8 @@ fn changes_during_a_run_cause_one_more_run_after_it() {
 #[test]
 fn failed_run_is_repeated_without_a_change() {
     let store = Store::start();
-    let ended = store.command("watch app/ --count 2 -- sh -c").arg("echo run; exit 7").output().unwrap();
+    let ended =
+        store.command("watch app/ --count 2 -- sh -c").arg("echo run; exit 7").output().unwrap();
     failed(&ended, 7, "the command failed");
     assert_eq!(stdout(&ended), "run\nrun\n");
     assert!(stderr(&ended).contains("runs again within 1s"));
@@ -105,7 +110,8 @@ fn slips_cause_a_warning() {
     assert!(warning("export out.jsonl", &[]).contains("no key begins"));
     assert!(warning("watch --count 0 --from 999", &[]).contains("only at revision"));
     assert!(warning("watch --count 0 -- reload", &[]).contains("counts as the prefix"));
-    for right in ["put a 1", "export a", "watch reload --count 0 --from 1", "watch --count 0 -- a"] {
+    for right in ["put a 1", "export a", "watch reload --count 0 --from 1", "watch --count 0 -- a"]
+    {
         assert_eq!(warning(right, &[]), "", "{right}");
     }
 }
@@ -114,7 +120,8 @@ fn slips_cause_a_warning() {
 #[cfg(target_os = "linux")]
 fn user_signals_reach_the_command() {
     let store = Store::start();
-    let script = "trap 'echo one' USR1; trap 'echo two; exit' USR2; echo held; while :; do sleep 0.05; done";
+    let script =
+        "trap 'echo one' USR1; trap 'echo two; exit' USR2; echo held; while :; do sleep 0.05; done";
     let mut holder = Script::start(&store, "hold web/a up --ttl 1h", script);
     assert_eq!(holder.line(), "held");
     for (signal, line) in [(Signal::USR1, "one"), (Signal::USR2, "two")] {
@@ -148,7 +155,11 @@ fn held_key_exists_exactly_while_the_command_runs() {
     holder.terminate();
     assert_eq!(holder.line(), "-1");
     failed(&holder.end(), 9, "the command failed");
-    failed(&store.run("hold web/a up --ttl 1h -- no-such-program"), 1, "cannot run no-such-program");
+    failed(
+        &store.run("hold web/a up --ttl 1h -- no-such-program"),
+        1,
+        "cannot run no-such-program",
+    );
     failed(&store.run("get web/a"), 5, "no such key");
 }
 
@@ -189,7 +200,10 @@ fn export_restores_the_same_bytes() {
     succeeded(&store.run("put other 1"));
     let exported = store.run("export k/");
     assert_eq!(succeeded(&exported), text);
-    assert!(stderr(&exported).contains("4202 keys exported") && stderr(&exported).contains("1 with a lease"));
+    assert!(
+        stderr(&exported).contains("4202 keys exported")
+            && stderr(&exported).contains("1 with a lease")
+    );
 
     succeeded(&store.run("txn put k/text changed del k/0007"));
     let mut source = store.home.program("cat", &["keys"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -203,9 +217,17 @@ fn wrong_file_imports_nothing() {
     let store = Store::start();
     let good: String = (0..1100).map(|n| line(&n.to_string(), "1")).collect();
     failed(&import(&store, &format!("{good}{{\"key\":\"cut")), 1, "line 1101 is cut off");
-    failed(&import(&store, &format!("{good}{}", line("z", &"x".repeat(1 << 20)))), 1, "z is too large");
+    failed(
+        &import(&store, &format!("{good}{}", line("z", &"x".repeat(1 << 20)))),
+        1,
+        "z is too large",
+    );
     fs::write(store.home.path().join("keys"), good).unwrap();
-    failed(&store.command("import keys").env("TMPDIR", "missing").output().unwrap(), 1, "set TMPDIR");
+    failed(
+        &store.command("import keys").env("TMPDIR", "missing").output().unwrap(),
+        1,
+        "set TMPDIR",
+    );
     assert_eq!(succeeded(&store.run("list")), "");
 }
 
@@ -232,15 +254,18 @@ fn unfinished_export_cannot_pass_for_a_whole_one() {
     let full = File::options().write(true).open("/dev/full").unwrap();
     failed(&store.command("export").stdout(full).output().unwrap(), 1, "the export is incomplete");
 
-    let start = || store.command("export").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let start =
+        || store.command("export").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut unread = start();
     drop(unread.stdout.take());
     let unread = unread.wait_with_output().unwrap();
     assert!(unread.status.success() && !stderr(&unread).contains("exported"), "{unread:?}");
 
-    // A socket for datagrams shows where each write ends. A killed export ends at one of these places.
+    // A socket for datagrams shows where each write ends. A killed export ends at one of these
+    // places.
     let (reader, writer) = std::os::unix::net::UnixDatagram::pair().unwrap();
-    let mut export = store.command("export").stdout(std::os::fd::OwnedFd::from(writer)).spawn().unwrap();
+    let mut export =
+        store.command("export").stdout(std::os::fd::OwnedFd::from(writer)).spawn().unwrap();
     let mut first = vec![0; 128 << 10];
     let len = reader.recv(&mut first).unwrap();
     export.kill().unwrap();
@@ -252,7 +277,10 @@ fn unfinished_export_cannot_pass_for_a_whole_one() {
 fn export_that_never_began_differs_from_one_without_keys() {
     let store = Store::start();
     let without_keys = succeeded(&store.run("export app/"));
-    assert_eq!(succeeded(&import(&store, &without_keys)), "0 keys imported, 0 with a lease left out\n");
+    assert_eq!(
+        succeeded(&import(&store, &without_keys)),
+        "0 keys imported, 0 with a lease left out\n"
+    );
     let never_began = store.run("export app/ --identity missing.pem");
     failed(&never_began, 1, "missing.pem");
     failed(&import(&store, &stdout(&never_began)), 1, "it is empty");

@@ -55,7 +55,8 @@ impl Cluster {
     }
 
     pub(crate) fn token(&self, args: &[&str]) -> String {
-        let token = succeeded(&self.operator(&[&["token", "create"], args].concat())).trim().to_owned();
+        let token =
+            succeeded(&self.operator(&[&["token", "create"], args].concat())).trim().to_owned();
         assert!(token.starts_with("octopii-join-"), "{token}");
         token
     }
@@ -75,7 +76,8 @@ impl Cluster {
     pub(crate) fn join(&self, id: u64, via: &str) -> (Running, String) {
         let (id, addr) = (id.to_string(), free_addresses(1)[0].to_string());
         self.write("token", &self.token(&["--id", &id, "--address", via]));
-        let mut node = self.home.start(&["node", "--join", "token", "--bind", &addr, "--data-dir", &id]);
+        let mut node =
+            self.home.start(&["node", "--join", "token", "--bind", &addr, "--data-dir", &id]);
         assert_eq!(node.line()["event"], "ready");
         (node, addr)
     }
@@ -112,8 +114,8 @@ fn node_joins_with_token_and_rotates_its_key() {
     succeeded(&cluster.operator(&["cluster", "promote", &id]));
     succeeded(&cluster.operator(&["kv", "put", "key", "value"]));
 
-    // The token is used up, even after a crash of the issuing node. The joined node itself can restart with
-    // the same command.
+    // The token is used up, even after a crash of the issuing node. The joined node itself can
+    // restart with the same command.
     node.kill();
     cluster.node.kill();
     cluster.node = Cluster::start_first(&cluster.home, &cluster.first);
@@ -125,7 +127,8 @@ fn node_joins_with_token_and_rotates_its_key() {
     // The running node accepts a new key, and an identity file that the user replaces.
     let before = std::fs::read(&identity).unwrap();
     let operator = cluster.home.path().join("octopii-operator.pem");
-    let rotated = ["cluster", "rotate", "--node", &second, "--issuer", &cluster.first, "--identity"];
+    let rotated =
+        ["cluster", "rotate", "--node", &second, "--issuer", &cluster.first, "--identity"];
     succeeded(&cluster.home.run(&[&rotated[..], &[operator.to_str().unwrap()]].concat()));
     let after = std::fs::read(&identity).unwrap();
     assert_ne!(before, after);
@@ -135,7 +138,11 @@ fn node_joins_with_token_and_rotates_its_key() {
     let pid = node.child.id().to_string();
     assert!(std::process::Command::new("kill").args(["-HUP", &pid]).status().unwrap().success());
     let printed = node.line();
-    assert_eq!((&printed["event"], &printed["changed"]), (&"reloaded".into(), &true.into()), "{printed}");
+    assert_eq!(
+        (&printed["event"], &printed["changed"]),
+        (&"reloaded".into(), &true.into()),
+        "{printed}"
+    );
     let get = ["kv", "get", "key", "--node", &second, "--identity", "octopii-operator.pem"];
     assert_eq!(succeeded(&cluster.home.run(&get)), "value\n");
 
@@ -143,10 +150,12 @@ fn node_joins_with_token_and_rotates_its_key() {
     cluster.node.kill();
     cluster.node = Cluster::start_first(&cluster.home, &cluster.first);
     let issued = |args: &[&str]| -> Vec<Value> {
-        let shown = succeeded(&cluster.operator(&[&["--json", "cluster", "issued"], args].concat()));
+        let shown =
+            succeeded(&cluster.operator(&[&["--json", "cluster", "issued"], args].concat()));
         shown.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     };
-    let summary = |entry: &Value| (entry["node_id"].to_string(), entry["by"].as_str().unwrap().to_owned());
+    let summary =
+        |entry: &Value| (entry["node_id"].to_string(), entry["by"].as_str().unwrap().to_owned());
     let expected = [("1", "own"), (&id, "token"), (&id, "renewal")];
     assert_eq!(
         issued(&[]).iter().map(summary).collect::<Vec<_>>(),
@@ -158,15 +167,21 @@ fn node_joins_with_token_and_rotates_its_key() {
     // Revoking one certificate lists the other valid certificates of the node.
     let hash = |n: usize| of_two[n]["certificate"].as_str().unwrap().to_owned();
     let shown = succeeded(&cluster.operator(&["cluster", "revoke", "--certificate", &hash(0)]));
-    assert!(shown.starts_with("ok\n") && shown.contains(&hash(1)) && !shown.contains(&hash(0)), "{shown}");
-    let command =
-        format!("octopii cluster revoke {id} --node {} --identity octopii-operator.pem", cluster.first);
+    assert!(
+        shown.starts_with("ok\n") && shown.contains(&hash(1)) && !shown.contains(&hash(0)),
+        "{shown}"
+    );
+    let command = format!(
+        "octopii cluster revoke {id} --node {} --identity octopii-operator.pem",
+        cluster.first
+    );
     assert!(shown.contains(&format!("`{command}` revokes all of them")), "{shown}");
     let revoked: Vec<_> = issued(&[&id]).iter().map(|entry| entry["revoked"] == true).collect();
     assert_eq!(revoked, [true, false]);
     succeeded(&cluster.operator(&["cluster", "revoke", &id]));
     assert!(issued(&[&id]).iter().all(|entry| entry["revoked"] == true));
-    let shown = succeeded(&cluster.operator(&["cluster", "revoke", "--certificate", &"7".repeat(64)]));
+    let shown =
+        succeeded(&cluster.operator(&["cluster", "revoke", "--certificate", &"7".repeat(64)]));
     assert!(shown.contains("no issuing node has a record"), "{shown}");
     let shown = succeeded(&cluster.operator(&["cluster", "issued"]));
     assert!(
@@ -181,8 +196,16 @@ fn authority_is_replaced_in_a_running_cluster() {
     let mut cluster = Cluster::new();
     let second = free_addresses(1)[0].to_string();
     cluster.write("token", &cluster.token(&[]));
-    let _node =
-        cluster.home.start(&["node", "--no-add", "--join", "token", "--bind", &second, "--data-dir", "two"]);
+    let _node = cluster.home.start(&[
+        "node",
+        "--no-add",
+        "--join",
+        "token",
+        "--bind",
+        &second,
+        "--data-dir",
+        "two",
+    ]);
     let issue = |authority: &str, out: &str| {
         let role = ["--role", "operator", "--id", "900", "--authority", authority, "--out", out];
         succeeded(&cluster.home.run(&[&["cluster", "issue"], &role[..]].concat()));
@@ -204,7 +227,8 @@ fn authority_is_replaced_in_a_running_cluster() {
         cluster.node = Cluster::start_with(&cluster.home, &cluster.first, step);
         let operator = format!("by-{step}");
         let token = || {
-            let to = ["--node", &cluster.first, "--identity", "by-octopii-authority-1-announce.pem"];
+            let to =
+                ["--node", &cluster.first, "--identity", "by-octopii-authority-1-announce.pem"];
             cluster.home.run(&[&["token", "create"], &to[..]].concat())
         };
         if step == "octopii-authority-2-transition.pem" {
@@ -212,7 +236,8 @@ fn authority_is_replaced_in_a_running_cluster() {
         }
         // Rotate the issuing node last: until then it keeps the authority that all nodes trust.
         for node in [&second, &cluster.first] {
-            let rotate = ["cluster", "rotate", "--node", node, "--issuer", &cluster.first, "--identity"];
+            let rotate =
+                ["cluster", "rotate", "--node", node, "--issuer", &cluster.first, "--identity"];
             // `replace-authority` has created the new identity, and explains when it is necessary.
             let identity = match step {
                 "octopii-authority-1-announce.pem" => "octopii-operator.pem",
@@ -223,7 +248,8 @@ fn authority_is_replaced_in_a_running_cluster() {
         if step == "octopii-authority-2-transition.pem" {
             // The issuing node now uses the new authority, without a restart.
             cluster.write("late", &succeeded(&token()));
-            let join = ["node", "--join", "late", "--bind", "127.0.0.1:0", "--data-dir", "late-node"];
+            let join =
+                ["node", "--join", "late", "--bind", "127.0.0.1:0", "--data-dir", "late-node"];
             drop(cluster.home.start(&join));
         }
         let ask = ["kv", "put", "k", step, "--node", &cluster.first, "--identity", &operator];
@@ -242,8 +268,16 @@ fn revoked_node_stays_revoked() {
     let mut cluster = Cluster::new();
     let second = free_addresses(1)[0].to_string();
     cluster.write("token", &cluster.token(&["--id", "7"]));
-    let _node =
-        cluster.home.start(&["node", "--no-add", "--join", "token", "--bind", &second, "--data-dir", "two"]);
+    let _node = cluster.home.start(&[
+        "node",
+        "--no-add",
+        "--join",
+        "token",
+        "--bind",
+        &second,
+        "--data-dir",
+        "two",
+    ]);
     let _client = cluster.client(&cluster.token(&["--id", "8", "--role", "client"]), "c");
     let put = |cluster: &Cluster, identity: &str| {
         cluster.home.run(&["kv", "put", "k", "v", "--node", &cluster.first, "--identity", identity])
@@ -272,7 +306,8 @@ fn tokens_are_listed_revoked_and_bound_to_a_role() {
     let cluster = Cluster::new();
     let (client, withdrawn) =
         (cluster.token(&["--role", "client", "--id", "50"]), cluster.token(&["--ttl", "5m"]));
-    let ids: Vec<_> = cluster.tokens().iter().map(|t| t["id"].as_str().unwrap().to_owned()).collect();
+    let ids: Vec<_> =
+        cluster.tokens().iter().map(|t| t["id"].as_str().unwrap().to_owned()).collect();
     succeeded(&cluster.operator(&["token", "revoke", &ids[1]]));
     failed(&cluster.operator(&["token", "revoke", &ids[1]]), 1, "there is no token");
     cluster.write("withdrawn", &withdrawn);
@@ -283,9 +318,12 @@ fn tokens_are_listed_revoked_and_bound_to_a_role() {
     let _client = cluster.client(&client, "c");
     let as_client = ["--node", &cluster.first, "--identity", "c/identity.pem"];
     succeeded(&cluster.home.run(&[&["kv", "put", "k", "v"], &as_client[..]].concat()));
-    for refused in
-        [&["token", "create"][..], &["token", "list"], &["cluster", "remove", "1"], &["cluster", "rotate"]]
-    {
+    for refused in [
+        &["token", "create"][..],
+        &["token", "list"],
+        &["cluster", "remove", "1"],
+        &["cluster", "rotate"],
+    ] {
         failed(&cluster.home.run(&[refused, &as_client[..]].concat()), 1, "operator");
     }
     failed(&cluster.operator(&["token", "create", "--id", "50"]), 1, "is in use or revoked");
@@ -350,7 +388,8 @@ fn joined_node_restarts_with_an_unchanged_command() {
     let cluster = Cluster::new();
     cluster.write("token", &cluster.token(&[]));
     let second = free_addresses(1)[0].to_string();
-    let join = ["node", "--join", "token", "--replace", "1", "--bind", &second, "--data-dir", "two"];
+    let join =
+        ["node", "--join", "token", "--replace", "1", "--bind", &second, "--data-dir", "two"];
     let run = || {
         let identity = cluster.home.path().join("two/identity.pem");
         assert_eq!(cluster.home.start(&join).line()["event"], "ready");
@@ -386,9 +425,15 @@ fn expired_node_names_the_way_to_its_next_certificate() {
     assert_eq!(cluster.home.start(&join).line()["node"], 7);
     let replace = || {
         let issue = format!("{issue} --certificate-ttl 1d --out next.pem");
-        assert!(succeeded(&cluster.home.run(&Vec::from_iter(issue.split(' ')))).contains("7 (expires in "));
-        std::fs::rename(cluster.home.path().join("next.pem"), cluster.home.path().join("app/identity.pem"))
-            .unwrap();
+        assert!(
+            succeeded(&cluster.home.run(&Vec::from_iter(issue.split(' '))))
+                .contains("7 (expires in ")
+        );
+        std::fs::rename(
+            cluster.home.path().join("next.pem"),
+            cluster.home.path().join("app/identity.pem"),
+        )
+        .unwrap();
     };
     replace();
     let mut node = cluster.home.start(&join);
@@ -421,18 +466,28 @@ fn key_outside_the_prefixes_imports_nothing() {
 #[test]
 fn watches_and_waiters_of_a_revoked_client_end() {
     let cluster = Cluster::new();
-    succeeded(&cluster.home.run(&["cluster", "issue", "--role", "client", "--id", "7", "--out", "app.pem"]));
+    succeeded(
+        &cluster
+            .home
+            .run(&["cluster", "issue", "--role", "client", "--id", "7", "--out", "app.pem"]),
+    );
     succeeded(&cluster.operator(&["kv", "put", "locks/job", ""]));
     let start = |line: &str| {
         let mut command = cluster.home.program("timeout", &["90", env!("CARGO_BIN_EXE_octopii")]);
-        command.args(line.split(' ')).env("OCTOPII_NODES", &cluster.first).env("OCTOPII_IDENTITY", "app.pem");
+        command
+            .args(line.split(' '))
+            .env("OCTOPII_NODES", &cluster.first)
+            .env("OCTOPII_IDENTITY", "app.pem");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
     // `printenv` prints a line and fails, so its watch also asks for the revision again and again.
     let mut watches =
         ["kv watch locks/ --from 1", "kv watch key -- printenv OCTOPII_NODES MISSING"].map(start);
     for watch in &mut watches {
-        assert!(BufReader::new(watch.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap() > 0);
+        assert!(
+            BufReader::new(watch.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap()
+                > 0
+        );
     }
     let mut waiter = start("kv lock job -- true");
     while succeeded(&cluster.operator(&["kv", "list", "lock-queue/"])).is_empty() {
@@ -478,10 +533,14 @@ fn surprising_prefixes_get_a_warning() {
     ];
     for (n, (prefix, expected)) in cases.into_iter().enumerate() {
         let (id, out) = ((7 + n).to_string(), format!("{n}.pem"));
-        let output = home
-            .run(&["cluster", "issue", "--role", "client", "--id", &id, "--prefix", prefix, "--out", &out]);
+        let output = home.run(&[
+            "cluster", "issue", "--role", "client", "--id", &id, "--prefix", prefix, "--out", &out,
+        ]);
         succeeded(&output);
         let warning = stderr(&output);
-        assert!(expected.map_or(warning.is_empty(), |it| warning.contains(it)), "{prefix}: {warning}");
+        assert!(
+            expected.map_or(warning.is_empty(), |it| warning.contains(it)),
+            "{prefix}: {warning}"
+        );
     }
 }

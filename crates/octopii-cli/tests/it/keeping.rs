@@ -1,4 +1,5 @@
-//! Older versions at the destination: backups, delayed updates, links to directories, snapshots and moved files.
+//! Older versions at the destination: backups, delayed updates, links to directories, snapshots and
+//! moved files.
 
 use crate::ssh::add_hosts;
 use crate::{Home, Running, free_addresses, stdout, succeeded};
@@ -159,7 +160,11 @@ fn many_files_do_not_each_wait_for_a_dead_peer() {
     names.iter().for_each(|name| std::fs::write(home.path().join(name), name).unwrap());
     let addr = silent.local_addr().unwrap().to_string();
     let sent = home.command(&["send"]).args(&names).arg(addr).output().unwrap();
-    assert_eq!((sent.status.code(), stdout(&sent).matches("(not tried").count()), (Some(4), 7), "{sent:?}");
+    assert_eq!(
+        (sent.status.code(), stdout(&sent).matches("(not tried").count()),
+        (Some(4), 7),
+        "{sent:?}"
+    );
 }
 
 #[test]
@@ -172,7 +177,8 @@ fn only_receivers_without_an_end_take_files_in_any_order() {
     let commands = [("recv in", true), ("node --data-dir d", true), ("recv in --count 9", false)];
     for (command, expected) in commands {
         let (home, addr) = (Home::new(), free_addresses(1)[0].to_string());
-        let _receiver = home.start(&command.split(' ').chain(["--bind", &addr]).collect::<Vec<_>>());
+        let _receiver =
+            home.start(&command.split(' ').chain(["--bind", &addr]).collect::<Vec<_>>());
         let answer = succeeded(&home.run(&["call", &addr, "octopii.any_order"]));
         assert_eq!(answer.trim(), expected.to_string(), "{command}");
     }
@@ -186,11 +192,15 @@ fn many_files_have_the_results_and_names_of_single_ones() {
     names.insert(20, "f20 (1)".into());
     names.iter().for_each(|name| std::fs::write(home.path().join(name), name).unwrap());
     std::fs::write(home.path().join("inbox/f20"), "other").unwrap();
-    let args: Vec<_> = ["send"].into_iter().chain(names.iter().map(|name| &**name)).chain([&*addr]).collect();
+    let args: Vec<_> =
+        ["send"].into_iter().chain(names.iter().map(|name| &**name)).chain([&*addr]).collect();
     let sent = home.run(&args);
     succeeded(&sent);
     for (name, line) in names.iter().zip(stdout(&sent).lines()) {
-        assert!(line.contains(&format!("  {name}  ")) && line.ends_with("durable"), "{name}: {line}");
+        assert!(
+            line.contains(&format!("  {name}  ")) && line.ends_with("durable"),
+            "{name}: {line}"
+        );
         let stored = if name == "f20" { "f20 (2)" } else { name };
         assert_eq!(std::fs::read_to_string(home.path().join("inbox").join(stored)).unwrap(), *name);
     }

@@ -50,7 +50,9 @@ fn values_keep_their_bytes_and_watches_resume_after_a_kill() {
     let (path, binary) = (store.home.path().join("file"), b"\xff\n\0");
     std::fs::write(&path, binary).unwrap();
     succeeded(&store.run("put k/a --file file"));
-    succeeded(&store.command("put k/b").stdin(std::fs::File::open(path).unwrap()).output().unwrap());
+    succeeded(
+        &store.command("put k/b").stdin(std::fs::File::open(path).unwrap()).output().unwrap(),
+    );
     assert_eq!(store.run("get k/b --raw").stdout, binary);
     assert_eq!(succeeded(&store.run("list k/a")), "k/a = \\xff\\n\\x00\n");
     failed(&store.run("put k/a 1 --if-revision 3"), 6, "changed at revision 2");
@@ -66,7 +68,8 @@ fn values_keep_their_bytes_and_watches_resume_after_a_kill() {
     store.node = store.home.start(&["node", "--data-dir", "data"]);
     let changes = succeeded(&store.run("watch k/ --from 4 --count 4"));
     assert!(
-        changes.starts_with("5 put k/a = 1\n7 del k/a\n7 del k/b\n") && changes.ends_with("del k/c\n"),
+        changes.starts_with("5 put k/a = 1\n7 del k/a\n7 del k/b\n")
+            && changes.ends_with("del k/c\n"),
         "{changes}"
     );
 }
@@ -104,7 +107,11 @@ fn empty_prefix_asks_on_a_terminal() {
         let mut keyboard = child.stdin.take().unwrap();
         keyboard.write_all(answer.as_bytes()).unwrap();
         let done = child.wait_with_output().unwrap();
-        assert_eq!((stdout(&done).contains("[y/N]"), done.status.code()), (asks, Some(code)), "{done:?}");
+        assert_eq!(
+            (stdout(&done).contains("[y/N]"), done.status.code()),
+            (asks, Some(code)),
+            "{done:?}"
+        );
         assert_eq!(
             stdout(&done).matches("warning: the prefix is empty").count(),
             usize::from(code == 0),
@@ -138,11 +145,16 @@ fn list_ends_at_its_limit() {
 fn paused_holder_loses_its_lock() {
     let store = Store::start();
     let mut holder = store.command("lock job --ttl 3s -- sh -c");
-    holder.arg("echo $OCTOPII_LOCK_TOKEN; exec sleep 100").stdout(Stdio::piped()).stderr(Stdio::piped());
+    holder
+        .arg("echo $OCTOPII_LOCK_TOKEN; exec sleep 100")
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut holder = holder.spawn().unwrap();
     let token = BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let signal = |name: &str| {
-        assert!(Command::new("kill").args([name, &holder.id().to_string()]).status().unwrap().success());
+        assert!(
+            Command::new("kill").args([name, &holder.id().to_string()]).status().unwrap().success()
+        );
     };
     let write = format!("txn if revision locks/job {token} then put result 1");
     succeeded(&store.run(&write));
@@ -158,14 +170,18 @@ fn paused_holder_loses_its_lock() {
 #[test]
 fn acknowledged_keys_survive_kills_during_checkpoints() {
     let (mut store, runtime) = (Store::start(), OctopiiRuntime::new(1));
-    std::fs::write(store.home.path().join("config"), "[raft]\nsnapshot_every = 1\nkeep_bytes = 0").unwrap();
+    std::fs::write(store.home.path().join("config"), "[raft]\nsnapshot_every = 1\nkeep_bytes = 0")
+        .unwrap();
     succeeded(&store.run("put count 0"));
-    let identity = read_identity(&RealVfs, &store.home.path().join("data/identity.pem")).unwrap().unwrap();
+    let identity =
+        read_identity(&RealVfs, &store.home.path().join("data/identity.pem")).unwrap().unwrap();
     let (address, mut acknowledged) = (store.address.parse::<Address>().unwrap(), 0);
     for round in 0..12 {
         store.node.kill();
         store.node = store.home.start(&["node", "--data-dir", "data", "--config", "config"]);
-        let kv = Client::new(&runtime, &identity, [address.clone()], Duration::from_secs(30)).unwrap().kv();
+        let kv = Client::new(&runtime, &identity, [address.clone()], Duration::from_secs(30))
+            .unwrap()
+            .kv();
         runtime.block_on(async {
             let (mut list, mut found) = (kv.list("k/").await.unwrap(), 0);
             while list.next().await.transpose().unwrap().is_some() {
@@ -187,7 +203,9 @@ fn acknowledged_keys_survive_kills_during_checkpoints() {
                     acknowledged = n;
                 }
             };
-            tokio::time::timeout(Duration::from_millis(150 + 17 * round), writing).await.unwrap_err();
+            tokio::time::timeout(Duration::from_millis(150 + 17 * round), writing)
+                .await
+                .unwrap_err();
         });
     }
     assert!(acknowledged > 0);

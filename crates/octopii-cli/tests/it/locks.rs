@@ -21,11 +21,14 @@ struct Job {
 impl Job {
     fn start(store: &Store, options: &str) -> Self {
         let mut command = store.command(&format!("lock {options} -- sh -c"));
-        command.arg(r#"(setsid sh -c "echo $PPID $$ \$\$; exec sleep 100 2>&-" &); exec sleep 100 2>&-"#);
+        command.arg(
+            r#"(setsid sh -c "echo $PPID $$ \$\$; exec sleep 100 2>&-" &); exec sleep 100 2>&-"#,
+        );
         let mut holder =
             command.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let line = BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        let processes = line.split(' ').map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect();
+        let processes =
+            line.split(' ').map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect();
         Self { holder, processes }
     }
 
@@ -34,7 +37,9 @@ impl Job {
     }
 
     fn is_running(&self) -> bool {
-        self.processes[1..].iter().any(|pid| Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists())
+        self.processes[1..]
+            .iter()
+            .any(|pid| Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists())
     }
 
     fn wait_for_end(&self) {
@@ -57,7 +62,8 @@ fn command_ends_with_its_children_before_the_lock_is_released() {
     }
     // A process that ends soon after the command can finish its work. Others are ended.
     let script = "(sleep 0.2; touch finished) & sleep 100 & echo $!";
-    let left = succeeded(&store.command("lock job --wait 0s -- sh -c").arg(script).output().unwrap());
+    let left =
+        succeeded(&store.command("lock job --wait 0s -- sh -c").arg(script).output().unwrap());
     assert!(store.home.path().join("finished").exists());
     assert!(!Path::new("/proc").join(left.trim()).exists());
 }
@@ -108,7 +114,8 @@ fn command_ends_when_the_key_of_its_lock_is_removed() {
 #[test]
 fn command_inherits_only_the_state_of_the_caller() {
     let store = Store::start();
-    let show = "sh -c 'grep -E \"^(THP|SigIgn|SigBlk|Umask)\" /proc/self/status; ls /proc/self/fd; cat'";
+    let show =
+        "sh -c 'grep -E \"^(THP|SigIgn|SigBlk|Umask)\" /proc/self/status; ls /proc/self/fd; cat'";
     let run = |prefix: &str| {
         let script = format!("trap '' HUP; echo input | {prefix} {show} 7</dev/null");
         let state = succeeded(&store.home.program("sh", &["-c", &script]).output().unwrap());
@@ -119,7 +126,8 @@ fn command_inherits_only_the_state_of_the_caller() {
         };
         state.lines().map(without_interrupt).collect::<Vec<_>>()
     };
-    let locked = format!("{} kv --node {} lock job --", env!("CARGO_BIN_EXE_octopii"), store.address);
+    let locked =
+        format!("{} kv --node {} lock job --", env!("CARGO_BIN_EXE_octopii"), store.address);
     assert_eq!(run(&locked), run(""));
     failed(&store.run("lock job -- no-such-program"), 1, "cannot run no-such-program");
 }
@@ -147,8 +155,11 @@ fn standby_waits_through_an_outage() {
     let mut store = Store::start();
     succeeded(&store.run("put locks/job taken"));
     failed(&store.run("lock job --wait 0s -- true"), 6, "another process has the lock");
-    let mut standby =
-        store.command("lock job --ttl 3s --timeout 2s -- true").stderr(Stdio::piped()).spawn().unwrap();
+    let mut standby = store
+        .command("lock job --ttl 3s --timeout 2s -- true")
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     while waiters(&store) == 0 {
         assert!(standby.try_wait().unwrap().is_none());
     }

@@ -50,13 +50,17 @@ fn node_works_without_its_log() {
         let (home, address) = (Home::new(), free_addresses(1)[0].to_string());
         succeeded(&home.run(&["cluster", "init"]));
         let member = format!("1={address}");
-        let node = ["node", "--authority", "octopii-authority.pem", "--data-dir", "data", "--id", "1"];
+        let node =
+            ["node", "--authority", "octopii-authority.pem", "--data-dir", "data", "--id", "1"];
         let node = [&node[..], &["--bind", &address, "--member", &member]].concat();
         let to = ["--node", &address, "--identity", "octopii-operator.pem", "--timeout", "30s"];
         let operator = |args: &[&str]| succeeded(&home.run(&[args, &to].concat()));
         let mut process = start_with_log(home.command(&node).env("OCTOPII_LOG", "debug"), log);
         // The node cannot say that it is ready.
-        assert!((0..6).any(|_| home.run(&[&["kv", "put", "a", "1"], &to[..]].concat()).status.success()));
+        assert!(
+            (0..6)
+                .any(|_| home.run(&[&["kv", "put", "a", "1"], &to[..]].concat()).status.success())
+        );
         operator(&["cluster", "revoke", "9"]);
         kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
         assert!(process.0.wait().unwrap().success());
@@ -80,7 +84,8 @@ fn transfers_continue_without_their_log() {
     let receive = ["recv", "in", "--bind", &address, "--count", "3"];
     let mut receiver = start_with_log(&mut home.command(&receive), writer.into());
     BufReader::new(reader).lines().next().unwrap().unwrap();
-    let mut sender = start_with_log(&mut home.command(&["send", "a", "b", "c", &address]), closed_pipe());
+    let mut sender =
+        start_with_log(&mut home.command(&["send", "a", "b", "c", &address]), closed_pipe());
     assert!(sender.0.wait().unwrap().success() && receiver.0.wait().unwrap().success());
     assert_eq!(std::fs::read(home.path().join("in/c")).unwrap(), b"c");
 }

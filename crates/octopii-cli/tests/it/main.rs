@@ -75,7 +75,10 @@ impl Home {
 
     fn program(&self, program: &str, args: &[&str]) -> Command {
         let mut command = Command::new(program);
-        command.current_dir(self.path()).args(args).env("OCTOPII_STATE_DIR", self.path().join("state"));
+        command
+            .current_dir(self.path())
+            .args(args)
+            .env("OCTOPII_STATE_DIR", self.path().join("state"));
         // No test starts the real ssh.
         command.env("OCTOPII_SSH", "false");
         for name in [
@@ -192,7 +195,8 @@ fn succeeded(output: &Output) -> String {
 fn failed(output: &Output, code: i32, expected: &str) {
     let all = stderr(output);
     assert_eq!(output.status.code(), Some(code), "{all}");
-    // Ignore warnings about a busy machine, the events of a node, and the parts that the error sums up.
+    // Ignore warnings about a busy machine, the events of a node, and the parts that the error sums
+    // up.
     let asides = ["WARN", "octopii: warning: ", " event=", "octopii: failed: ", "rsync error: "];
     let mut lines = all.lines().filter(|line| !asides.iter().any(|aside| line.contains(aside)));
     let line = lines.next().unwrap_or_default();
@@ -201,8 +205,11 @@ fn failed(output: &Output, code: i32, expected: &str) {
     assert!(!all.contains("panicked"), "{all}");
 }
 
-/// Repeats a `status` until it counts a spare voter, and returns its output. On a busy machine, a member can miss a probe.
+/// Repeats a `status` until it counts a spare voter, and returns its output. On a busy machine, a
+/// member can miss a probe.
 fn with_spare_voter(status: impl Fn() -> Output) -> String {
     let mut shown = (0..30).map(|_| succeeded(&status()));
-    shown.find(|shown| shown.contains("may still fail: 1")).expect("a healthy cluster has a spare voter")
+    shown
+        .find(|shown| shown.contains("may still fail: 1"))
+        .expect("a healthy cluster has a spare voter")
 }

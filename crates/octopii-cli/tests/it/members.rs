@@ -16,7 +16,11 @@ fn ready(home: &Home, dir: &str, args: &[&str]) -> Running {
 
 /// Starts a cluster of one node with the local authority.
 fn alone(home: &Home, id: &str, addr: &str) -> Running {
-    ready(home, &format!("node{id}"), &["--id", id, "--bind", addr, "--member", &format!("{id}={addr}")])
+    ready(
+        home,
+        &format!("node{id}"),
+        &["--id", id, "--bind", addr, "--member", &format!("{id}={addr}")],
+    )
 }
 
 /// Starts a node that should refuse to run. Ends it after 30 s otherwise.
@@ -33,7 +37,9 @@ fn addresses<const N: usize>() -> [String; N] {
 
 /// Returns the address of a member according to the node at `asked`.
 fn listed(home: &Home, asked: &str, id: u64, identity: &[&str]) -> String {
-    let shown = succeeded(&home.run(&[&["--json", "cluster", "status", "--node", asked], identity].concat()));
+    let shown = succeeded(
+        &home.run(&[&["--json", "cluster", "status", "--node", asked], identity].concat()),
+    );
     let status: Value = serde_json::from_str(shown.lines().next().unwrap()).unwrap();
     let member = status["members"].as_array().unwrap().iter().find(|member| member["id"] == id);
     member.unwrap()["addr"].as_str().unwrap().to_owned()
@@ -48,7 +54,8 @@ fn status_fails_for_two_clusters() {
     failed(&home.run(&["cluster", "remove", "2", "--node", &one]), 1, "node 2 is not a member");
 }
 
-/// The operator reaches both voters, but node 1 looks for node 2 at its old address, and node 2 likewise.
+/// The operator reaches both voters, but node 1 looks for node 2 at its old address, and node 2
+/// likewise.
 #[test]
 fn status_fails_if_no_write_commits() {
     let (home, [one, two, new_one, new_two]) = (Home::new(), addresses());
@@ -59,8 +66,14 @@ fn status_fails_if_no_write_commits() {
     drop(nodes);
     let start = |dir, addr| home.start(&["node", "--data-dir", dir, "--bind", addr]);
     let _nodes = [start("node1", &new_one), start("node2", &new_two)];
-    let status =
-        home.run(&["cluster", "status", "--timeout", "2s", "--node", &format!("{new_one},{new_two}")]);
+    let status = home.run(&[
+        "cluster",
+        "status",
+        "--timeout",
+        "2s",
+        "--node",
+        &format!("{new_one},{new_two}"),
+    ]);
     failed(&status, 1, "cannot commit a write");
 }
 
@@ -77,10 +90,14 @@ fn status_through_one_member_is_that_of_the_cluster() {
         succeeded(&home.run(&["cluster", "add", id, addr, "--node", &one]));
         succeeded(&home.run(&["cluster", "promote", id, "--node", &one]));
     }
-    let status = ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
+    let status =
+        ["cluster", "status", "--transport=tcp", "--wait=60s", "--may-stop=1", "--node", &three];
     let shown = crate::with_spare_voter(|| home.run(&status));
     assert!(shown.contains(" leader"), "{shown}");
-    assert!(shown.contains("node 2 answers the members, but this command does not reach it"), "{shown}");
+    assert!(
+        shown.contains("node 2 answers the members, but this command does not reach it"),
+        "{shown}"
+    );
     assert!(shown.contains("may still fail: 1") && !shown.contains("cluster replace"), "{shown}");
 
     let [four] = addresses();
@@ -112,17 +129,29 @@ fn node_joins_with_its_advertised_name() {
     let (home, [one, two]) = (Home::new(), addresses());
     succeeded(&home.run(&["cluster", "init"]));
     let (wildcard, member) = (one.replace("127.0.0.1", "0.0.0.0"), format!("1={one}"));
-    let first =
-        ["--authority", "octopii-authority.pem", "--id", "1", "--bind", &wildcard, "--member", &member];
+    let first = [
+        "--authority",
+        "octopii-authority.pem",
+        "--id",
+        "1",
+        "--bind",
+        &wildcard,
+        "--member",
+        &member,
+    ];
     let _first = ready(&home, "node1", &first);
     let identity = ["--identity", "octopii-operator.pem"];
     let operator = |args: &[&str]| home.run(&[args, &["--node", &one], &identity].concat());
-    std::fs::write(home.path().join("token"), succeeded(&operator(&["token", "create", "--id", "2"])))
-        .unwrap();
+    std::fs::write(
+        home.path().join("token"),
+        succeeded(&operator(&["token", "create", "--id", "2"])),
+    )
+    .unwrap();
 
     let name = two.replace("127.0.0.1", "localhost");
     let join = ["--join", "token", "--bind", &two, "--advertise", &name, "--no-form"];
-    let mistyped = refusing(&home, &[&["--data-dir", "node2", "--replace", "7"][..], &join].concat());
+    let mistyped =
+        refusing(&home, &[&["--data-dir", "node2", "--replace", "7"][..], &join].concat());
     failed(&mistyped, 1, "node 7 is not a member");
     let _second = ready(&home, "node2", &join);
     assert_eq!(listed(&home, &one, 2, &identity), name);
@@ -171,7 +200,10 @@ fn revocation_of_a_needed_voter_warns_asks_and_shows() {
         let mut keyboard = child.stdin.take().unwrap();
         keyboard.write_all(b"\n").unwrap();
         let declined = child.wait_with_output().unwrap();
-        assert!(declined.status.code() == Some(1) && stdout(&declined).contains("[y/N]"), "{declined:?}");
+        assert!(
+            declined.status.code() == Some(1) && stdout(&declined).contains("[y/N]"),
+            "{declined:?}"
+        );
     });
 }
 
@@ -188,17 +220,25 @@ fn revoke_needed_voter(decline: impl Fn(&Home, &str)) {
         &[&authority[..], &["--id", "1", "--bind", &one, "--member", &member]].concat(),
     );
     let target = format!("--node {one} --identity octopii-operator.pem");
-    let operator = |words: &str| home.run(&format!("{words} {target}").split(' ').collect::<Vec<_>>());
+    let operator =
+        |words: &str| home.run(&format!("{words} {target}").split(' ').collect::<Vec<_>>());
     std::fs::write(home.path().join("token"), succeeded(&operator("token create --id 2"))).unwrap();
     let _second = ready(&home, "node2", &["--join", "token", "--bind", &two]);
     let shown = succeeded(&operator("cluster status"));
-    assert!(shown.contains("FREE DISK") && shown.ends_with("voters that may still fail: 0\n"), "{shown}");
+    assert!(
+        shown.contains("FREE DISK") && shown.ends_with("voters that may still fail: 0\n"),
+        "{shown}"
+    );
     let harmless = operator("cluster revoke 9");
     assert!(harmless.status.success() && !stderr(&harmless).contains("quorum"), "{harmless:?}");
 
-    let issued: Value = serde_json::from_str(&succeeded(&operator("--json cluster issued 2"))).unwrap();
-    for subject in ["2".to_owned(), format!("--certificate {}", issued["certificate"].as_str().unwrap())] {
-        let line = format!("exec {} cluster revoke {subject} {target}", env!("CARGO_BIN_EXE_octopii"));
+    let issued: Value =
+        serde_json::from_str(&succeeded(&operator("--json cluster issued 2"))).unwrap();
+    for subject in
+        ["2".to_owned(), format!("--certificate {}", issued["certificate"].as_str().unwrap())]
+    {
+        let line =
+            format!("exec {} cluster revoke {subject} {target}", env!("CARGO_BIN_EXE_octopii"));
         decline(&home, &line);
         assert_eq!(succeeded(&operator("cluster revoked")), "node 9\n");
     }
@@ -230,9 +270,13 @@ fn revoke_needed_voter(decline: impl Fn(&Home, &str)) {
 fn status_and_restore_name_tokens() {
     let (home, [addr]) = (Home::new(), addresses());
     let _node = alone(&home, "1", &addr);
-    let run = |words: &str| home.run(&format!("{words} --node {addr}").split(' ').collect::<Vec<_>>());
+    let run =
+        |words: &str| home.run(&format!("{words} --node {addr}").split(' ').collect::<Vec<_>>());
     let short = run("http-token create --name short --ttl 2h --prefix=");
-    assert!(short.status.success() && stderr(&short).contains("warning: a prefix is empty"), "{short:?}");
+    assert!(
+        short.status.success() && stderr(&short).contains("warning: a prefix is empty"),
+        "{short:?}"
+    );
     let long = run("http-token create --name long --prefix app/");
     assert!(long.status.success() && !stderr(&long).contains("prefix"), "{long:?}");
     let listed = succeeded(&run("http-token list"));
@@ -244,7 +288,9 @@ fn status_and_restore_name_tokens() {
     );
     let row: Value = serde_json::from_str(&succeeded(&run("--json cluster status"))).unwrap();
     assert!(
-        ["disk_free", "sent_bytes", "received_bytes"].iter().all(|name| row[name].as_u64() > Some(0)),
+        ["disk_free", "sent_bytes", "received_bytes"]
+            .iter()
+            .all(|name| row[name].as_u64() > Some(0)),
         "{row}"
     );
 
@@ -269,11 +315,12 @@ fn version_names_the_command() {
 fn call_and_rotate_wait_for_a_starting_node() {
     let (home, [addr]) = (Home::new(), addresses());
     succeeded(&home.run(&["cluster", "init"]));
-    let node =
-        format!("node --data-dir n --authority octopii-authority.pem --id 1 --bind {addr} --member 1={addr}");
+    let node = format!(
+        "node --data-dir n --authority octopii-authority.pem --id 1 --bind {addr} --member 1={addr}"
+    );
     let _node = home.start(&node.split(' ').collect::<Vec<_>>());
-    let commands =
-        [format!("call {addr} octopii.status"), format!("cluster rotate --node {addr}")].map(|words| {
+    let commands = [format!("call {addr} octopii.status"), format!("cluster rotate --node {addr}")]
+        .map(|words| {
             let mut command = home.command(&words.split(' ').collect::<Vec<_>>());
             command.args(["--identity", "octopii-operator.pem", "--timeout", "60s"]);
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
@@ -288,10 +335,16 @@ fn issuing_node_need_not_be_a_member() {
     let run = |words: String| succeeded(&home.run(&words.split(' ').collect::<Vec<_>>()));
     run("cluster init".to_owned());
     run("cluster issue --authority octopii-authority.pem --id 1 --out one.pem".to_owned());
-    let _issuer =
-        ready(&home, "issuer", &["--authority", "octopii-authority.pem", "--id", "9", "--bind", &issuer]);
-    let _member =
-        ready(&home, "node1", &["--identity", "one.pem", "--bind", &addr, "--member", &format!("1={addr}")]);
+    let _issuer = ready(
+        &home,
+        "issuer",
+        &["--authority", "octopii-authority.pem", "--id", "9", "--bind", &issuer],
+    );
+    let _member = ready(
+        &home,
+        "node1",
+        &["--identity", "one.pem", "--bind", &addr, "--member", &format!("1={addr}")],
+    );
     let target = format!("--node {addr},{issuer} --identity octopii-operator.pem");
     run(format!("kv put key 1 {target}"));
     run(format!("token create --id 2 {target}"));
@@ -305,17 +358,25 @@ fn status_names_links_over_tcp_and_what_a_silent_node_may_lack() {
     let [one, two] = addresses();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let with_silent = format!("{one},{}", silent.local_addr().unwrap());
-    let status =
-        |nodes: &str| stdout(&home.run(&["cluster", "status", "--transport", "udp", "--node", nodes]));
-    let start =
-        |dir: &str, args: &[&str]| ready(&home, dir, &[args, &["--tcp", "--transport", "tcp"]].concat());
+    let status = |nodes: &str| {
+        stdout(&home.run(&["cluster", "status", "--transport", "udp", "--node", nodes]))
+    };
+    let start = |dir: &str, args: &[&str]| {
+        ready(&home, dir, &[args, &["--tcp", "--transport", "tcp"]].concat())
+    };
     let _first = start("node1", &["--id", "1", "--bind", &one, "--member", &format!("1={one}")]);
     let shown = status(&with_silent);
-    assert!(shown.contains("unreachable") && !shown.contains("TCP") && !shown.contains("--tcp"), "{shown}");
+    assert!(
+        shown.contains("unreachable") && !shown.contains("TCP") && !shown.contains("--tcp"),
+        "{shown}"
+    );
     let _second = start("node2", &["--id", "2", "--bind", &two]);
     succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
     let shown = status(&one);
-    assert!(shown.contains("node 1 uses TCP to reach node 2") && !shown.contains("--tcp"), "{shown}");
+    assert!(
+        shown.contains("node 1 uses TCP to reach node 2") && !shown.contains("--tcp"),
+        "{shown}"
+    );
     let shown = status(&with_silent);
     assert!(shown.contains("a node without --tcp is unreachable although it runs"), "{shown}");
 }

@@ -11,7 +11,11 @@ use crate::joining::Cluster;
 use crate::{free_addresses, succeeded};
 
 fn through(cluster: &Cluster, addr: &str, args: &[&str]) -> String {
-    succeeded(&cluster.home.run(&[args, &["--node", addr, "--identity", "octopii-operator.pem"]].concat()))
+    succeeded(
+        &cluster
+            .home
+            .run(&[args, &["--node", addr, "--identity", "octopii-operator.pem"]].concat()),
+    )
 }
 
 fn balance(runtime: &OctopiiRuntime, nodes: &[&str]) -> Balancer {
@@ -22,7 +26,9 @@ fn balance(runtime: &OctopiiRuntime, nodes: &[&str]) -> Balancer {
 fn any_member_leads_to_the_issuing_node() {
     let cluster = Cluster::new();
     let (_node, second) = cluster.join(2, &cluster.first);
-    assert!(through(&cluster, &second, &["token", "create", "--id", "9"]).starts_with("octopii-join-"));
+    assert!(
+        through(&cluster, &second, &["token", "create", "--id", "9"]).starts_with("octopii-join-")
+    );
     assert!(through(&cluster, &second, &["token", "list"]).contains("waiting"));
     through(&cluster, &second, &["cluster", "revoke", "101"]);
     assert_eq!(through(&cluster, &cluster.first, &["cluster", "revoked"]), "node 101\n");
@@ -46,12 +52,22 @@ fn holder_keeps_its_lock_when_its_node_behind_a_balancer_goes_silent() {
     let runtime = OctopiiRuntime::new(1);
     let balancer = balance(&runtime, &[&second, &third]);
     let addr = balancer.addr.to_string();
-    let mut lock =
-        cluster.home.command(&["kv", "lock", "job", "--node", &addr, "--identity", "octopii-operator.pem"]);
+    let mut lock = cluster.home.command(&[
+        "kv",
+        "lock",
+        "job",
+        "--node",
+        &addr,
+        "--identity",
+        "octopii-operator.pem",
+    ]);
     // The command outlasts the time to live.
     lock.args(["--ttl", "8s", "--", "sh", "-c", "echo held; sleep 9"]);
     let mut holder = lock.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    assert_eq!(BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap(), "held");
+    assert_eq!(
+        BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap(),
+        "held"
+    );
     balancer.silence_first();
     kill_process(Pid::from_child(&frozen.child), Signal::STOP).unwrap();
     succeeded(&holder.wait_with_output().unwrap());

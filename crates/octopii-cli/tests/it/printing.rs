@@ -24,11 +24,14 @@ fn name(object: &Value, field: &str) -> Vec<u8> {
     }
 }
 
-/// Gives the first command with `start` in `text` to a shell. Returns the arguments that `octopii` would get.
+/// Gives the first command with `start` in `text` to a shell. Returns the arguments that `octopii`
+/// would get.
 fn pasted(home: &Home, text: &str, start: &str) -> Vec<Vec<u8>> {
     let command = &text[text.find(start).unwrap_or_else(|| panic!("no {start} in {text}"))..];
-    let script =
-        format!("octopii() {{ printf '%s\\0' \"$@\"; }}; {}", command.split(['`', '\n']).next().unwrap());
+    let script = format!(
+        "octopii() {{ printf '%s\\0' \"$@\"; }}; {}",
+        command.split(['`', '\n']).next().unwrap()
+    );
     let words = home.program("bash", &["-c", &script]).output().unwrap().stdout;
     words.strip_suffix(b"\0").unwrap().split(|byte| *byte == 0).map(<[u8]>::to_vec).collect()
 }
@@ -36,18 +39,24 @@ fn pasted(home: &Home, text: &str, start: &str) -> Vec<Vec<u8>> {
 #[test]
 fn json_has_exact_names() {
     let home = Home::new();
-    let mut names: [&[u8]; 5] = [b"a\tb", br"caf\xe9", b"caf\xe8", b"caf\xe9", "inv\u{202e}fdp".as_bytes()];
+    let mut names: [&[u8]; 5] =
+        [b"a\tb", br"caf\xe9", b"caf\xe8", b"caf\xe9", "inv\u{202e}fdp".as_bytes()];
     names.sort();
     let dir = OsStr::from_bytes(b"d\\e\xff");
     fs::create_dir(home.path().join(dir)).unwrap();
-    names
-        .iter()
-        .for_each(|name| fs::write(home.path().join(dir).join(OsStr::from_bytes(name)), name).unwrap());
+    names.iter().for_each(|name| {
+        fs::write(home.path().join(dir).join(OsStr::from_bytes(name)), name).unwrap()
+    });
     let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
     let mut receiver = home.start(&["recv", "in", "--bind", &addresses[0]]);
     let send = |path: &OsStr, options: &[&str]| {
-        let output =
-            home.command(&["--json", "send"]).arg(path).arg(&addresses[0]).args(options).output().unwrap();
+        let output = home
+            .command(&["--json", "send"])
+            .arg(path)
+            .arg(&addresses[0])
+            .args(options)
+            .output()
+            .unwrap();
         assert!(!stdout(&output).contains(MARK));
         objects(&output)
     };
@@ -57,7 +66,8 @@ fn json_has_exact_names() {
     planned.sort();
     assert_eq!(planned, names);
     assert_eq!(name(&send(dir, &[])[0], "name"), dir.as_bytes());
-    let arrived = std::iter::repeat_with(|| receiver.line()).find(|line| line["stored"] == 5).unwrap();
+    let arrived =
+        std::iter::repeat_with(|| receiver.line()).find(|line| line["stored"] == 5).unwrap();
     assert!(name(&arrived, "path").ends_with(&[b"in/", dir.as_bytes()].concat()), "{arrived}");
     let file = std::path::Path::new(dir).join("a\tb");
     let sent = &send(file.as_os_str(), &[])[0];
@@ -68,14 +78,20 @@ fn json_has_exact_names() {
 
     let _sharing = Running::start(home.command(&["share", "--bind", &addresses[1]]).arg(dir));
     let shared = [addresses[1].as_bytes(), b":", dir.as_bytes()].concat();
-    let listed = objects(&home.command(&["--json", "ls"]).arg(OsStr::from_bytes(&shared)).output().unwrap());
+    let listed =
+        objects(&home.command(&["--json", "ls"]).arg(OsStr::from_bytes(&shared)).output().unwrap());
     assert_eq!(listed.iter().map(|object| name(object, "name")).collect::<Vec<_>>(), names);
     let shown = succeeded(&home.command(&["ls"]).arg(OsStr::from_bytes(&shared)).output().unwrap());
     let shown: Vec<_> = shown.lines().map(|line| line.rsplit(' ').next().unwrap()).collect();
     assert_eq!(shown, [r"a\tb", r"caf\\xe9", r"caf\xe8", r"caf\xe9", r"inv\u{202e}fdp"]);
     let copy = OsStr::from_bytes(b"copy\xe9");
     let fetched = objects(
-        &home.command(&["--json", "get"]).arg(OsStr::from_bytes(&shared)).arg(copy).output().unwrap(),
+        &home
+            .command(&["--json", "get"])
+            .arg(OsStr::from_bytes(&shared))
+            .arg(copy)
+            .output()
+            .unwrap(),
     );
     assert!(name(&fetched[0], "path").ends_with(copy.as_bytes()), "{fetched:?}");
     assert_eq!(fs::read(home.path().join(copy).join("a\tb")).unwrap(), b"a\tb");
@@ -85,17 +101,26 @@ fn json_has_exact_names() {
 fn commands_with_paths_that_are_not_utf8_print_json() {
     let home = Home::new();
     let path = OsStr::from_bytes(b"caf\xe9.pem");
-    let created =
-        objects(&home.command(&["--json", "cluster", "init", "--authority"]).arg(path).output().unwrap());
+    let created = objects(
+        &home.command(&["--json", "cluster", "init", "--authority"]).arg(path).output().unwrap(),
+    );
     assert_eq!(name(&created[0], "authority"), path.as_bytes());
     let (dir, address) = (OsStr::from_bytes(b"data\xe9"), free_addresses(1)[0].to_string());
-    let mut node =
-        home.command(&["node", "--id", "1", "--bind", &address, "--member", &format!("1={address}")]);
+    let mut node = home.command(&[
+        "node",
+        "--id",
+        "1",
+        "--bind",
+        &address,
+        "--member",
+        &format!("1={address}"),
+    ]);
     let mut node = Running::start(node.arg("--data-dir").arg(dir));
     assert_eq!(node.line()["event"], "ready");
     node.kill();
     for command in ["inspect", "verify"] {
-        let printed = objects(&home.command(&["--json", "wal", command]).arg(dir).output().unwrap());
+        let printed =
+            objects(&home.command(&["--json", "wal", command]).arg(dir).output().unwrap());
         assert_eq!(name(&printed[0], "dir"), b"data\xe9/wal");
     }
 }
@@ -119,7 +144,8 @@ fn keys_errors_and_logs_are_escaped() {
     let mut recv = home.command(&["recv", "--listen", "127.0.0.1:0", "--count", "0"]);
     let log = stderr(&recv.env("OCTOPII_STATE_DIR", format!("{marked}/state")).output().unwrap());
     assert!(
-        log.lines().any(|line| line.starts_with("octopii: warning: ") && line.contains(r"inv\u{202e}fdp")),
+        log.lines()
+            .any(|line| line.starts_with("octopii: warning: ") && line.contains(r"inv\u{202e}fdp")),
         "{log}"
     );
 }
@@ -138,11 +164,16 @@ fn printed_commands_keep_names_and_typed_options() {
     fs::create_dir(home.path().join("a b")).unwrap();
     fs::write(home.path().join("a b/0000000000000001.wal"), [7; 100_000]).unwrap();
     let printed = stderr(&home.run(&["wal", "verify", "a b"]));
-    assert_eq!(pasted(home, &printed, "octopii wal"), ["wal", "salvage", "a b", "OUT"].map(str::as_bytes));
+    assert_eq!(
+        pasted(home, &printed, "octopii wal"),
+        ["wal", "salvage", "a b", "OUT"].map(str::as_bytes)
+    );
     assert!(!home.path().join("ran").exists());
 
     let node = &store.address;
-    for args in [["cluster", "--node", node, "remove", "9"], ["cluster", "remove", "9", "--node", node]] {
+    for args in
+        [["cluster", "--node", node, "remove", "9"], ["cluster", "remove", "9", "--node", node]]
+    {
         failed(&home.run(&args), 1, &format!("`octopii cluster status --node {node}`"));
     }
     let taken = home.run(&["recv", "a b", "--existing=skip", "--links", "--bind", node]);
@@ -172,11 +203,21 @@ fn printed_ticket_command_receives_links() {
 fn no_printed_command_grants_privileges() {
     let home = Home::new();
     fs::create_dir(home.path().join("site")).unwrap();
-    let ticket = Running::spawn(&mut home.command(&["send", "-a", "site", "--listen", "127.0.0.1:0"])).line();
-    assert_eq!(ticket["command"], format!("octopii recv --links {}", ticket["ticket"].as_str().unwrap()));
+    let ticket =
+        Running::spawn(&mut home.command(&["send", "-a", "site", "--listen", "127.0.0.1:0"]))
+            .line();
+    assert_eq!(
+        ticket["command"],
+        format!("octopii recv --links {}", ticket["ticket"].as_str().unwrap())
+    );
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let refused =
-        home.run(&["recv", "in", "--privileged", "--bind", &taken.local_addr().unwrap().to_string()]);
+    let refused = home.run(&[
+        "recv",
+        "in",
+        "--privileged",
+        "--bind",
+        &taken.local_addr().unwrap().to_string(),
+    ]);
     failed(&refused, 1, "`octopii recv in --bind 127.0.0.1:0`");
 }
 

@@ -18,7 +18,8 @@ fn put(home: &Home, path: &str, content: impl AsRef<[u8]>) {
 }
 
 fn names(dir: &Path) -> String {
-    let names = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names =
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> = names.filter(|name| !name.starts_with(".octopii")).collect();
     names.sort();
     names.join(" ")
@@ -43,7 +44,9 @@ fn get_has_the_options_and_the_report_of_send() {
     }
     let (_sharing, etc) = share(&home, "etc", &[]);
     let get = |options: &[&str]| {
-        home.run(&[&["get", "--delete", "--exclude", "*.tmp", &etc, "backups/db1/"], options].concat())
+        home.run(
+            &[&["get", "--delete", "--exclude", "*.tmp", &etc, "backups/db1/"], options].concat(),
+        )
     };
     let copy = home.path().join("backups/db1/etc");
     succeeded(&get(&[]));
@@ -72,12 +75,21 @@ fn get_has_the_options_and_the_report_of_send() {
 #[test]
 fn get_fetches_only_included_and_listed_files() {
     let home = Home::new();
-    for path in ["site/a.jpg", "site/a.txt", "site/sub/b.jpg", "site/sub/b.txt", "site/text/c.txt"] {
+    for path in ["site/a.jpg", "site/a.txt", "site/sub/b.jpg", "site/sub/b.txt", "site/text/c.txt"]
+    {
         put(&home, path, "1");
     }
     let (_sharing, site) = share(&home, "site", &[]);
-    let output =
-        succeeded(&home.run(&["get", "-v", "--include", "*.jpg", "--exclude", "*", &site, "pictures"]));
+    let output = succeeded(&home.run(&[
+        "get",
+        "-v",
+        "--include",
+        "*.jpg",
+        "--exclude",
+        "*",
+        &site,
+        "pictures",
+    ]));
     assert!(output.contains("stored sub/b.jpg"), "{output}");
     let listed = |dir: &str| names(&home.path().join(dir));
     assert_eq!([listed("pictures"), listed("pictures/sub")], ["a.jpg sub", "b.jpg"]);
@@ -89,7 +101,9 @@ fn get_fetches_only_included_and_listed_files() {
     put(&home, "listed/text/old", "");
     succeeded(&get());
     assert_eq!([listed("listed"), listed("listed/text")], ["a.txt own text", "c.txt"]);
-    for (list, expected) in [("missing", "there is no \"site/missing\""), ("../list", "contains `..`")] {
+    for (list, expected) in
+        [("missing", "there is no \"site/missing\""), ("../list", "contains `..`")]
+    {
         put(&home, "list", list);
         failed(&get(), 1, expected);
     }
@@ -103,7 +117,10 @@ fn get_warns_if_the_two_readings_of_a_pattern_differ() {
     let get = |options: &[&str]| {
         let output = home.run(&[&["get", &shop, "copies/"], options].concat());
         succeeded(&output);
-        stderr(&output).lines().filter(|line| line.contains("so it matches shop/main.c too")).count()
+        stderr(&output)
+            .lines()
+            .filter(|line| line.contains("so it matches shop/main.c too"))
+            .count()
     };
     assert_eq!(get(&["--exclude", "shop/*.c"]), 1);
     assert_eq!(get(&["--exclude", "shop/*.c", "-q"]), 0);
@@ -114,10 +131,12 @@ fn get_warns_if_the_two_readings_of_a_pattern_differ() {
 fn get_keeps_links_and_special_bits_if_both_sides_ask_for_an_archive() {
     let home = Home::new();
     put(&home, "etc/program", "1");
-    fs::set_permissions(home.path().join("etc/program"), fs::Permissions::from_mode(0o4755)).unwrap();
+    fs::set_permissions(home.path().join("etc/program"), fs::Permissions::from_mode(0o4755))
+        .unwrap();
     fs::hard_link(home.path().join("etc/program"), home.path().join("etc/second")).unwrap();
     std::os::unix::fs::symlink("/outside", home.path().join("etc/link")).unwrap();
-    let ((_plain, plain), (_whole, whole)) = (share(&home, "etc", &[]), share(&home, "etc", &["-a"]));
+    let ((_plain, plain), (_whole, whole)) =
+        (share(&home, "etc", &[]), share(&home, "etc", &["-a"]));
     failed(&home.run(&["get", "-a", &plain, "refused/"]), 1, "octopii share --archive");
     for (options, dir, expected) in [
         (&[][..], "copy/", ("program second".to_owned(), 0o755, 1)),
@@ -132,7 +151,11 @@ fn get_keeps_links_and_special_bits_if_both_sides_ask_for_an_archive() {
     for from in [format!("{whole}/program"), single.replace("etc/", "")] {
         for (options, expected) in [(&[][..], 0o755), (&["-a"], 0o4755)] {
             succeeded(&home.run(&[&["get", &from, "alone"], options].concat()));
-            assert_eq!(home.path().join("alone").metadata().unwrap().mode() & 0o7777, expected, "{from}");
+            assert_eq!(
+                home.path().join("alone").metadata().unwrap().mode() & 0o7777,
+                expected,
+                "{from}"
+            );
             fs::remove_file(home.path().join("alone")).unwrap();
         }
     }
@@ -143,7 +166,8 @@ fn get_watches_a_directory() {
     let home = Home::new();
     put(&home, "site/old", "");
     let (_sharing, site) = share(&home, "site", &[]);
-    let mut watching = Running::spawn(&mut home.command(&["get", "--watch", "--delete", &site, "copy"]));
+    let mut watching =
+        Running::spawn(&mut home.command(&["get", "--watch", "--delete", &site, "copy"]));
     assert_eq!(watching.line()["event"], "fetched");
     fs::rename(home.path().join("site/old"), home.path().join("site/new")).unwrap();
     while watching.line()["in_step"] != true || names(&home.path().join("copy")) != "new" {}
@@ -167,12 +191,14 @@ fn get_writes_only_the_content_to_standard_output() {
     failed(&getting.wait_with_output().unwrap(), 1, "has closed it before the end");
 }
 
-/// Starts `recv --stdout`. Returns the first event with this name, and a thread that collects the later output.
+/// Starts `recv --stdout`. Returns the first event with this name, and a thread that collects the
+/// later output.
 fn receive(home: &Home, args: &[&str], event: &str) -> (Value, JoinHandle<Output>) {
     let mut command = home.command(&[&["recv", "--stdout", "--json"], args].concat());
     let mut child: Child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stderr.take().unwrap());
-    let mut events = lines.by_ref().lines().filter_map(|line| serde_json::from_str(&line.unwrap()).ok());
+    let mut events =
+        lines.by_ref().lines().filter_map(|line| serde_json::from_str(&line.unwrap()).ok());
     let first = events.find(|value: &Value| value["event"] == event).unwrap();
     let collect = move || {
         let mut output = child.wait_with_output().unwrap();
@@ -188,8 +214,10 @@ fn recv_writes_one_file_to_standard_output() {
     put(&home, "dir/file", &data);
     let (listening, receiving) = receive(&home, &["--bind", "127.0.0.1:0"], "listening");
     let peer = listening["addr"].as_str().unwrap();
-    let refusals =
-        [home.run(&["send", "dir", peer]), home.run(&["send", "--ack", "durable", "dir/file", peer])];
+    let refusals = [
+        home.run(&["send", "dir", peer]),
+        home.run(&["send", "--ack", "durable", "dir/file", peer]),
+    ];
     succeeded(&home.run(&["send", "dir/file", peer]));
     failed(&refusals[0], 1, "send an archive");
     failed(&refusals[1], 1, "cannot be durable");
@@ -198,7 +226,13 @@ fn recv_writes_one_file_to_standard_output() {
     assert_eq!(names(home.path()), "dir state");
 
     let (ticket, receiving) = receive(&home, &["--listen", "127.0.0.1:0"], "ticket");
-    succeeded(&home.run(&["send", "--exec", "echo dump", "dump.sql", ticket["ticket"].as_str().unwrap()]));
+    succeeded(&home.run(&[
+        "send",
+        "--exec",
+        "echo dump",
+        "dump.sql",
+        ticket["ticket"].as_str().unwrap(),
+    ]));
     assert_eq!(succeeded(&receiving.join().unwrap()), "dump\n");
 }
 
@@ -207,7 +241,8 @@ fn recv_fails_if_the_end_is_missing() {
     let home = Home::new();
     let (listening, receiving) = receive(&home, &["--bind", "127.0.0.1:0"], "listening");
     let command = "head -c 20000000 /dev/zero; exit 3";
-    let sent = home.run(&["send", "--exec", command, "dump.sql", listening["addr"].as_str().unwrap()]);
+    let sent =
+        home.run(&["send", "--exec", command, "dump.sql", listening["addr"].as_str().unwrap()]);
     assert!(!sent.status.success());
     failed(&receiving.join().unwrap(), 1, "standard output is incomplete");
 }

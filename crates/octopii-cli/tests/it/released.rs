@@ -36,7 +36,10 @@ fn own_update_and_fresh_affect_only_directories() {
         assert_eq!(send(&home, "photos", &address)["name"], names[0], "{existing}");
         fs::write(home.path().join("photos/a"), "second").unwrap();
         assert_eq!(send(&home, "photos", &address)["name"], names[1], "{existing}");
-        assert_eq!(read(&format!("{}/a", names[0])), if existing == "fresh" { "first" } else { "second" });
+        assert_eq!(
+            read(&format!("{}/a", names[0])),
+            if existing == "fresh" { "first" } else { "second" }
+        );
         assert_eq!(read("photos/other"), "other");
 
         send(&home, "file", &address);

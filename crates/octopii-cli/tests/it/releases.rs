@@ -61,9 +61,13 @@ fn a_follower_switches_only_to_checked_versions() {
     assert_eq!(page(&home, "live/current"), "one");
     assert_eq!(fs::read_to_string(home.path().join("reloads")).unwrap(), "onetwoone");
     let status = first(&run("release status site --json"));
-    assert!(status["followers"][0]["error"].as_str().unwrap().contains("check has failed"), "{status}");
-    let slow =
-        command("release follow site slow --once --hook-timeout 100ms --check").arg("sleep 60").output();
+    assert!(
+        status["followers"][0]["error"].as_str().unwrap().contains("check has failed"),
+        "{status}"
+    );
+    let slow = command("release follow site slow --once --hook-timeout 100ms --check")
+        .arg("sleep 60")
+        .output();
     failed(&slow.unwrap(), 1, "--hook-timeout");
 
     succeeded(&run(&format!("release get site copy --version {two}")));
@@ -88,8 +92,17 @@ fn a_follower_leaves_at_sigterm_and_takes_a_new_certificate_at_sighup() {
     let run = |line: &str| command(line).output().unwrap();
     let member = format!("1={addr}");
     let start = || {
-        let mut node =
-            home.start(&["node", "--data-dir", "n", "--id", "1", "--bind", &addr, "--member", &member]);
+        let mut node = home.start(&[
+            "node",
+            "--data-dir",
+            "n",
+            "--id",
+            "1",
+            "--bind",
+            &addr,
+            "--member",
+            &member,
+        ]);
         assert_eq!(node.line()["event"], "ready");
         node
     };
@@ -105,7 +118,12 @@ fn a_follower_leaves_at_sigterm_and_takes_a_new_certificate_at_sighup() {
         follower
     };
     let signal = |name, follower: &Running| {
-        assert!(home.program("kill", &[name, &follower.child.id().to_string()]).status().unwrap().success());
+        assert!(
+            home.program("kill", &[name, &follower.child.id().to_string()])
+                .status()
+                .unwrap()
+                .success()
+        );
     };
     let mut follower = follow();
     signal("-TERM", &follower);
@@ -132,7 +150,17 @@ fn no_host_switches_unless_all_have_the_version() {
     add_hosts(&home, &["web1", "web2"]);
     let send = |second| {
         let hook = "cat page >>\"$HOME/reloads\"";
-        home.run(&["send", "-e", "sh login", "build", "web1:site", second, "--release", "--exec-after", hook])
+        home.run(&[
+            "send",
+            "-e",
+            "sh login",
+            "build",
+            "web1:site",
+            second,
+            "--release",
+            "--exec-after",
+            hook,
+        ])
     };
     build(&home, "one");
     succeeded(&send("web2:site"));
@@ -157,11 +185,23 @@ fn a_hook_shows_its_output_and_its_server_outlives_the_command() {
     build(&home, "one");
     let hook = "echo started; printf %02000d 0 | tr 0 @; echo; sleep 1; cd; (for i in $(seq 600); do [ -e go ] || sleep 0.1; done
                 for line in 1 2 3; do echo $line || exit; sleep 0.1; done; touch alive) &";
-    let sent = home.run(&["send", "-e", "sh login", "build", "web1:site", "--release", "--exec-after", hook]);
+    let sent = home.run(&[
+        "send",
+        "-e",
+        "sh login",
+        "build",
+        "web1:site",
+        "--release",
+        "--exec-after",
+        hook,
+    ]);
     succeeded(&sent);
     fs::write(home.path().join("hosts/web1/go"), "").unwrap();
     let output = stderr(&sent);
-    assert!(output.starts_with("web1: started\nweb1: @") && output.matches('@').count() == 2000, "{output}");
+    assert!(
+        output.starts_with("web1: started\nweb1: @") && output.matches('@').count() == 2000,
+        "{output}"
+    );
     let end = Instant::now() + Duration::from_secs(30);
     while !home.path().join("hosts/web1/alive").exists() {
         assert!(Instant::now() < end, "the server has died");
@@ -204,7 +244,11 @@ fn a_rollout_halts_shows_in_the_status_and_is_undone() {
     assert!(stderr(&run("release put site build --batch 0%")).contains("a share from 1% to 100%"));
 
     build(&home, "");
-    failed(&run("release put site build --batch 50% --note oops --wait 60s"), 1, "has halted (web1: ");
+    failed(
+        &run("release put site build --batch 50% --note oops --wait 60s"),
+        1,
+        "has halted (web1: ",
+    );
     let status = succeeded(&run("release status site"));
     for text in ["has halted", "cause: web1", "waits for its turn", "ci@", "oops"] {
         assert!(status.contains(text), "{status}");
@@ -226,12 +270,15 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2", "web3"]);
     let send = |options: &[&str]| {
-        // The lock fails a second command at the same time. Only on their way back do the hosts switch together.
+        // The lock fails a second command at the same time. Only on their way back do the hosts
+        // switch together.
         let hook = "grep -q one page || { mkdir ~/../lock && sleep 0.1 && rmdir ~/../lock && ! grep -q ${HOME##*/} page; }";
-        let hosts = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
+        let hosts =
+            ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
         home.run(&[&hosts[..], &["--batch", "1", "--exec-after", hook], options].concat())
     };
-    let pages = || ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
+    let pages =
+        || ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
     build(&home, "one");
     succeeded(&send(&[]));
     build(&home, "web2");
@@ -254,9 +301,18 @@ fn a_stopped_sender_cuts_no_command_in_half() {
         let home = Home::new();
         add_hosts(&home, &["web1", "web2"]);
         build(&home, "one");
-        let hook =
-            "cd; touch begun; until [ -e go ]; do sleep 0.05; done; echo output; sleep 0.5; touch ended";
-        let line = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "--release", "--batch", "1"];
+        let hook = "cd; touch begun; until [ -e go ]; do sleep 0.05; done; echo output; sleep 0.5; touch ended";
+        let line = [
+            "send",
+            "-e",
+            "sh login",
+            "build",
+            "web1:site",
+            "web2:site",
+            "--release",
+            "--batch",
+            "1",
+        ];
         let mut sender = Running::spawn(home.command(&line).args(["--exec-after", hook]));
         let wait_for = |name: &str| {
             let end = Instant::now() + Duration::from_secs(60);
@@ -266,7 +322,12 @@ fn a_stopped_sender_cuts_no_command_in_half() {
             }
         };
         wait_for("hosts/web1/begun");
-        assert!(home.program("kill", &[signal, &sender.child.id().to_string()]).status().unwrap().success());
+        assert!(
+            home.program("kill", &[signal, &sender.child.id().to_string()])
+                .status()
+                .unwrap()
+                .success()
+        );
         std::thread::sleep(Duration::from_millis(500));
         fs::write(home.path().join("hosts/web1/go"), "").unwrap();
         wait_for("hosts/web1/ended");
@@ -280,7 +341,8 @@ fn a_host_without_a_turn_goes_back_only_if_its_command_has_failed() {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2", "web3"]);
     let send = |options: &[&str]| {
-        let hosts = ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
+        let hosts =
+            ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
         home.run(&[&hosts[..], &["--exec-after", "! grep -q ${HOME##*/} page"], options].concat())
     };
     build(&home, "one");
@@ -288,6 +350,7 @@ fn a_host_without_a_turn_goes_back_only_if_its_command_has_failed() {
     build(&home, "web1 web2");
     failed(&send(&[]), 1, "2 of 3 hosts have not completed");
     failed(&send(&["--batch", "1", "--undo-on-failure"]), 1, "1 have not gone back");
-    let pages = ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
+    let pages =
+        ["web1", "web2", "web3"].map(|host| page(&home, &format!("hosts/{host}/site/current")));
     assert_eq!(pages, ["one", "one", "web1 web2"]);
 }

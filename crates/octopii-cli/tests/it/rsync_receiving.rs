@@ -6,11 +6,11 @@ use std::process::Stdio;
 
 use crate::{Home, stderr, stdout, succeeded};
 
-/// Runs `script`, and then gives all files one old time. `put PATH…` writes files that contain their paths.
+/// Runs `script`, and then gives all files one old time. `put PATH…` writes files that contain
+/// their paths.
 fn prepared(script: &str) -> Home {
     let home = Home::new();
-    let put =
-        r#"umask 022; mkdir s d; put() { for p; do mkdir -p "$(dirname "$p")"; echo "$p" >"$p"; done; }"#;
+    let put = r#"umask 022; mkdir s d; put() { for p; do mkdir -p "$(dirname "$p")"; echo "$p" >"$p"; done; }"#;
     shell(&home, &format!("{put}; {script}; find . -exec touch -h -t 201701010000 {{}} +"));
     home
 }
@@ -43,7 +43,8 @@ fn lines_have_the_flags_and_the_order_of_rsync() {
     assert_eq!(rsync(&home, "-ai s/ d/"), (0, new));
     assert_eq!(rsync(&home, "-ai s/ d/"), (0, String::new()));
     shell(&home, "chmod 600 s/m; echo more >>s/z; ln -sfn m s/l; touch s/a");
-    let lines = ".d..t...... ./\ncLc.t...... l -> m\n.f...p..... m\n>f.st...... z\n.d..t...... a/\n";
+    let lines =
+        ".d..t...... ./\ncLc.t...... l -> m\n.f...p..... m\n>f.st...... z\n.d..t...... a/\n";
     assert_eq!(rsync(&home, "-ai s/ d/"), (0, lines.into()));
 }
 
@@ -63,8 +64,9 @@ fn moved_link_goes_and_its_target_stays_unless_it_is_moved_too() {
 
 #[test]
 fn existing_entries_keep_what_is_not_copied() {
-    let home =
-        prepared("put s/f s/a/g d/f d/a/g; chmod 4777 s/f s/a/g; chmod 600 d/f d/a/g; chmod 710 d d/a");
+    let home = prepared(
+        "put s/f s/a/g d/f d/a/g; chmod 4777 s/f s/a/g; chmod 600 d/f d/a/g; chmod 710 d d/a",
+    );
     assert_eq!(rsync(&home, "-rI s/ d/").0, 0);
     let modes = |paths: [&str; 4]| paths.map(|path| status(&home, path).mode() & 0o7777);
     assert_eq!(modes(["d", "d/a", "d/f", "d/a/g"]), [0o710, 0o710, 0o600, 0o600]);
@@ -80,7 +82,10 @@ fn skipped_files_stay_at_both_ends() {
     for option in ["-u", "--ignore-existing", "--max-size=1", "--min-size=1k", "--append-verify"] {
         let home = prepared("put s/f d/f");
         shell(&home, "touch d/f");
-        assert_eq!(rsync(&home, &format!("-ai --remove-source-files {option} s/ d/")), (0, String::new()));
+        assert_eq!(
+            rsync(&home, &format!("-ai --remove-source-files {option} s/ d/")),
+            (0, String::new())
+        );
         assert_eq!(shell(&home, "cat s/f d/f"), "s/f\nd/f\n", "{option}");
     }
 }
@@ -105,7 +110,11 @@ fn removal_respects_rules_and_limit() {
         ("--delete --max-delete=4 s d/", 25, "s s/a x"),
     ] {
         let home = prepared("put d/x d/s/a d/s/b d/s/o/k d/s/o/l");
-        assert_eq!((rsync(&home, &format!("-a {words}")).0, &*tree(&home)), (code, left), "{words}");
+        assert_eq!(
+            (rsync(&home, &format!("-a {words}")).0, &*tree(&home)),
+            (code, left),
+            "{words}"
+        );
     }
 }
 
@@ -134,16 +143,24 @@ fn new_name_of_a_hard_link_joins_the_existing_file() {
         ("ln -s b d/a", "a", "b"),
         ("mkdir far; rmdir d/x; ln -s ../far d/x", "a", "x/b"),
     ] {
-        for options in ["-rtHOKi", "-rtHOKic", "-rtHOKi --delete-before", "-rtHOKi --delay-updates"] {
+        for options in ["-rtHOKi", "-rtHOKic", "-rtHOKi --delete-before", "-rtHOKi --delay-updates"]
+        {
             let (old_copy, new_copy) = (format!("d/{old}"), format!("d/{new}"));
-            let files = format!("put s/{old}; ln s/{old} s/{new}; cp s/{old} d/{old}; chmod 600 d/{old}");
+            let files =
+                format!("put s/{old}; ln s/{old} s/{new}; cp s/{old} d/{old}; chmod 600 d/{old}");
             let home = prepared(&format!("mkdir s/x d/x\n{setup}\n{files}"));
-            let (before, line) = (status(&home, &old_copy).ino(), format!("hf+++++++++ {new} => {old}\n"));
+            let (before, line) =
+                (status(&home, &old_copy).ino(), format!("hf+++++++++ {new} => {old}\n"));
             for dry_run in [" -n", ""] {
                 let (code, lines) = rsync(&home, &format!("{options}{dry_run} s/ d/"));
-                assert_eq!((code, lines.replace("cd+++++++++ new/\n", "")), (0, line.clone()), "{setup}");
+                assert_eq!(
+                    (code, lines.replace("cd+++++++++ new/\n", "")),
+                    (0, line.clone()),
+                    "{setup}"
+                );
             }
-            let found = [old_copy, new_copy].map(|it| status(&home, &it)).map(|it| (it.ino(), it.mode()));
+            let found =
+                [old_copy, new_copy].map(|it| status(&home, &it)).map(|it| (it.ino(), it.mode()));
             assert_eq!(found, [(before, 0o100_600); 2], "{setup} {options}");
         }
     }
@@ -157,7 +174,8 @@ fn existing_name_of_a_hard_link_is_updated_as_if_it_were_the_first() {
     shell(&home, "rm d/a");
     assert_eq!(rsync(&home, "-aHOi s/ d/"), (0, "hf+++++++++ a => b\n.f...p..... b\n".into()));
     assert_eq!(copies(), "-rw-r--r--\n");
-    // A name that the options skip supplies nothing, and neither does one in an older snapshot that would change.
+    // A name that the options skip supplies nothing, and neither does one in an older snapshot that
+    // would change.
     for option in ["--ignore-existing", "--exclude=b", "--link-dest=../old"] {
         shell(&home, "rm -rf d/a old; mkdir old; chmod 600 d/b; ln d/b old/b");
         assert_eq!(rsync(&home, &format!("-aH {option} s/ d/")).0, 0);
@@ -175,8 +193,13 @@ fn new_name_of_a_hard_link_shares_the_file_of_an_older_snapshot() {
             let home = prepared(&format!("put s/{old}; cp -R s old; ln s/{old} s/{new}"));
             for dry_run in [" -n", ""] {
                 let (code, lines) = rsync(&home, &format!("{options}{dry_run} --link-dest=../old"));
-                let files: Vec<_> = lines.lines().filter(|line| line[1..].starts_with('f')).collect();
-                assert_eq!((code, files), (0, vec![&*format!("hf+++++++++ {new} => {old}")]), "{options}");
+                let files: Vec<_> =
+                    lines.lines().filter(|line| line[1..].starts_with('f')).collect();
+                assert_eq!(
+                    (code, files),
+                    (0, vec![&*format!("hf+++++++++ {new} => {old}")]),
+                    "{options}"
+                );
             }
             shell(&home, &format!("test next/{new} -ef old/{old}; test next/{old} -ef old/{old}"));
         }
@@ -202,7 +225,9 @@ fn names_that_are_up_to_date_stay_beside_an_older_snapshot() {
 fn rule_file_excludes_a_listed_file_but_not_its_directories() {
     for (options, expected) in [("-arF", "a a/b"), ("-arFm", "")] {
         let list = "echo a/b/f >list; echo c/g >>list";
-        let home = prepared(&format!("put s/a/b/f s/c/g; echo '- *' >s/a/b/.rsync-filter; {list}; rmdir d"));
+        let home = prepared(&format!(
+            "put s/a/b/f s/c/g; echo '- *' >s/a/b/.rsync-filter; {list}; rmdir d"
+        ));
         assert_eq!(rsync(&home, &format!("{options} --exclude=g --files-from=list s d")).0, 0);
         shell(&home, "mkdir -p d");
         assert_eq!(tree(&home), expected);
@@ -223,7 +248,9 @@ fn full_disk_makes_plain_delete_remove_first() {
     let mount = "mount -t tmpfs -o size=4m small d";
     let home = prepared("true");
     for (count, size) in [(1, "3M"), (6, "512K")] {
-        let fill = |name| format!("for n in $(seq {count}); do head -c {size} /dev/urandom >{name}$n; done");
+        let fill = |name| {
+            format!("for n in $(seq {count}); do head -c {size} /dev/urandom >{name}$n; done")
+        };
         shell(&home, &format!("rm -f s/*; {}", fill("s/new")));
         for (option, expected) in [
             ("--delete", "0 0 equal"),
@@ -238,10 +265,15 @@ fn full_disk_makes_plain_delete_remove_first() {
         ] {
             // Prints the exit code, the number of files `old1`, and whether the copy is complete.
             let report = "echo $? $(ls d | grep -cx old1) $(diff -r s d >&2 && echo equal)";
-            let script = format!("{mount}; {}; \"$0\" rsync -a {option} s/ d/; {report}", fill("d/old"));
-            let mut run =
-                home.program("unshare", &["-m", "sh", "-c", &script, env!("CARGO_BIN_EXE_octopii")]);
-            assert_eq!(succeeded(&run.output().unwrap()).trim(), expected, "{option} with {count} files");
+            let script =
+                format!("{mount}; {}; \"$0\" rsync -a {option} s/ d/; {report}", fill("d/old"));
+            let mut run = home
+                .program("unshare", &["-m", "sh", "-c", &script, env!("CARGO_BIN_EXE_octopii")]);
+            assert_eq!(
+                succeeded(&run.output().unwrap()).trim(),
+                expected,
+                "{option} with {count} files"
+            );
         }
     }
 }
@@ -262,7 +294,8 @@ fn parallel_runs_share_a_destination_and_leave_nothing_hidden() {
     let home = prepared("put s/a; dd if=/dev/urandom of=s/big bs=1100k count=1 2>/dev/null");
     let start = |words: &[&str]| home.command(words).stdin(Stdio::null()).spawn().unwrap();
     // Two of them are the same command.
-    let runs = ["s/", "s/", "s"].map(|source| start(&["rsync", "-aI", "--bwlimit=4m", source, "d/"]));
+    let runs =
+        ["s/", "s/", "s"].map(|source| start(&["rsync", "-aI", "--bwlimit=4m", source, "d/"]));
     assert_eq!(runs.map(|mut run| run.wait().unwrap().code()), [Some(0); 3]);
     assert_eq!(tree(&home), "a big s s/a s/big");
     shell(&home, "cmp s/big d/big; cmp s/big d/s/big");

@@ -7,7 +7,8 @@ use std::process::{Output, Stdio};
 
 use crate::{Home, Running, failed, free_addresses, succeeded};
 
-const SITE: [&str; 6] = ["a.jpg", "a.txt", "docs/d/n.txt", "pics/2026/b.jpg", "pics/c.txt", "private/p.jpg"];
+const SITE: [&str; 6] =
+    ["a.jpg", "a.txt", "docs/d/n.txt", "pics/2026/b.jpg", "pics/c.txt", "private/p.jpg"];
 
 /// Creates files, and directories for paths that end with a slash.
 fn create(root: &Path, paths: &[&str]) {
@@ -45,13 +46,18 @@ impl Scene {
     fn new() -> Self {
         let (home, address) = (Home::new(), free_addresses(1)[0].to_string());
         create(&home.path().join("site"), &SITE);
-        let _receiver = home.start(&["recv", "in", "--bind", &address, "--delete", "--existing", "replace"]);
+        let _receiver =
+            home.start(&["recv", "in", "--bind", &address, "--delete", "--existing", "replace"]);
         Self { home, address, _receiver }
     }
 
     fn run(&self, options: &str, input: &str) -> Output {
         let mut command = self.home.command(&["send", "site", &self.address]);
-        command.args(options.split(' ')).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .args(options.split(' '))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut sender = command.spawn().unwrap();
         sender.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
         sender.wait_with_output().unwrap()
@@ -81,7 +87,10 @@ fn the_idioms_of_rsync_select_files() {
         ("--exclude * --include *.jpg --include */", with_all_directories),
         ("--exclude private/ --include *.jpg --exclude *", "a.jpg pics/2026/b.jpg"),
         ("--include docs/*** --include /pics/c.txt --exclude *", "docs/d/n.txt pics/c.txt"),
-        ("--include c.txt --exclude *.txt --exclude *.jpg", "docs/d/ pics/2026/ pics/c.txt private/"),
+        (
+            "--include c.txt --exclude *.txt --exclude *.jpg",
+            "docs/d/ pics/2026/ pics/c.txt private/",
+        ),
     ] {
         assert_eq!(scene.send(&[], options, ""), expected, "{options}");
     }
@@ -137,7 +146,11 @@ fn removal_keeps_what_is_not_listed() {
     let scene = Scene::new();
     let before = ["a.jpg", "docs/d/old", "keep", "pics/2026/keep.jpg", "pics/empty/"];
     assert_eq!(
-        scene.send(&before, "--files-from - --delete -r --include *.jpg --exclude *.tmp", "docs\npics/c.txt"),
+        scene.send(
+            &before,
+            "--files-from - --delete -r --include *.jpg --exclude *.tmp",
+            "docs\npics/c.txt"
+        ),
         "a.jpg docs/d/n.txt keep pics/2026/keep.jpg pics/c.txt pics/empty/"
     );
     assert_eq!(scene.send(&before, "--files-from - --delete", ""), before.join(" "));

@@ -81,8 +81,8 @@ fn file_is_sent_over_ipv6() {
     succeeded(&home.run(&["send", "file", &address]));
 }
 
-/// Interrupts a send with Ctrl-C. The receiver keeps its partial file, the sender leaves no temporary files,
-/// and the next `send` continues.
+/// Interrupts a send with Ctrl-C. The receiver keeps its partial file, the sender leaves no
+/// temporary files, and the next `send` continues.
 #[test]
 fn interrupted_send_resumes() {
     let home = Home::new();
@@ -118,11 +118,14 @@ fn interrupted_send_resumes() {
         );
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert!(Command::new("kill").args(["-INT", &sending.id().to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill").args(["-INT", &sending.id().to_string()]).status().unwrap().success()
+    );
     failed(&sending.wait_with_output().unwrap(), 130, "send the file again to continue");
     assert!(names("tmp").is_empty(), "{:?} were left", names("tmp"));
     let sent: Value =
-        serde_json::from_str(&succeeded(&home.run(&["send", "large", &address, "--json"]))).unwrap();
+        serde_json::from_str(&succeeded(&home.run(&["send", "large", &address, "--json"])))
+            .unwrap();
     assert!(sent["resumed"].as_u64().unwrap() >= 4 << 20, "{sent}");
     assert_eq!(names("in"), ["large"]);
     assert_eq!(std::fs::read(home.path().join("in/large")).unwrap(), content);
@@ -149,8 +152,9 @@ fn directory_is_updated_and_omissions_are_listed() {
         serde_json::from_str(&succeeded(&output)).unwrap()
     };
     let first = send();
-    let pick =
-        |value: &Value| ["name", "stored", "unchanged", "directories", "failed"].map(|k| value[k].clone());
+    let pick = |value: &Value| {
+        ["name", "stored", "unchanged", "directories", "failed"].map(|k| value[k].clone())
+    };
     assert_eq!(Value::from(pick(&first).to_vec()), serde_json::json!(["photos (1)", 2, 0, 3, 0]));
     let printed = receiver.line();
     assert_eq!((&printed["event"], &printed["stored"]), (&"received_tree".into(), &2.into()));
@@ -257,13 +261,16 @@ fn both_sides_show_progress_on_a_terminal() {
         printed.clear();
     };
     until("\n");
-    let sent = on_terminal(&format!("send large {address} --no-compress --limit-rate 8M")).output().unwrap();
+    let sent = on_terminal(&format!("send large {address} --no-compress --limit-rate 8M"))
+        .output()
+        .unwrap();
     let sent = succeeded(&sent);
     assert!(sent.contains("[=") && sent.contains("MiB/s"), "{sent:?}");
     // The receiver would not request the same content again.
     std::fs::write(home.path().join("large"), vec![8; 12 << 20]).unwrap();
-    let mut sender =
-        on_terminal(&format!("send large {address} --no-compress --limit-rate 8M")).spawn().unwrap();
+    let mut sender = on_terminal(&format!("send large {address} --no-compress --limit-rate 8M"))
+        .spawn()
+        .unwrap();
     until("12.00 MiB from node");
     until("[=");
     // Ctrl-C.
@@ -319,11 +326,17 @@ fn several_files_and_directories_reach_several_peers() {
     for line in &lines[..2] {
         assert_eq!((&line["path"], &line["sha256"]), (&"one".into(), &digest.clone().into()));
         assert_eq!(line["level"], "verified");
-        assert!(line["sent_bytes"].as_u64().unwrap() * 3 < line["bytes"].as_u64().unwrap(), "{line}");
+        assert!(
+            line["sent_bytes"].as_u64().unwrap() * 3 < line["bytes"].as_u64().unwrap(),
+            "{line}"
+        );
     }
     for line in &lines[4..6] {
         assert_eq!((&line["name"], &line["stored"]), (&"three".into(), &1.into()), "{line}");
-        assert!(line["sent_bytes"].as_u64().unwrap() * 3 < line["bytes"].as_u64().unwrap(), "{line}");
+        assert!(
+            line["sent_bytes"].as_u64().unwrap() * 3 < line["bytes"].as_u64().unwrap(),
+            "{line}"
+        );
     }
     let summary = &lines[6];
     assert_eq!(
@@ -347,10 +360,14 @@ fn several_files_and_directories_reach_several_peers() {
         "{printed}"
     );
     // A quorum of one peer is sufficient.
-    let quorum = ["send", "one", "two", &addresses[0], &addresses[1], "--timeout", "3s", "--quorum", "1"];
+    let quorum =
+        ["send", "one", "two", &addresses[0], &addresses[1], "--timeout", "3s", "--quorum", "1"];
     let printed = succeeded(&home.run(&quorum));
     assert!(printed.contains("2 of 2 sent to 2 peers") && printed.contains("durable"), "{printed}");
-    assert!(printed.contains("success: 1 of 2 peers have the file, and the quorum is 1"), "{printed}");
+    assert!(
+        printed.contains("success: 1 of 2 peers have the file, and the quorum is 1"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -361,7 +378,8 @@ fn peers_can_be_host_names() {
     std::fs::create_dir(home.path().join("dir")).unwrap();
     std::fs::write(home.path().join("dir/inside"), b"in a directory").unwrap();
     let addresses: Vec<_> = free_addresses(3).iter().map(ToString::to_string).collect();
-    let names: Vec<_> = addresses.iter().map(|addr| addr.replace("127.0.0.1", "localhost")).collect();
+    let names: Vec<_> =
+        addresses.iter().map(|addr| addr.replace("127.0.0.1", "localhost")).collect();
     let receive = |n: usize| {
         let dir = format!("in{n}");
         std::fs::create_dir(home.path().join(&dir)).unwrap();
@@ -371,8 +389,10 @@ fn peers_can_be_host_names() {
     // Receivers relay a large file to each other. They get IP addresses, not names.
     let output = home.run(&["--json", "send", "large", "dir", &names[0], &names[1], &names[2]]);
     succeeded(&output);
-    let printed: Vec<_> =
-        json_lines(&output).iter().filter_map(|line| line["peer"].as_str().map(str::to_owned)).collect();
+    let printed: Vec<_> = json_lines(&output)
+        .iter()
+        .filter_map(|line| line["peer"].as_str().map(str::to_owned))
+        .collect();
     assert_eq!(printed, [&names[..], &names[..]].concat());
     let mut child = home
         .command(&["send", "--stdin", "piped", &names[1]])
@@ -387,8 +407,8 @@ fn peers_can_be_host_names() {
         assert_eq!(std::fs::read(inbox.join("dir/inside")).unwrap(), b"in a directory");
     }
     assert_eq!(std::fs::read(home.path().join("in1/piped")).unwrap(), b"from a pipe");
-    // A missing peer does not prevent sending to the others. A peer on another machine requires an identity,
-    // whether it has a name or an address.
+    // A missing peer does not prevent sending to the others. A peer on another machine requires an
+    // identity, whether it has a name or an address.
     let output = home.run(&["send", "dir", &names[0], "peer.invalid:4700"]);
     failed(&output, 4, "peer.invalid:4700 cannot be found");
     let output = home.run(&["send", "dir", &names[0], "192.0.2.1:4700"]);
@@ -397,8 +417,10 @@ fn peers_can_be_host_names() {
         let one = ["--json", "send", what, "localhost:9", &names[2], "--timeout", "5s"];
         let output = home.run(&one);
         assert_eq!(output.status.code(), Some(1), "{}", crate::stderr(&output));
-        let printed: Vec<_> =
-            json_lines(&output).iter().map(|line| (line["peer"].clone(), line["success"].clone())).collect();
+        let printed: Vec<_> = json_lines(&output)
+            .iter()
+            .map(|line| (line["peer"].clone(), line["success"].clone()))
+            .collect();
         assert!(printed.contains(&("localhost:9".into(), false.into())), "{printed:?}");
         assert!(printed.contains(&(names[2].as_str().into(), true.into())), "{printed:?}");
     }
@@ -410,8 +432,10 @@ fn to_all_sends_to_every_member() {
     std::fs::write(home.path().join("file"), b"for all members").unwrap();
     let addresses: Vec<_> = free_addresses(3).iter().map(ToString::to_string).collect();
     // Use host names, because the list of members contains them.
-    let names: Vec<_> = addresses.iter().map(|addr| addr.replace("127.0.0.1", "localhost")).collect();
-    let members: Vec<_> = names.iter().enumerate().map(|(n, addr)| format!("{}={addr}", n + 1)).collect();
+    let names: Vec<_> =
+        addresses.iter().map(|addr| addr.replace("127.0.0.1", "localhost")).collect();
+    let members: Vec<_> =
+        names.iter().enumerate().map(|(n, addr)| format!("{}={addr}", n + 1)).collect();
     let start = |n: usize| {
         let (id, dir) = ((n + 1).to_string(), format!("node{}", n + 1));
         let mut args = vec!["node", "--id", &id, "--data-dir", &dir, "--bind", &addresses[n]];
@@ -436,7 +460,8 @@ fn to_all_sends_to_every_member() {
         assert_eq!(std::fs::read(inbox).unwrap(), b"for all members");
     }
     drop(nodes);
-    // A receiver without consensus does not belong to a cluster. Without any node, the members are unknown.
+    // A receiver without consensus does not belong to a cluster. Without any node, the members are
+    // unknown.
     std::fs::create_dir(home.path().join("in")).unwrap();
     let alone = free_addresses(1)[0].to_string();
     let _receiver = home.start(&["recv", "in", "--bind", &alone]);
@@ -472,8 +497,17 @@ fn node_applies_the_setting_existing_to_files() {
     let home = Home::new();
     std::fs::write(home.path().join("node.toml"), "existing = \"replace\"").unwrap();
     let address = free_addresses(1)[0].to_string();
-    let _node =
-        home.start(&["node", "--config", "node.toml", "--id", "1", "--data-dir", "data", "--bind", &address]);
+    let _node = home.start(&[
+        "node",
+        "--config",
+        "node.toml",
+        "--id",
+        "1",
+        "--data-dir",
+        "data",
+        "--bind",
+        &address,
+    ]);
     for content in ["old", "new"] {
         std::fs::write(home.path().join("file"), content).unwrap();
         succeeded(&home.run(&["send", "file", &address]));

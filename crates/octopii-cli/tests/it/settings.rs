@@ -41,8 +41,20 @@ fn watches_leave_open_files_to_the_store() {
     let member = format!("1={addr}");
     let limited = ["-c", r#"ulimit -n 200; exec "$0" "$@""#, env!("CARGO_BIN_EXE_octopii")];
     let mut command = home.program("sh", &limited);
-    command.args(["node", "--data-dir", "data", "--id", "1", "--bind", &addr, "--member", &member, "--tcp"]);
-    let mut node = Running::start(command.args(["--http", &http]).env("OCTOPII_RAFT_SNAPSHOT_EVERY", "5"));
+    command.args([
+        "node",
+        "--data-dir",
+        "data",
+        "--id",
+        "1",
+        "--bind",
+        &addr,
+        "--member",
+        &member,
+        "--tcp",
+    ]);
+    let mut node =
+        Running::start(command.args(["--http", &http]).env("OCTOPII_RAFT_SNAPSHOT_EVERY", "5"));
     while node.line()["event"] != "ready" {}
     let token = succeeded(&home.run(&["http-token", "create", "--name", "app", "--node", &addr]));
     let request = format!(

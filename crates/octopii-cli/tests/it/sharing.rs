@@ -46,11 +46,19 @@ fn shared_files_are_listed_and_fetched() {
     // The same content is no conflict.
     succeeded(&home.run(&["get", &from, "copies/", "--existing", "refuse"]));
     fs::write(home.path().join("copies/today.log"), "other").unwrap();
-    failed(&home.run(&["get", &from, "copies/", "--existing", "refuse"]), 1, "the destination exists");
+    failed(
+        &home.run(&["get", &from, "copies/", "--existing", "refuse"]),
+        1,
+        "the destination exists",
+    );
     drop(std::os::unix::net::UnixListener::bind(home.path().join("socket")).unwrap());
     failed(&home.run(&["get", &from, "socket"]), 1, "is a device, a pipe or a socket");
     std::os::unix::fs::symlink("found", home.path().join("link")).unwrap();
-    failed(&home.run(&["get", &from, "link", "--existing", "replace"]), 1, "the destination exists");
+    failed(
+        &home.run(&["get", &from, "link", "--existing", "replace"]),
+        1,
+        "the destination exists",
+    );
     failed(&home.run(&["ls", "127.0.0.1:1"]), 4, "127.0.0.1:1");
     failed(&home.run(&["share", "missing", "--bind", "127.0.0.1:0"]), 1, "cannot share missing");
     failed(&home.run(&["share", "logs", "--bind", "0.0.0.0:0"]), 1, "octopii share logs --bind");
@@ -66,8 +74,10 @@ fn repeated_get_continues_after_both_commands_were_killed() {
     let mut sharing = home.start(&["share", "files", "--bind", &peer]);
     let from = format!("{peer}:files/big");
     let get = ["--json", "get", &from, "big"];
-    let mut getting =
-        home.command(&[&get[..], &["--no-compress", "--limit-rate", "30M"]].concat()).spawn().unwrap();
+    let mut getting = home
+        .command(&[&get[..], &["--no-compress", "--limit-rate", "30M"]].concat())
+        .spawn()
+        .unwrap();
     let journal = || {
         let names = fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().path());
         names.into_iter().find(|path| path.extension().is_some_and(|end| end == "journal"))
@@ -107,7 +117,8 @@ fn continued_directory_shows_how_much_has_travelled() {
     assert!(summary.contains("MiB downloaded)"), "{summary}");
 }
 
-/// The default inbox is a temporary directory, so a copy that was reported as durable would vanish with the command.
+/// The default inbox is a temporary directory, so a copy that was reported as durable would vanish
+/// with the command.
 #[test]
 fn a_share_accepts_no_directory() {
     let home = Home::new();

@@ -1,4 +1,5 @@
-//! `send`, `get` and `ls` with hosts. A script stands for ssh; `tests/files/ssh` tests the real one.
+//! `send`, `get` and `ls` with hosts. A script stands for ssh; `tests/files/ssh` tests the real
+//! one.
 
 mod as_typed;
 mod backups;
@@ -25,8 +26,8 @@ use serde_json::Value;
 
 use crate::{Home, Running, failed, stderr, stdout, succeeded};
 
-/// Runs the command in the directory of the host, after its script `profile`. Only the host [`WITH_UDP`] has an
-/// address, so no name is looked up.
+/// Runs the command in the directory of the host, after its script `profile`. Only the host
+/// [`WITH_UDP`] has an address, so no name is looked up.
 const LOGIN: &str = r#"
     base=$PWD; echo $$ >>"logins-$1"
     cd "hosts/$1" 2>/dev/null || { echo "ssh: Could not resolve hostname $1" >&2; exit 255; }
@@ -76,7 +77,8 @@ impl Scene {
     }
 
     fn text(&self, path: impl AsRef<Path>) -> String {
-        fs::read_to_string(self.path(&path)).unwrap_or_else(|e| format!("{}: {e}", path.as_ref().display()))
+        fs::read_to_string(self.path(&path))
+            .unwrap_or_else(|e| format!("{}: {e}", path.as_ref().display()))
     }
 
     fn command(&self, args: &[&str]) -> Command {
@@ -96,7 +98,9 @@ impl Scene {
     }
 
     fn end_login(&self, host: &str) {
-        assert!(Command::new("kill").arg(self.logins(host).pop().unwrap()).status().unwrap().success());
+        assert!(
+            Command::new("kill").arg(self.logins(host).pop().unwrap()).status().unwrap().success()
+        );
     }
 }
 
@@ -167,7 +171,8 @@ fn as_renames_at_hosts_and_peers() {
     let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
     succeeded(&scene.run(&["send", "site/index.html", &address, "--as", "start.html"]));
     assert_eq!(scene.text("inbox/start.html"), "index");
-    for wrong in [&["site", "login", "web1:", "--as", "x"][..], &["site", "web1:", "--as", "../x"]] {
+    for wrong in [&["site", "login", "web1:", "--as", "x"][..], &["site", "web1:", "--as", "../x"]]
+    {
         assert_eq!(scene.run(&[&["send"], wrong].concat()).status.code(), Some(2), "{wrong:?}");
     }
 }
@@ -188,7 +193,10 @@ fn an_empty_source_deletes_only_with_force() {
 fn a_dry_run_creates_nothing() {
     let scene = Scene::new(&["web1"]);
     let printed = succeeded(&scene.run(&["send", "--dry-run", "site", "login", "web1:new/dir"]));
-    assert!(printed.contains("would send index.html") && printed.contains("would send login"), "{printed}");
+    assert!(
+        printed.contains("would send index.html") && printed.contains("would send login"),
+        "{printed}"
+    );
     assert!(!scene.path("hosts/web1/new").exists());
 }
 
@@ -207,7 +215,11 @@ fn paths_pass_no_shell_and_login_scripts_can_print() {
         (b"-rf", b"-rf"),
     ] {
         let to = [b"ann@web1:", typed].concat();
-        let sent = scene.command(&["send", "site/index.html"]).arg(OsStr::from_bytes(&to)).output().unwrap();
+        let sent = scene
+            .command(&["send", "site/index.html"])
+            .arg(OsStr::from_bytes(&to))
+            .output()
+            .unwrap();
         succeeded(&sent);
         assert!(!stderr(&sent).contains("mail") && !stdout(&sent).contains("Welcome"));
         assert_eq!(
@@ -232,7 +244,10 @@ fn local_files_come_first_and_wrong_addresses_start_nothing() {
         (&["send", "site", "127.0.0.1:1", "web1:"], "separate commands"),
     ] {
         let output = scene.run(args);
-        assert!(output.status.code() == Some(2) && stderr(&output).contains(words), "{args:?}: {output:?}");
+        assert!(
+            output.status.code() == Some(2) && stderr(&output).contains(words),
+            "{args:?}: {output:?}"
+        );
     }
     assert_eq!(scene.logins("web1").len(), 1);
 }
@@ -251,7 +266,11 @@ fn each_obstacle_gets_one_line() {
     failed(&scene.run(&["send", "site", "web1:file"]), 1, "web1: file is not a directory");
     failed(&scene.run(&["send", "site", "web1:file/below"]), 1, "web1: cannot create file/below");
     failed(&scene.run(&["get", "web1:missing"]), 1, "web1: missing: No such file");
-    failed(&scene.0.run(&["ls", "-e", "./no-such-ssh", "web1:"]), 1, "name another command with -e");
+    failed(
+        &scene.0.run(&["ls", "-e", "./no-such-ssh", "web1:"]),
+        1,
+        "name another command with -e",
+    );
 }
 
 #[test]
@@ -262,7 +281,11 @@ fn a_host_without_a_suitable_octopii_gets_this_one_once() {
     assert!(!scene.path("hosts/web1/.cache").exists());
     scene.put("hosts/arm/profile", "PATH=$HOME:$PATH");
     scene.put_program("hosts/arm/uname", "echo Darwin arm64");
-    failed(&scene.run(&["send", "site", "arm:"]), 1, "does not run on Darwin arm64: install Octopii");
+    failed(
+        &scene.run(&["send", "site", "arm:"]),
+        1,
+        "does not run on Darwin arm64: install Octopii",
+    );
 
     let upload = objects(&scene.run(&["send", "site", "web1:new", "--json"])).remove(0);
     assert_eq!(upload["event"], "upload");
@@ -270,7 +293,10 @@ fn a_host_without_a_suitable_octopii_gets_this_one_once() {
     let names: Vec<_> = cache.read_dir().unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(names, [upload["sha256"].as_str().unwrap()]);
     let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!((mode(cache), mode(scene.path("hosts/web1/new"))), (0o700, mode(scene.path("site"))));
+    assert_eq!(
+        (mode(cache), mode(scene.path("hosts/web1/new"))),
+        (0o700, mode(scene.path("site")))
+    );
     assert!(!succeeded(&scene.run(&["send", "site", "web1:again"])).contains("upload"));
     assert_eq!(scene.text("hosts/web1/again/site/index.html"), "index");
 }
@@ -281,7 +307,10 @@ fn an_upload_that_does_not_fit_is_repeated_in_the_next_place() {
     scene.put_program("bin/octopii", "exit 2");
     scene.put("hosts/web1/profile", "mkdir tmp; export TMPDIR=$PWD/tmp");
     // The first place fails in the middle of the upload.
-    scene.put_program("bin/cat", "[ -e full ] && exec /bin/cat; : >full; dd count=1 status=none; exit 1");
+    scene.put_program(
+        "bin/cat",
+        "[ -e full ] && exec /bin/cat; : >full; dd count=1 status=none; exit 1",
+    );
     scene.put_program("bin/head", "echo write >>writes; exec /usr/bin/head \"$@\"");
     succeeded(&scene.run(&["send", "site", "web1:"]));
     assert_eq!(scene.text("hosts/web1/writes"), "write\nwrite\n", "one for each place");
@@ -338,14 +367,23 @@ fn a_watch_survives_a_lost_login_and_leaves_no_process() {
 fn a_file_resumes_after_a_lost_login() {
     let (scene, content) = (Scene::new(&["web1"]), noise(48 << 20));
     scene.put("big", &content);
-    let mut sending = Running::spawn(&mut scene.command(&["send", "big", "web1:in", "--limit-rate", "10M"]));
+    let mut sending =
+        Running::spawn(&mut scene.command(&["send", "big", "web1:in", "--limit-rate", "10M"]));
     assert_eq!(sending.line()["via"], "ssh");
     let counters = format!("/proc/{}/io", scene.logins("web1")[0]);
-    let read =
-        || fs::read_to_string(&counters).ok()?.lines().next()?.strip_prefix("rchar: ")?.parse::<u64>().ok();
+    let read = || {
+        fs::read_to_string(&counters)
+            .ok()?
+            .lines()
+            .next()?
+            .strip_prefix("rchar: ")?
+            .parse::<u64>()
+            .ok()
+    };
     until("the part that is worth keeping arrives", || read().is_none_or(|bytes| bytes > 24 << 20));
     scene.end_login("web1");
-    let result = std::iter::repeat_with(|| sending.line()).find(|line| line["event"].is_null()).unwrap();
+    let result =
+        std::iter::repeat_with(|| sending.line()).find(|line| line["event"].is_null()).unwrap();
     assert!(
         result["success"] == true && result["sent_bytes"].as_u64().unwrap() < (48 + 16) << 20,
         "{result}"
@@ -355,15 +393,18 @@ fn a_file_resumes_after_a_lost_login() {
 
 #[test]
 fn many_files_arrive_despite_a_lost_login() {
-    let (scene, names) = (Scene::new(&["web1"]), Vec::from_iter((100..200).map(|it| it.to_string())));
+    let (scene, names) =
+        (Scene::new(&["web1"]), Vec::from_iter((100..200).map(|it| it.to_string())));
     names.iter().for_each(|name| scene.put(name, name));
-    let args =
-        Vec::from_iter(["send"].into_iter().chain(names.iter().map(String::as_str)).chain(["web1:in/"]));
+    let args = Vec::from_iter(
+        ["send"].into_iter().chain(names.iter().map(String::as_str)).chain(["web1:in/"]),
+    );
     let mut sending = Running::spawn(&mut scene.command(&args));
     until("a file of the middle arrives", || scene.path("hosts/web1/in/105").exists());
     // On a busy machine, the command can have ended.
     Command::new("kill").arg(&scene.logins("web1")[0]).output().unwrap();
-    let summary = std::iter::repeat_with(|| sending.line()).find(|line| line["event"] == "summary").unwrap();
+    let summary =
+        std::iter::repeat_with(|| sending.line()).find(|line| line["event"] == "summary").unwrap();
     assert!(summary["sent"] == 100 && summary["paths"] == 100, "{summary}");
     assert!(names.iter().all(|name| scene.text(format!("hosts/web1/in/{name}")) == *name));
 }
@@ -411,7 +452,8 @@ fn a_pulled_file_replaces_its_copy_or_goes_to_a_pipe() {
         scene.put(Path::new("hosts/vault/dumps").join(name), content);
         succeeded(&scene.command(&["get"]).arg(OsStr::from_bytes(&from)).output().unwrap());
         assert_eq!(scene.text(name), content);
-        let piped = scene.command(&["get"]).arg(OsStr::from_bytes(&from)).arg("-").output().unwrap();
+        let piped =
+            scene.command(&["get"]).arg(OsStr::from_bytes(&from)).arg("-").output().unwrap();
         assert_eq!(succeeded(&piped), content);
     }
 }
@@ -446,7 +488,10 @@ fn archives_need_no_consent_at_the_host() {
     }
     for copy in ["hosts/web1/site", "back/site"].map(|copy| scene.path(copy)) {
         assert_eq!(copy.join("link").read_link().unwrap(), Path::new("/outside"));
-        assert_eq!(copy.join("index.html").metadata().unwrap().permissions().mode() & 0o7777, 0o4755);
+        assert_eq!(
+            copy.join("index.html").metadata().unwrap().permissions().mode() & 0o7777,
+            0o4755
+        );
     }
 }
 
@@ -454,7 +499,8 @@ fn archives_need_no_consent_at_the_host() {
 fn a_watching_pull_survives_a_lost_login() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/logs/today", "first");
-    let _watching = Running::spawn(&mut scene.command(&["get", "--watch", "--retries", "0", "web1:logs"]));
+    let _watching =
+        Running::spawn(&mut scene.command(&["get", "--watch", "--retries", "0", "web1:logs"]));
     until("the directory arrives", || scene.text("logs/today") == "first");
     scene.end_login("web1");
     until("the next login", || scene.logins("web1").len() > 1);
@@ -481,12 +527,17 @@ fn the_transport_is_the_selected_one_or_the_command_fails() {
     let (there, back) = (format!("{WITH_UDP}:"), format!("{WITH_UDP}:site"));
     for (transport, via) in [("udp", "udp"), ("ssh", "ssh")] {
         for args in [&["send", "site", &there][..], &["get", &back, "copies/"]] {
-            let printed = objects(&scene.run(&[args, &["--json", "--transport", transport]].concat()));
+            let printed =
+                objects(&scene.run(&[args, &["--json", "--transport", transport]].concat()));
             assert_eq!(printed[0]["via"], via, "{args:?}");
         }
     }
     assert!(succeeded(&scene.run(&["ls", &there, "--transport", "ssh"])).contains("site/"));
-    failed(&scene.run(&["send", "site", "web1:", "--transport", "udp"]), 4, "UDP does not reach web1");
+    failed(
+        &scene.run(&["send", "site", "web1:", "--transport", "udp"]),
+        4,
+        "UDP does not reach web1",
+    );
     assert!(!scene.path("hosts/web1/site").exists());
     for args in [
         &["send", "site", "127.0.0.1:1"][..],
@@ -495,7 +546,10 @@ fn the_transport_is_the_selected_one_or_the_command_fails() {
         &["ls", "127.0.0.1:1"],
     ] {
         let output = scene.run(&[args, &["--transport", "ssh"]].concat());
-        assert!(output.status.code() == Some(2) && stderr(&output).contains("host:path"), "{output:?}");
+        assert!(
+            output.status.code() == Some(2) && stderr(&output).contains("host:path"),
+            "{output:?}"
+        );
     }
 }
 
@@ -506,14 +560,20 @@ fn the_output_names_a_host_and_not_its_internal_address() {
     for source in ["web1:logs", "web1:logs/today"] {
         for dry_run in [&["--dry-run"][..], &[]] {
             let printed = objects(&scene.run(&[&["get", "--json", source], dry_run].concat()));
-            assert!(printed.len() > 1 && printed.iter().all(|line| line["peer"] == source), "{printed:?}");
+            assert!(
+                printed.len() > 1 && printed.iter().all(|line| line["peer"] == source),
+                "{printed:?}"
+            );
         }
     }
     // A directory cannot replace this file.
     scene.put("hosts/web1/site", "");
     for format in [&["--json"][..], &[]] {
         let printed = stdout(&scene.run(&[&["send", "site", "login", "web1:"], format].concat()));
-        assert!(printed.contains("web1: refused the transfer") && !printed.contains("127.22."), "{printed}");
+        assert!(
+            printed.contains("web1: refused the transfer") && !printed.contains("127.22."),
+            "{printed}"
+        );
     }
 }
 
@@ -528,8 +588,16 @@ fn without_a_cache_the_upload_is_private_and_temporary() {
     let mut watching = Running::spawn(&mut scene.command(&["send", "--watch", "site", "web1:"]));
     while watching.line()["in_step"] != true {}
     assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
-    assert!(scene.text("hosts/web1/seen").contains("drwx------"), "{}", scene.text("hosts/web1/seen"));
-    assert_eq!(scene.path("hosts/web1/tmp").read_dir().unwrap().count(), 0, "a kill would leave the program");
+    assert!(
+        scene.text("hosts/web1/seen").contains("drwx------"),
+        "{}",
+        scene.text("hosts/web1/seen")
+    );
+    assert_eq!(
+        scene.path("hosts/web1/tmp").read_dir().unwrap().count(),
+        0,
+        "a kill would leave the program"
+    );
 }
 
 #[test]

@@ -33,7 +33,9 @@ fn eventually(what: &str, condition: impl Fn() -> bool) {
 /// Returns whether the receiver has a partial file with content.
 fn has_partial_file(home: &Home) -> bool {
     let mut entries = fs::read_dir(home.path().join("in")).unwrap().map(Result::unwrap);
-    entries.any(|entry| entry.file_name() != "dump" && entry.metadata().is_ok_and(|found| found.len() > 0))
+    entries.any(|entry| {
+        entry.file_name() != "dump" && entry.metadata().is_ok_and(|found| found.len() > 0)
+    })
 }
 
 fn signal(child: &Child, signal: Signal) {
@@ -44,7 +46,9 @@ fn signal(child: &Child, signal: Signal) {
 fn output_of_a_command_is_kept_only_after_success() {
     let (home, _receiver, address) = receiving();
     let send = |command| home.run(&["send", "--exec", command, "dump", &address]);
-    for command in ["echo part; exit 3", "echo part; kill -9 $$", "echo part; exec >&-; sleep 0.5; false"] {
+    for command in
+        ["echo part; exit 3", "echo part; kill -9 $$", "echo part; exec >&-; sleep 0.5; false"]
+    {
         failed(&send(command), 1, "the command failed");
     }
     // Without a shell that has `pipefail`, the command is refused.
@@ -95,6 +99,9 @@ fn stopped_sender_with_a_command_keeps_the_old_file() {
 #[ignore = "needs the children in /proc: just system-tests"]
 fn stopped_sender_ends_its_command() {
     let home = stop_sender_with_command();
-    let stat = format!("/proc/{}/stat", fs::read_to_string(home.path().join("pid")).unwrap().trim());
-    eventually("the end of `sleep`", || !fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z")));
+    let stat =
+        format!("/proc/{}/stat", fs::read_to_string(home.path().join("pid")).unwrap().trim());
+    eventually("the end of `sleep`", || {
+        !fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z"))
+    });
 }

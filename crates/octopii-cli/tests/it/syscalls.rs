@@ -1,4 +1,5 @@
-//! Checks the order of a receiver's system calls with `strace`. Run it with `just transfer-syscalls`.
+//! Checks the order of a receiver's system calls with `strace`. Run it with
+//! `just transfer-syscalls`.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -23,15 +24,16 @@ struct Call {
 
 /// Parses the output of `strace`.
 ///
-/// A line has the form `thread time name(arguments) = result <duration>`. If another thread interrupts it,
-/// there are two lines. The first ends with `<unfinished ...>`, and the second starts with `<... name
-/// resumed>`.
+/// A line has the form `thread time name(arguments) = result <duration>`. If another thread
+/// interrupts it, there are two lines. The first ends with `<unfinished ...>`, and the second
+/// starts with `<... name resumed>`.
 fn calls(trace: &str) -> Vec<Call> {
     let mut calls = Vec::new();
     let mut open: Vec<(&str, Call)> = Vec::new();
     for (at, line) in trace.lines().enumerate() {
         let mut words = line.splitn(3, char::is_whitespace).map(str::trim_start);
-        let (Some(thread), Some(time), Some(rest)) = (words.next(), words.next(), words.next()) else {
+        let (Some(thread), Some(time), Some(rest)) = (words.next(), words.next(), words.next())
+        else {
             continue;
         };
         let time: f64 = time.parse().unwrap_or_else(|e| panic!("{e}: {line}"));
@@ -42,10 +44,17 @@ fn calls(trace: &str) -> Vec<Call> {
             (call.ended, call.at) = (at, time);
             calls.push(call);
         } else if let Some((name, text)) = rest.split_once('(') {
-            let taken = text.rsplit_once('<').and_then(|(_, taken)| taken.strip_suffix('>')?.parse().ok());
+            let taken =
+                text.rsplit_once('<').and_then(|(_, taken)| taken.strip_suffix('>')?.parse().ok());
             let end = time + taken.unwrap_or(0.0);
-            let call =
-                Call { name: name.into(), text: text.into(), began: at, ended: at, from: time, at: end };
+            let call = Call {
+                name: name.into(),
+                text: text.into(),
+                began: at,
+                ended: at,
+                from: time,
+                at: end,
+            };
             if text.ends_with("<unfinished ...>") {
                 open.push((thread, call));
             } else {
@@ -97,11 +106,11 @@ fn strace(home: &Home, trace: &Path, more: &[&str], args: &[&str]) -> Command {
     command
 }
 
-/// Checks the order: write, sync, rename without replacing, sync of the directory, report, acknowledgement.
-/// Each step must finish before the next begins.
+/// Checks the order: write, sync, rename without replacing, sync of the directory, report,
+/// acknowledgement. Each step must finish before the next begins.
 ///
-/// The test delays the sync of the directory. An acknowledgement that does not wait for it would therefore be
-/// much too early.
+/// The test delays the sync of the directory. An acknowledgement that does not wait for it would
+/// therefore be much too early.
 #[test]
 #[ignore = "needs strace: just transfer-syscalls"]
 fn acknowledgement_follows_both_syncs() {
@@ -116,20 +125,28 @@ fn acknowledgement_follows_both_syncs() {
         let seen = "trace=openat,creat,link,linkat,symlinkat,rename,renameat,renameat2,write,writev,pwrite64,pwritev,pwritev2,\
                     ftruncate,fallocate,mmap,fsync,fdatasync,sync,syncfs,sync_file_range,sendmsg,sendmmsg,sendto";
         let slow = ["-e", seen, "-e", "inject=fsync:delay_enter=700000"];
-        let receiver =
-            strace(&home, &receiving, &slow, &["--json", "recv", "in", "--bind", &address, "--count", "1"])
-                .stdin(Stdio::null())
-                .stdout(Stdio::piped())
-                .spawn()
-                .unwrap();
+        let receiver = strace(
+            &home,
+            &receiving,
+            &slow,
+            &["--json", "recv", "in", "--bind", &address, "--count", "1"],
+        )
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
         let pid = traced(&receiver);
         let mut receiver = Traced(receiver, pid);
         let begun = Instant::now();
         let output = loop {
-            let output =
-                strace(&home, &sending, &["-e", "trace=write"], &["--json", "send", "file", &address])
-                    .output()
-                    .unwrap();
+            let output = strace(
+                &home,
+                &sending,
+                &["-e", "trace=write"],
+                &["--json", "send", "file", &address],
+            )
+            .output()
+            .unwrap();
             // Exit code 4: the receiver is not reachable yet.
             if output.status.code() != Some(4) || begun.elapsed() > Duration::from_secs(60) {
                 break output;
@@ -143,7 +160,9 @@ fn acknowledgement_follows_both_syncs() {
         let done = std::fs::read_to_string(&sending).unwrap();
         let reported = calls(&done)
             .into_iter()
-            .find(|call| call.name == "write" && call.text.contains("success") && call.text.contains("true"))
+            .find(|call| {
+                call.name == "write" && call.text.contains("success") && call.text.contains("true")
+            })
             .expect("the sender's output");
         check(&home.path().canonicalize().unwrap().join("in"), &calls(&trace), reported.at);
     }
@@ -151,15 +170,24 @@ fn acknowledgement_follows_both_syncs() {
 
 fn check(inbox: &Path, calls: &[Call], reported: f64) {
     let inbox = inbox.to_str().unwrap();
-    let of_part =
-        |call: &&Call| call.text.contains(&format!("<{inbox}/.octopii-")) && call.text.contains(".part>");
+    let of_part = |call: &&Call| {
+        call.text.contains(&format!("<{inbox}/.octopii-")) && call.text.contains(".part>")
+    };
     let named = |names: &[&str]| {
         let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
         move |call: &&Call| names.contains(&call.name)
     };
     let writes: Vec<_> = calls
         .iter()
-        .filter(named(&["write", "writev", "pwrite64", "pwritev", "pwritev2", "ftruncate", "fallocate"]))
+        .filter(named(&[
+            "write",
+            "writev",
+            "pwrite64",
+            "pwritev",
+            "pwritev2",
+            "ftruncate",
+            "fallocate",
+        ]))
         .filter(of_part)
         .collect();
     let syncs: Vec<_> = calls.iter().filter(named(&["fsync"])).filter(of_part).collect();
@@ -174,25 +202,33 @@ fn check(inbox: &Path, calls: &[Call], reported: f64) {
         .collect();
     assert!(writes.len() > 1, "no writes were seen: is the trace complete?");
     // Writes to a shared memory mapping would not appear in the trace.
-    let mapped = |call: &&Call| call.name == "mmap" && call.text.contains("MAP_SHARED") && of_part(call);
+    let mapped =
+        |call: &&Call| call.name == "mmap" && call.text.contains("MAP_SHARED") && of_part(call);
     assert_eq!(calls.iter().filter(mapped).count(), 0);
 
-    let into_place: Vec<_> = renames.iter().filter(|call| call.text.contains("in/file\"")).collect();
+    let into_place: Vec<_> =
+        renames.iter().filter(|call| call.text.contains("in/file\"")).collect();
     let [rename] = into_place[..] else { panic!("expected one rename: {renames:#?}") };
     assert!(rename.name == "renameat2" && rename.text.contains("RENAME_NOREPLACE"), "{rename:?}");
     assert!(rename.text.contains(".part\"") && rename.text.contains("= 0"), "{rename:?}");
     let last_write = writes.iter().map(|call| call.ended).max().unwrap();
     let synced: Vec<_> =
         syncs.iter().filter(|sync| sync.began > last_write && sync.ended < rename.began).collect();
-    assert!(!synced.is_empty(), "no sync of the content between its last write and its name: {syncs:#?}");
+    assert!(
+        !synced.is_empty(),
+        "no sync of the content between its last write and its name: {syncs:#?}"
+    );
     assert!(synced.iter().all(|sync| sync.text.contains("= 0")), "{synced:?}");
     let named_by_then = |call: &&Call| call.began < rename.began && call.text.contains("in/file");
     assert_eq!(calls.iter().filter(named_by_then).count(), 0, "the final name was used before");
-    let sync = directory.iter().find(|sync| sync.began > rename.ended).expect("a sync of the directory");
+    let sync =
+        directory.iter().find(|sync| sync.began > rename.ended).expect("a sync of the directory");
     assert!(sync.text.contains("= 0"), "{sync:?}");
 
-    let line =
-        calls.iter().find(|call| call.name == "write" && call.text.contains("received")).expect("a line");
+    let line = calls
+        .iter()
+        .find(|call| call.name == "write" && call.text.contains("received"))
+        .expect("a line");
     assert!(line.began > sync.ended, "reported before the directory was synced");
     let datagrams = named(&["sendmsg", "sendmmsg", "sendto"]);
     let acknowledged =

@@ -70,7 +70,8 @@ fn files_travel_in_both_directions_and_no_log_contains_the_ticket() {
     let (from, to) = (sender(), Home::new());
     let mut issuer = Issuer::start(&from, &["send", "file", "photos"]);
     assert_eq!(issuer.ticket["command"], format!("octopii recv {}", issuer.text()));
-    let received = to.command(&["recv", issuer.text()]).env("OCTOPII_LOG", "trace").output().unwrap();
+    let received =
+        to.command(&["recv", issuer.text()]).env("OCTOPII_LOG", "trace").output().unwrap();
     succeeded(&received);
     issuer.succeeded();
     has_received(&to);
@@ -83,7 +84,8 @@ fn files_travel_in_both_directions_and_no_log_contains_the_ticket() {
     assert_eq!(issuer.ticket["command"], format!("octopii send FILE {}", issuer.text()));
     // From the environment, and not as an argument.
     let mut sending = from.command(&["send", "file", "photos"]);
-    let sent = sending.env("OCTOPII_TICKET", issuer.text()).env("OCTOPII_LOG", "trace").output().unwrap();
+    let sent =
+        sending.env("OCTOPII_TICKET", issuer.text()).env("OCTOPII_LOG", "trace").output().unwrap();
     succeeded(&sent);
     issuer.succeeded();
     has_received(&to);
@@ -112,7 +114,10 @@ fn a_ticket_contains_the_advertised_address() {
     let addresses = |advertised| {
         let issuer = Issuer::start(&from, &["send", "file", "--advertise", advertised]);
         let ticket: octopii::transfer::Ticket = issuer.text().parse().unwrap();
-        (ticket.addresses().map(|addr| addr.to_string()).collect::<Vec<_>>(), issuer.ticket["port"].clone())
+        (
+            ticket.addresses().map(|addr| addr.to_string()).collect::<Vec<_>>(),
+            issuer.ticket["port"].clone(),
+        )
     };
     assert_eq!(addresses("127.0.0.7:9").0, ["127.0.0.7:9"]);
     let (found, port) = addresses("127.0.0.7");
@@ -122,7 +127,8 @@ fn a_ticket_contains_the_advertised_address() {
 /// Changes one bit of the secret, and corrects the checksum (`docs/formats/identity.md`).
 fn with_another_secret(ticket: &str) -> String {
     const DIGITS: &str = "abcdefghijklmnopqrstuvwxyz234567";
-    let bits: String = ticket[4..].chars().map(|c| format!("{:05b}", DIGITS.find(c).unwrap())).collect();
+    let bits: String =
+        ticket[4..].chars().map(|c| format!("{:05b}", DIGITS.find(c).unwrap())).collect();
     let byte = |n: usize| u8::from_str_radix(&bits[8 * n..][..8], 2).unwrap();
     let mut bytes: Vec<u8> = (0..bits.len() / 8 - 3).map(byte).collect();
     bytes[20] ^= 1;
@@ -156,24 +162,29 @@ fn wrong_tickets_are_refused_with_one_line() {
     again.wait().unwrap();
     failed(&to.run(&["recv", &text]), 4, &format!("UDP port {}", issuer.ticket["port"]));
     assert_eq!(
-        std::fs::read_dir(to.path()).unwrap().filter(|e| e.as_ref().unwrap().file_name() != "state").count(),
+        std::fs::read_dir(to.path())
+            .unwrap()
+            .filter(|e| e.as_ref().unwrap().file_name() != "state")
+            .count(),
         0
     );
 }
 
-/// The receiver is killed, and the same command is typed again. Meanwhile, nobody can read the ticket in its
-/// arguments.
+/// The receiver is killed, and the same command is typed again. Meanwhile, nobody can read the
+/// ticket in its arguments.
 #[test]
 fn a_killed_receiver_continues_with_the_same_ticket() {
     let (from, to) = (Home::new(), Home::new());
     let content = crate::words(48 << 18, |i| i.wrapping_mul(0x9e37_79b9).to_le_bytes());
     std::fs::write(from.path().join("large"), &content).unwrap();
-    let mut issuer = Issuer::start(&from, &["send", "large", "--no-compress", "--limit-rate", "24M"]);
+    let mut issuer =
+        Issuer::start(&from, &["send", "large", "--no-compress", "--limit-rate", "24M"]);
     let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();
     let journal = || {
         let entries = std::fs::read_dir(to.path()).unwrap().map(|entry| entry.unwrap());
-        let journal =
-            entries.into_iter().find(|entry| entry.path().extension().is_some_and(|e| e == "journal"));
+        let journal = entries
+            .into_iter()
+            .find(|entry| entry.path().extension().is_some_and(|e| e == "journal"));
         journal.and_then(|entry| Some(entry.metadata().ok()?.len())).filter(|len| *len > 0)
     };
     // The journal grows when the receiver has synced the first 16 MiB.
@@ -201,8 +212,8 @@ fn a_killed_receiver_continues_with_the_same_ticket() {
     assert!(!to.path().join("large (1)").exists());
 }
 
-/// Connects two network namespaces by a virtual cable, and runs the printed commands. The kernel removes the
-/// namespaces with their last process.
+/// Connects two network namespaces by a virtual cable, and runs the printed commands. The kernel
+/// removes the namespaces with their last process.
 const TWO_MACHINES: &str = r#"
 set -eu
 unshare -n sleep 120 & other=$!
@@ -240,7 +251,15 @@ fn two_machines_need_no_prepared_file() {
     let output = command.env("OCTOPII", env!("CARGO_BIN_EXE_octopii")).output().unwrap();
     succeeded(&output);
     for dir in ["b", "c"] {
-        assert_eq!(std::fs::read(home.path().join(dir).join("file")).unwrap(), vec![7; 3_000_000], "{dir}");
-        assert_eq!(std::fs::read(home.path().join(dir).join("photos/a.jpg")).unwrap(), b"a photo", "{dir}");
+        assert_eq!(
+            std::fs::read(home.path().join(dir).join("file")).unwrap(),
+            vec![7; 3_000_000],
+            "{dir}"
+        );
+        assert_eq!(
+            std::fs::read(home.path().join(dir).join("photos/a.jpg")).unwrap(),
+            b"a photo",
+            "{dir}"
+        );
     }
 }

@@ -62,20 +62,25 @@ fn a_node_and_its_clients_take_typed_values() {
     let (home, address) = (Home::new(), free_addresses(1)[0].to_string());
     let config = "data_dir = '~/store'\nexisting = 'refuse'\n[transfer]\nmin_free_space = '1 MiB'";
     fs::write(home.path().join("octopii.toml"), config).unwrap();
-    let mut command = home.command(&["node", "--config=~/octopii.toml", "--id", "1", "--bind", &address]);
+    let mut command =
+        home.command(&["node", "--config=~/octopii.toml", "--id", "1", "--bind", &address]);
     command.env("HOME", home.path()).env("OCTOPII_MEMBERS", format!("1 = {address},"));
     let mut node = crate::Running::start(command.env("OCTOPII_TRANSFER_IDLE_TIMEOUT", "1"));
     assert_eq!(node.line()["event"], "ready");
     let kv = |args: &[&str]| {
         let mut command = home.command(&[&["kv", "--timeout", "0"], args].concat());
-        succeeded(&command.env("OCTOPII_NODES", format!(" {address}, {address},")).output().unwrap())
+        succeeded(
+            &command.env("OCTOPII_NODES", format!(" {address}, {address},")).output().unwrap(),
+        )
     };
     kv(&["put", "a/n", "-5", "--ttl", "1d"]);
     kv(&["put", "b", "1"]);
     for list in [["list", "--prefix", "a/"], ["list", "a/", "--prefix"]] {
         assert_eq!(kv(&list), "a/n = -5\n");
     }
-    assert!(kv(&["watch", "--prefix", "b", "--from", "1", "--count", "1"]).ends_with("put b = 1\n"));
+    assert!(
+        kv(&["watch", "--prefix", "b", "--from", "1", "--count", "1"]).ends_with("put b = 1\n")
+    );
     succeeded(&home.run(&["send", "--exec", "sleep 2; echo late", "dump", &address]));
     assert_eq!(fs::read_to_string(home.path().join("store/inbox/dump")).unwrap(), "late\n");
     failed(&home.run(&["send", "--exec", "echo other", "dump", &address]), 1, "exists");

@@ -18,8 +18,17 @@ fn unauthenticated_flood_does_not_grow_memory() {
     let (home, elsewhere) = (Home::new(), Home::new());
     let bind = free_addresses(1)[0];
     let (addr, member) = (bind.to_string(), format!("1={bind}"));
-    let mut node =
-        home.start(&["node", "--data-dir", "one", "--id", "1", "--bind", &addr, "--member", &member]);
+    let mut node = home.start(&[
+        "node",
+        "--data-dir",
+        "one",
+        "--id",
+        "1",
+        "--bind",
+        &addr,
+        "--member",
+        &member,
+    ]);
     assert_eq!(node.line()["event"], "ready");
     succeeded(&home.run(&["kv", "put", "before", "1", "--node", &addr]));
     let before = resident(node.child.id());

@@ -1,5 +1,5 @@
-//! Tests of user errors. Each must cause a single clear line, an exit code other than 0, and no partial
-//! files.
+//! Tests of user errors. Each must cause a single clear line, an exit code other than 0, and no
+//! partial files.
 
 use std::time::Instant;
 
@@ -10,8 +10,15 @@ fn unsendable_paths_are_refused() {
     let home = Home::new();
     failed(&home.run(&["send", "missing.dat", "127.0.0.1:9"]), 1, "missing.dat");
     failed(&home.run(&["send", "/dev/null", "127.0.0.1:9"]), 1, "neither a file nor a directory");
-    failed(&home.run(&["send", "--stdin", "name", "127.0.0.1:9", "127.0.0.1:8"]), 1, "one peer only");
-    assert_eq!(home.run(&["send", "file", "127.0.0.1:9", "--limit-rate", "fast"]).status.code(), Some(2));
+    failed(
+        &home.run(&["send", "--stdin", "name", "127.0.0.1:9", "127.0.0.1:8"]),
+        1,
+        "one peer only",
+    );
+    assert_eq!(
+        home.run(&["send", "file", "127.0.0.1:9", "--limit-rate", "fast"]).status.code(),
+        Some(2)
+    );
     assert!(!home.path().join("state").exists(), "an invalid command created an identity");
 }
 
@@ -27,7 +34,11 @@ fn unreachable_peer_exits_with_4() {
     assert_eq!(crate::stdout(&output), "");
     failed(&home.run(&["kv", "get", "key", "--node", &unused, "--timeout", "1s"]), 4, &unused);
     failed(&home.run(&["call", &unused, "any.method", "--timeout", "500ms"]), 4, "no connection");
-    failed(&home.run(&["cluster", "status", "--node", &unused, "--timeout", "1s"]), 4, "no node answers");
+    failed(
+        &home.run(&["cluster", "status", "--node", &unused, "--timeout", "1s"]),
+        4,
+        "no node answers",
+    );
     assert!(begun.elapsed().as_secs() < 20);
 }
 
@@ -37,7 +48,11 @@ fn used_ports_and_invalid_directories_are_errors() {
     let bind = free_addresses(1)[0].to_string();
     let _node = home.start(&["node", "--data-dir", "one", "--id", "1", "--bind", &bind]);
     failed(&home.run(&["node", "--data-dir", "one", "--id", "1"]), 1, "in use by another node");
-    failed(&home.run(&["node", "--data-dir", "two", "--id", "2", "--bind", &bind]), 1, "already in use");
+    failed(
+        &home.run(&["node", "--data-dir", "two", "--id", "2", "--bind", &bind]),
+        1,
+        "already in use",
+    );
     failed(&home.run(&["recv", ".", "--bind", &bind]), 1, "already in use");
     std::fs::write(home.path().join("plain"), b"not a directory").unwrap();
     failed(&home.run(&["node", "--data-dir", "plain"]), 1, "plain");
@@ -53,8 +68,10 @@ fn refused_address_error_shows_working_commands() {
         let error = crate::stderr(&output);
         assert_eq!(output.status.code(), Some(1), "{error}");
         // Ignore the command in "perhaps by another `octopii recv`".
-        let commands = error.split('`').skip(1).step_by(2).filter(|command| *command != "octopii recv");
-        let commands: Vec<Vec<_>> = commands.map(|command| command.split(' ').skip(1).collect()).collect();
+        let commands =
+            error.split('`').skip(1).step_by(2).filter(|command| *command != "octopii recv");
+        let commands: Vec<Vec<_>> =
+            commands.map(|command| command.split(' ').skip(1).collect()).collect();
         let (recv, before) = commands.split_last().unwrap();
         before.iter().for_each(|command| drop(succeeded(&home.run(command))));
         home.start(recv)
@@ -69,7 +86,8 @@ fn refused_address_error_shows_working_commands() {
     failed(&home.run(&foreign), 1, "this machine does not have the address 192.0.2.1");
 }
 
-/// Regression test: the authority was read from the temporary directory, where every user can create one.
+/// Regression test: the authority was read from the temporary directory, where every user can
+/// create one.
 #[test]
 fn without_home_there_is_no_shared_authority() {
     let home = Home::new();
@@ -77,20 +95,23 @@ fn without_home_there_is_no_shared_authority() {
     std::fs::create_dir(&temporary).unwrap();
     let mut command = home.command(&["node", "--data-dir", "one"]);
     command.env_remove("OCTOPII_STATE_DIR").env_remove("XDG_STATE_HOME").env_remove("HOME");
-    let output = command.env("TMPDIR", &temporary).stdin(std::process::Stdio::null()).output().unwrap();
+    let output =
+        command.env("TMPDIR", &temporary).stdin(std::process::Stdio::null()).output().unwrap();
     failed(&output, 1, "OCTOPII_STATE_DIR");
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
 }
 
-/// Regression test: nodes did not start with `OCTOPII_IDENTITY`, which the README tells users to export for
-/// commands.
+/// Regression test: nodes did not start with `OCTOPII_IDENTITY`, which the README tells users to
+/// export for commands.
 #[test]
 fn nodes_ignore_variables_of_client_commands() {
     let home = Home::new();
     succeeded(&home.run(&["cluster", "init"]));
     let exported = |args: &[&str]| {
         let mut command = home.command(args);
-        command.env("OCTOPII_IDENTITY", "octopii-operator.pem").env("OCTOPII_NODES", "10.0.0.1:4701");
+        command
+            .env("OCTOPII_IDENTITY", "octopii-operator.pem")
+            .env("OCTOPII_NODES", "10.0.0.1:4701");
         command
     };
     drop(Running::start(&mut exported(&["node", "--data-dir", "one"])));
@@ -103,7 +124,9 @@ fn nodes_ignore_variables_of_client_commands() {
     let mut first = String::new();
     let mut lines = std::io::BufReader::new(up.stdout.take().unwrap());
     std::io::BufRead::read_line(&mut lines, &mut first).unwrap();
-    assert!(std::process::Command::new("kill").arg(up.id().to_string()).status().unwrap().success());
+    assert!(
+        std::process::Command::new("kill").arg(up.id().to_string()).status().unwrap().success()
+    );
     up.wait().unwrap();
     assert!(first.contains("data_dir"), "no node started: {first:?}");
 }
@@ -121,9 +144,14 @@ fn data_directory_belongs_to_one_node() {
 #[test]
 fn invalid_addresses_and_configurations_are_errors() {
     let home = Home::new();
-    let member_of_another = ["node", "--id", "1", "--data-dir", "d", "--member", "2=127.0.0.1:4702"];
+    let member_of_another =
+        ["node", "--id", "1", "--data-dir", "d", "--member", "2=127.0.0.1:4702"];
     failed(&home.run(&member_of_another), 1, "do not include this node");
-    failed(&home.run(&["node", "--bind", "0.0.0.0:0", "--data-dir", "d2"]), 1, "octopii cluster issue");
+    failed(
+        &home.run(&["node", "--bind", "0.0.0.0:0", "--data-dir", "d2"]),
+        1,
+        "octopii cluster issue",
+    );
     failed(&home.run(&["node", "--config", "none.toml"]), 1, "none.toml");
     std::fs::write(home.path().join("bad.toml"), "bynd = 1").unwrap();
     let output = home.run(&["node", "--config", "bad.toml"]);
@@ -137,15 +165,25 @@ fn invalid_addresses_and_configurations_are_errors() {
     assert_eq!(home.run(&[]).status.code(), Some(2));
 }
 
-/// Regression test: a node restarted on another port and reported "ready", but no member could reach it.
+/// Regression test: a node restarted on another port and reported "ready", but no member could
+/// reach it.
 #[test]
 fn unreachable_node_is_not_ready() {
     let home = Home::new();
     let [first, other] = free_addresses(2)[..] else { unreachable!() };
     let (first, other) = (first.to_string(), other.to_string());
     let member = format!("1={first}");
-    let mut node =
-        home.start(&["node", "--data-dir", "one", "--id", "1", "--bind", &first, "--member", &member]);
+    let mut node = home.start(&[
+        "node",
+        "--data-dir",
+        "one",
+        "--id",
+        "1",
+        "--bind",
+        &first,
+        "--member",
+        &member,
+    ]);
     assert_eq!(node.line()["event"], "ready");
     node.kill();
     let mut node = home.start(&["node", "--data-dir", "one"]);
@@ -154,7 +192,11 @@ fn unreachable_node_is_not_ready() {
     node.kill();
     let mut node = home.start(&["node", "--data-dir", "one", "--bind", &other]);
     let printed = node.line();
-    assert_eq!((&printed["event"], &printed["listed"]), (&"unreachable".into(), &first.into()), "{printed}");
+    assert_eq!(
+        (&printed["event"], &printed["listed"]),
+        (&"unreachable".into(), &first.into()),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -164,8 +206,17 @@ fn damaged_log_is_reported_and_salvaged() {
     failed(&home.run(&["wal", "inspect", "."]), 1, "contains no log");
     let bind = free_addresses(1)[0].to_string();
     let member = format!("1={bind}");
-    let mut node =
-        home.start(&["node", "--data-dir", "one", "--id", "1", "--bind", &bind, "--member", &member]);
+    let mut node = home.start(&[
+        "node",
+        "--data-dir",
+        "one",
+        "--id",
+        "1",
+        "--bind",
+        &bind,
+        "--member",
+        &member,
+    ]);
     assert_eq!(node.line()["event"], "ready");
     for n in 0..20 {
         succeeded(&home.run(&["kv", "put", &format!("key{n}"), "value", "--node", &bind]));
@@ -174,9 +225,11 @@ fn damaged_log_is_reported_and_salvaged() {
     assert!(live.contains("topic raft") && live.contains("tail clean"), "{live}");
     let live = succeeded(&home.run(&["wal", "verify", "one"]));
     assert!(live.contains("are intact"), "{live}");
-    let records =
-        succeeded(&home.run(&["wal", "dump", "one", "--topic", "raft", "--from", "3", "--to", "5"]));
-    let words: Vec<_> = records.lines().map(|line| line.split_whitespace().nth(3).unwrap()).collect();
+    let records = succeeded(
+        &home.run(&["wal", "dump", "one", "--topic", "raft", "--from", "3", "--to", "5"]),
+    );
+    let words: Vec<_> =
+        records.lines().map(|line| line.split_whitespace().nth(3).unwrap()).collect();
     assert_eq!(words, ["entry", "entry"], "{records}");
     let records = succeeded(&home.run(&["wal", "dump", "one", "--json"]));
     let keys = records.lines().filter(|line| {
@@ -209,7 +262,8 @@ fn damaged_log_is_reported_and_salvaged() {
     let output = home.run(&["wal", "salvage", "one", "left", "--json"]);
     failed(&output, 1, "join again under a new id");
     let lines = crate::stdout(&output);
-    let mut results = lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+    let mut results =
+        lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
     let raft = results.find(|result| result["topic"] == "raft").expect("the topic");
     assert!(raft["whole"] == false && raft["next"].as_u64().unwrap() > 10, "{lines}");
     let salvaged = succeeded(&home.run(&["wal", "verify", "left"]));
@@ -229,7 +283,16 @@ fn secrets_are_not_overwritten() {
         1,
         "none.pem",
     );
-    succeeded(&home.run(&["cluster", "issue", "--authority", "ca.pem", "--id", "1", "--out", "n.pem"]));
+    succeeded(&home.run(&[
+        "cluster",
+        "issue",
+        "--authority",
+        "ca.pem",
+        "--id",
+        "1",
+        "--out",
+        "n.pem",
+    ]));
     failed(
         &home.run(&["node", "--identity", "ca.pem", "--data-dir", "d"]),
         1,
@@ -237,16 +300,21 @@ fn secrets_are_not_overwritten() {
     );
     let send = ["send", "ca.pem", "127.0.0.1:9", "--identity", "ca.pem"];
     failed(&home.run(&send), 1, "this is an authority, not an identity");
-    failed(&home.run(&["node", "--identity", "n.pem", "--id", "2", "--data-dir", "d"]), 1, "node 1");
+    failed(
+        &home.run(&["node", "--identity", "n.pem", "--id", "2", "--data-dir", "d"]),
+        1,
+        "node 1",
+    );
 }
 
-/// Starts a node once. A new store has a sparse file, which needs no space but exceeds a limit on the file size.
+/// Starts a node once. A new store has a sparse file, which needs no space but exceeds a limit on
+/// the file size.
 fn create_store(home: &Home, args: &[&str]) {
     home.start(args).kill();
 }
 
-/// Runs the command with a limit on the file size, to simulate a full disk. The limit is in blocks of `ulimit
-/// -f`.
+/// Runs the command with a limit on the file size, to simulate a full disk. The limit is in blocks
+/// of `ulimit -f`.
 fn on_a_full_disk(home: &Home, blocks: u32, args: &[&str]) -> std::process::Command {
     let plain = home.command(args);
     let mut command = std::process::Command::new("sh");
@@ -276,18 +344,31 @@ fn node_exits_when_log_fails() {
     let home = Home::new();
     let bind = free_addresses(1)[0].to_string();
     let member = format!("1={bind}");
-    let args = ["--json", "node", "--data-dir", "one", "--id", "1", "--bind", &bind, "--member", &member];
+    let args =
+        ["--json", "node", "--data-dir", "one", "--id", "1", "--bind", &bind, "--member", &member];
     create_store(&home, &args[1..]);
     let mut command = on_a_full_disk(&home, 4096, &args);
-    let mut node =
-        command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().unwrap();
+    let mut node = command
+        .stdout(std::process::Stdio::piped())
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = std::io::BufReader::new(node.stdout.take().unwrap());
     for _ in 0..2 {
         std::io::BufRead::read_line(&mut lines, &mut String::new()).unwrap();
     }
     let value = "v".repeat(100_000);
     let failing = (0..200).find(|n| {
-        let put = home.run(&["kv", "put", &format!("key{n}"), &value, "--node", &bind, "--timeout", "5s"]);
+        let put = home.run(&[
+            "kv",
+            "put",
+            &format!("key{n}"),
+            &value,
+            "--node",
+            &bind,
+            "--timeout",
+            "5s",
+        ]);
         !put.status.success()
     });
     if failing.is_none() {
@@ -308,15 +389,27 @@ fn member<'a>(id: &'a str, addr: &'a str, members: &'a [String]) -> Vec<&'a str>
 fn follower_reports_log_failure() {
     let home = Home::new();
     let addresses = free_addresses(3).iter().map(ToString::to_string).collect::<Vec<_>>();
-    let members: Vec<_> = (1..).zip(&addresses).map(|(id, addr)| format!("--member={id}={addr}")).collect();
+    let members: Vec<_> =
+        (1..).zip(&addresses).map(|(id, addr)| format!("--member={id}={addr}")).collect();
     create_store(&home, &member("3", &addresses[2], &members));
-    let _others = [1, 2].map(|id| home.start(&member(&id.to_string(), &addresses[id - 1], &members)));
+    let _others =
+        [1, 2].map(|id| home.start(&member(&id.to_string(), &addresses[id - 1], &members)));
     let mut command = on_a_full_disk(&home, 4096, &member("3", &addresses[2], &members));
-    let mut third =
-        command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::piped()).spawn().unwrap();
+    let mut third = command
+        .stdout(std::process::Stdio::null())
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
     let value = "v".repeat(100_000);
     let ended = (0..200).any(|n| {
-        succeeded(&home.run(&["kv", "put", &format!("key{n}"), &value, "--node", &addresses[..2].join(",")]));
+        succeeded(&home.run(&[
+            "kv",
+            "put",
+            &format!("key{n}"),
+            &value,
+            "--node",
+            &addresses[..2].join(","),
+        ]));
         third.try_wait().unwrap().is_some()
     });
     if !ended {
@@ -351,10 +444,12 @@ fn up_detects_nodes_of_another_cluster() {
         .unwrap();
     let mut lines = std::io::BufReader::new(first.stdout.take().unwrap());
     std::io::BufRead::read_line(&mut lines, &mut String::new()).unwrap();
-    // The nodes of the first cluster answer at these addresses. The command must not mistake them for its
-    // own.
+    // The nodes of the first cluster answer at these addresses. The command must not mistake them
+    // for its own.
     let output = home.run(&["up", "--dir", "two", "--base-port", &port]);
-    assert!(std::process::Command::new("kill").arg(first.id().to_string()).status().unwrap().success());
+    assert!(
+        std::process::Command::new("kill").arg(first.id().to_string()).status().unwrap().success()
+    );
     assert!(first.wait().unwrap().success());
     failed(&output, 1, "is already in use");
     assert_eq!(crate::stdout(&output), "");

@@ -26,7 +26,13 @@ impl Drop for Sender {
 
 impl Sender {
     fn signal(&self, signal: &str) {
-        assert!(Command::new("kill").args([signal, &self.0.id().to_string()]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([signal, &self.0.id().to_string()])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 }
 
@@ -57,7 +63,11 @@ impl Scene {
         let started = Instant::now();
         let (source, copy) = (self.home.path().join("site"), self.home.path().join("in/site"));
         while read(&source) != read(&copy) {
-            assert!(started.elapsed() < Duration::from_secs(60), "{:?}", (read(&source), read(&copy)));
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "{:?}",
+                (read(&source), read(&copy))
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }

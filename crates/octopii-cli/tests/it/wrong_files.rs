@@ -8,18 +8,21 @@ use crate::{Home, Running, failed, free_addresses, stderr, succeeded};
 fn configuration_and_keys_can_come_from_pipes() {
     let (home, address) = (Home::new(), free_addresses(1)[0].to_string());
     succeeded(&home.run(&["cluster", "init"]));
-    let config = format!("data_dir = 'wanted'\nnode_id = 1\nbind = '{address}'\n[members]\n1 = '{address}'");
+    let config =
+        format!("data_dir = 'wanted'\nnode_id = 1\nbind = '{address}'\n[members]\n1 = '{address}'");
     std::fs::write(home.path().join("config"), config).unwrap();
     let shell = |args: &str| {
         let script = format!("exec {} {args} \"$@\"", env!("CARGO_BIN_EXE_octopii"));
         home.program("bash", &["-c", &script, "bash"])
     };
-    let mut node =
-        Running::start(&mut shell("node --config <(cat config) --authority <(cat octopii-authority.pem)"));
+    let mut node = Running::start(&mut shell(
+        "node --config <(cat config) --authority <(cat octopii-authority.pem)",
+    ));
     assert_eq!(node.line()["event"], "ready");
     assert!(home.path().join("wanted/node.toml").exists());
     // This command makes two clients.
-    let remove = format!("cluster remove {address} --node {address} --identity <(cat octopii-operator.pem)");
+    let remove =
+        format!("cluster remove {address} --node {address} --identity <(cat octopii-operator.pem)");
     let refusal = stderr(&shell(&remove).output().unwrap());
     assert!(refusal.contains("voter") && !refusal.contains("/dev/fd"), "{refusal}");
     failed(&shell("node --config <(false)").output().unwrap(), 1, "the pipe has delivered nothing");
@@ -59,6 +62,10 @@ fn refusals_say_what_a_file_seems_to_be() {
     ] {
         let output = home.run(&command.split(' ').collect::<Vec<_>>());
         failed(&output, 1, expected);
-        assert!(output.stderr.len() < 400 && !stderr(&output).contains("secret"), "{}", stderr(&output));
+        assert!(
+            output.stderr.len() < 400 && !stderr(&output).contains("secret"),
+            "{}",
+            stderr(&output)
+        );
     }
 }

@@ -52,14 +52,16 @@ pub(super) struct Method {
 #[utoipa::path(get, path = "/v1/methods", tag = "calls", responses((status = 200, description = "The methods", body = Methods)))]
 pub(super) async fn methods(caller: Caller) -> Result<Json<Methods>, ApiError> {
     let methods =
-        infos(&caller.app, &caller.reading_guest()?).iter().filter(|info| info.json).map(|info| Method {
-            name: info.name.clone(),
-            signature: info.json_signature(),
-            types: info.json_types(),
-            doc: info.doc.clone(),
-            idempotent: info.idempotent,
-            streams_requests: info.streams_requests,
-            streams_responses: info.streams_responses,
+        infos(&caller.app, &caller.reading_guest()?).iter().filter(|info| info.json).map(|info| {
+            Method {
+                name: info.name.clone(),
+                signature: info.json_signature(),
+                types: info.json_types(),
+                doc: info.doc.clone(),
+                idempotent: info.idempotent,
+                streams_requests: info.streams_requests,
+                streams_responses: info.streams_responses,
+            }
         });
     Ok(Json(Methods { methods: methods.collect() }))
 }
@@ -70,7 +72,8 @@ fn infos<'a>(app: &'a App, guest: &Guest) -> &'a [MethodInfo] {
 
 /// Calls a method
 ///
-/// A stream of requests has one value per line. A stream of responses has the events `message`, and then `end` or `error`.
+/// A stream of requests has one value per line. A stream of responses has the events `message`, and
+/// then `end` or `error`.
 #[utoipa::path(
     post, path = "/v1/call/{method}", tag = "calls",
     params(("method" = String, Path, min_length = 1), ("timeout_ms" = Option<u32>, Query, description = "Default: 10000")),
@@ -85,15 +88,17 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
     let timeout = Duration::from_millis(timeout.number()?.unwrap_or(DEFAULT_TIMEOUT_MS));
     Guest::check_method(&name)?;
     let info = infos(&app, &guest).iter().find(|info| info.name == name);
-    let info =
-        info.ok_or_else(|| ApiError::of(Code::NotFound, "there is no such method: /v1/methods lists them"))?;
+    let info = info.ok_or_else(|| {
+        ApiError::of(Code::NotFound, "there is no such method: /v1/methods lists them")
+    })?;
     let mut requests = split(&app.memory.read(body).await?)?;
     if requests.is_empty() && !info.streams_requests {
         requests.push(Bytes::from_static(b"null"));
     }
     let started = Arc::new(Notify::new());
-    let mut responses =
-        guest.call(LocalCall::new(info, requests, timeout).notify_start(Arc::clone(&started)))?.fuse();
+    let mut responses = guest
+        .call(LocalCall::new(info, requests, timeout).notify_start(Arc::clone(&started)))?
+        .fuse();
     if !info.streams_responses {
         let response = responses.next().await.transpose()?.unwrap_or_default();
         return whole(&app, JSON, response).map_err(lost);
@@ -114,7 +119,8 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
             next = responses.next() => next.transpose().map_err(ApiError::from),
             () = app.stopping.cancelled() => Err(ApiError::of(Code::Unknown, "this node has shut down during the call")),
         };
-        let hold = |response: Bytes| app.memory.hold(event("message", None, &response)).map_err(lost);
+        let hold =
+            |response: Bytes| app.memory.hold(event("message", None, &response)).map_err(lost);
         Some(match next.and_then(|next| next.map(hold).transpose()) {
             Ok(Some(message)) => (message, Some((app, responses))),
             Ok(None) => (event("end", None, b"null").into(), None),
@@ -137,7 +143,9 @@ pub(super) fn split(body: &Bytes) -> Result<Vec<Bytes>, ApiError> {
     let mut start = 0;
     while values.next().transpose().map_err(|e| invalid_json(&e))?.is_some() {
         if requests.len() == MAX_REQUESTS {
-            return Err(ApiError::invalid(format!("a call has at most {MAX_REQUESTS} requests: split it")));
+            return Err(ApiError::invalid(format!(
+                "a call has at most {MAX_REQUESTS} requests: split it"
+            )));
         }
         requests.push(body.slice(start..values.byte_offset()));
         start = values.byte_offset();

@@ -1,7 +1,7 @@
 //! The conditional headers of RFC 9110, section 13.
 //!
-//! A condition is a part of the write. `If-Match` becomes a condition of the transaction (`api/keys.rs`), and
-//! `If-None-Match: *` on an upload a rename that replaces nothing.
+//! A condition is a part of the write. `If-Match` becomes a condition of the transaction
+//! (`api/keys.rs`), and `If-None-Match: *` on an upload a rename that replaces nothing.
 
 use std::time::SystemTime;
 
@@ -33,7 +33,9 @@ impl Tags {
         let is_gap = |gap: &[u8]| gap.iter().all(|byte| b", \t".contains(byte));
         for part in parts.chunks(2) {
             match part {
-                [gap, tag] if parts.len() % 2 == 1 && is_gap(gap.strip_suffix(b"W/").unwrap_or(gap)) => {
+                [gap, tag]
+                    if parts.len() % 2 == 1 && is_gap(gap.strip_suffix(b"W/").unwrap_or(gap)) =>
+                {
                     // A weak tag never satisfies If-Match.
                     if !gap.ends_with(b"W/") || name != header::IF_MATCH {
                         tags.push(tag.to_vec());
@@ -58,7 +60,8 @@ impl Tags {
     }
 }
 
-/// Answers a read of something that exists, and adds its `ETag` and `Last-Modified`. Calls `respond` only if the conditions hold.
+/// Answers a read of something that exists, and adds its `ETag` and `Last-Modified`. Calls
+/// `respond` only if the conditions hold.
 pub(super) async fn read_if(
     headers: &HeaderMap,
     tag: &str,
@@ -67,11 +70,15 @@ pub(super) async fn read_if(
 ) -> Result<Response, ApiError> {
     let now = SystemTime::UNIX_EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     // A date in HTTP has whole seconds, and a server must not state one in the future.
-    let modified = modified.map(|time| httpdate::HttpDate::from(time.min(now).max(SystemTime::UNIX_EPOCH)));
+    let modified =
+        modified.map(|time| httpdate::HttpDate::from(time.min(now).max(SystemTime::UNIX_EPOCH)));
     let is_newer = |name| Some(modified? > headers.get(name)?.to_str().ok()?.parse().ok()?);
-    let is_other = |name| Ok::<_, ApiError>(Tags::of(headers, &name)?.map(|tags| !tags.contains(tag)));
+    let is_other =
+        |name| Ok::<_, ApiError>(Tags::of(headers, &name)?.map(|tags| !tags.contains(tag)));
     if is_other(header::IF_MATCH)?.or(is_newer(header::IF_UNMODIFIED_SINCE)) == Some(true) {
-        return Err(ApiError::condition_failed("the content has changed: read it again from its start"));
+        return Err(ApiError::condition_failed(
+            "the content has changed: read it again from its start",
+        ));
     }
     let response = match is_other(header::IF_NONE_MATCH)?.or(is_newer(header::IF_MODIFIED_SINCE)) {
         Some(false) => StatusCode::NOT_MODIFIED.into_response(),

@@ -14,7 +14,8 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use octopii::identity::Right;
 use octopii::transfer::{
-    Digest, Download, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name, encode_name,
+    Digest, Download, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name,
+    encode_name,
 };
 use octopii::{Code, Status};
 use serde::Serialize;
@@ -56,11 +57,14 @@ pub(super) async fn upload(
     let guest = caller.guest(Right::SendFiles)?;
     let name = tail(&uri);
     let [sha256] = query(&uri, ["sha256"])?;
-    let parse = |hex: Vec<u8>| Some(Digest(HEXLOWER_PERMISSIVE.decode(&hex).ok()?.try_into().ok()?));
-    let parse = |hex| parse(hex).ok_or_else(|| ApiError::invalid("sha256 must have 64 hexadecimal digits"));
+    let parse =
+        |hex: Vec<u8>| Some(Digest(HEXLOWER_PERMISSIVE.decode(&hex).ok()?.try_into().ok()?));
+    let parse =
+        |hex| parse(hex).ok_or_else(|| ApiError::invalid("sha256 must have 64 hexadecimal digits"));
     let digest = sha256.bytes.map(parse).transpose()?;
     let size = body.size_hint().exact();
-    let incomplete = |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
+    let incomplete =
+        |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
     let content = body.into_data_stream().map_err(incomplete);
     if Tags::of(&headers, &header::IF_MATCH)?.is_some() {
         return Err(ApiError::condition_failed("a file in the inbox has no ETag: remove If-Match"));
@@ -77,20 +81,28 @@ pub(super) async fn upload(
     };
     Ok((
         StatusCode::CREATED,
-        Json(Uploaded { name: Data(name), size: received.size, sha256: received.digest.to_string() }),
+        Json(Uploaded {
+            name: Data(name),
+            size: received.size,
+            sha256: received.digest.to_string(),
+        }),
     ))
 }
 
 fn refused(Refusal { code, message }: Refusal) -> ApiError {
     let code = match code {
-        FailureCode::TooLarge => return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message),
+        FailureCode::TooLarge => {
+            return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message);
+        }
         FailureCode::StorageFull => {
             return ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "storage_full", message);
         }
         FailureCode::DigestMismatch => {
             return ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "digest_mismatch", message);
         }
-        FailureCode::Stalled => return ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", message),
+        FailureCode::Stalled => {
+            return ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", message);
+        }
         FailureCode::BadName | FailureCode::SizeMismatch => Code::InvalidArgument,
         FailureCode::Exists | FailureCode::Skipped => Code::AlreadyExists,
         FailureCode::Busy => Code::ResourceExhausted,
@@ -149,11 +161,13 @@ impl From<SharedFile> for File {
 )]
 pub(super) async fn ls(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let [path] = query(&uri, ["path"])?;
-    let pages = caller.reading_guest()?.list_shared(to_path(&path.bytes.unwrap_or_default())?).await?;
+    let pages =
+        caller.reading_guest()?.list_shared(to_path(&path.bytes.unwrap_or_default())?).await?;
     Ok(entries("", pages, File::from))
 }
 
-/// Streams an object with the array `entries` behind other `fields`, each of which ends with a comma.
+/// Streams an object with the array `entries` behind other `fields`, each of which ends with a
+/// comma.
 pub(super) fn entries<T: 'static, U: Serialize + 'static>(
     fields: &str,
     pages: BoxStream<'static, Result<Vec<T>, Status>>,
@@ -165,7 +179,10 @@ pub(super) fn entries<T: 'static, U: Serialize + 'static>(
         page.into_iter().flat_map(entry).collect::<Bytes>()
     });
     let text = |text: String| stream::iter([Ok(Bytes::from(text))]);
-    streamed(JSON, text(format!(r#"{{{fields}"entries":["#)).chain(pages).chain(text("]}".to_owned())))
+    streamed(
+        JSON,
+        text(format!(r#"{{{fields}"entries":["#)).chain(pages).chain(text("]}".to_owned())),
+    )
 }
 
 async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
@@ -198,7 +215,10 @@ pub(super) async fn download(
 ) -> Result<Response, ApiError> {
     let file = open(&caller, &uri).await?;
     let tag = file.version();
-    read_if(&headers, &tag, Some(file.modified()), async { Ok(content(file, &tag, &method, &headers)) }).await
+    read_if(&headers, &tag, Some(file.modified()), async {
+        Ok(content(file, &tag, &method, &headers))
+    })
+    .await
 }
 
 pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &HeaderMap) -> Response {
@@ -219,12 +239,13 @@ pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &Head
         return ([(header::CONTENT_RANGE, format!("bytes */{size}"))], error).into_response();
     }
     let status = if part.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let described = part
-        .as_ref()
-        .map(|part| (header::CONTENT_RANGE, format!("bytes {}-{}/{size}", part.start, part.end - 1)));
+    let described = part.as_ref().map(|part| {
+        (header::CONTENT_RANGE, format!("bytes {}-{}/{size}", part.start, part.end - 1))
+    });
     let range = part.unwrap_or(0..size);
     let length = (header::CONTENT_LENGTH, (range.end - range.start).to_string());
-    let headers = [(header::ACCEPT_RANGES, "bytes".to_owned()), length].into_iter().chain(described);
+    let headers =
+        [(header::ACCEPT_RANGES, "bytes".to_owned()), length].into_iter().chain(described);
     (status, AppendHeaders(headers), streamed(BINARY, file.read(range).err_into())).into_response()
 }
 
@@ -253,7 +274,11 @@ pub(super) struct Hashed {
     get, path = "/v1/sha256/{path}", tag = "files", params(("path" = String, Path, min_length = 1)),
     responses((status = 200, description = "The digest of the file with the ETag of this response", body = Hashed))
 )]
-pub(super) async fn sha256(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn sha256(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let file = open(&caller, &uri).await?;
     read_if(&headers, &file.version(), Some(file.modified()), hash(&caller, file)).await
 }

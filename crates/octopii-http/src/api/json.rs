@@ -66,7 +66,10 @@ impl<'de> Visitor<'de> for DataVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Data, A::Error> {
         let Binary { base64 } = Binary::deserialize(MapAccessDeserializer::new(map))?;
-        BASE64.decode(base64.as_bytes()).map(Data).map_err(|e| de::Error::custom(format_args!("base64: {e}")))
+        BASE64
+            .decode(base64.as_bytes())
+            .map(Data)
+            .map_err(|e| de::Error::custom(format_args!("base64: {e}")))
     }
 }
 
@@ -77,10 +80,13 @@ impl utoipa::PartialSchema for Data {
             "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$",
         ));
         let binary = ObjectBuilder::new().property("base64", base64).required("base64");
-        let binary = binary.additional_properties(Some(AdditionalProperties::<Schema>::FreeForm(false)));
+        let binary =
+            binary.additional_properties(Some(AdditionalProperties::<Schema>::FreeForm(false)));
         let either = utoipa::openapi::OneOfBuilder::new().item(text()).item(binary);
-        Schema::OneOf(either.description(Some("Bytes: a string if they are UTF-8, or else base64.")).build())
-            .into()
+        Schema::OneOf(
+            either.description(Some("Bytes: a string if they are UTF-8, or else base64.")).build(),
+        )
+        .into()
     }
 }
 
@@ -99,7 +105,9 @@ impl Serialize for Id {
 impl<'de> Deserialize<'de> for Id {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let number = parse_number(String::deserialize(deserializer)?.as_bytes());
-        number.map(Self).ok_or_else(|| de::Error::custom(r#"expected a string of digits, such as "42""#))
+        number
+            .map(Self)
+            .ok_or_else(|| de::Error::custom(r#"expected a string of digits, such as "42""#))
     }
 }
 

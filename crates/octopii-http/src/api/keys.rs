@@ -36,7 +36,11 @@ pub(super) struct Found {
     params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query, description = "Return only the bytes of the value")),
     responses((status = 200, description = "The key", content((Found = "application/json"), ("application/octet-stream"))))
 )]
-pub(super) async fn get(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn get(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let key = tail(&uri);
     let [raw] = query(&uri, ["raw"])?;
     let is_raw = raw.flag()?;
@@ -46,7 +50,11 @@ pub(super) async fn get(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<
     let respond = async move {
         match is_raw {
             true => whole(&caller.app, BINARY, entry.value),
-            false => whole(&caller.app, JSON, encode(&Found { revision: Id(revision), entry: entry.into() })),
+            false => whole(
+                &caller.app,
+                JSON,
+                encode(&Found { revision: Id(revision), entry: entry.into() }),
+            ),
         }
     };
     read_if(&headers, &tag, None, respond).await
@@ -119,7 +127,11 @@ impl From<Committed> for Deleted {
     ),
     responses((status = 200, description = "The key does not exist any more", body = Deleted))
 )]
-pub(super) async fn delete(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Json<Deleted>, ApiError> {
+pub(super) async fn delete(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Json<Deleted>, ApiError> {
     let key = tail(&uri);
     let [if_revision] = query(&uri, ["if_revision"])?;
     let kv = caller.writer(&[KeyRange::key(&key)])?;
@@ -127,7 +139,8 @@ pub(super) async fn delete(caller: Caller, uri: Uri, headers: HeaderMap) -> Resu
     Ok(Json(required.commit(&caller, &kv, &key, |change| change.delete(&key)).await?.into()))
 }
 
-/// Revisions that a key must have, and must not have, for a write. An absent key has the revision 0.
+/// Revisions that a key must have, and must not have, for a write. An absent key has the
+/// revision 0.
 struct Required {
     one_of: Option<Vec<u64>>,
     none_of: Vec<u64>,
@@ -137,7 +150,10 @@ impl Required {
     fn of(headers: &HeaderMap, if_revision: Option<u64>) -> Result<Self, ApiError> {
         // No key has an ETag that begins with 0.
         let revisions = |tags: Vec<Vec<u8>>| -> Vec<u64> {
-            tags.iter().filter(|tag| !tag.starts_with(b"0")).filter_map(|tag| parse_number(tag)).collect()
+            tags.iter()
+                .filter(|tag| !tag.starts_with(b"0"))
+                .filter_map(|tag| parse_number(tag))
+                .collect()
         };
         let mut lists = Vec::from_iter(if_revision.map(|revision| vec![revision]));
         let mut none_of = Vec::new();
@@ -171,29 +187,42 @@ impl Required {
         let mut failure = ApiError::condition_failed("the key has another revision: read it again");
         let (steps, is_negated) = match (self.one_of.as_deref(), &self.none_of[..]) {
             (None, []) => (kv.transaction(), false),
-            (None, [revision]) => (kv.transaction().when_revision(key, *revision).otherwise(), true),
+            (None, [revision]) => {
+                (kv.transaction().when_revision(key, *revision).otherwise(), true)
+            }
             (Some([revision]), _) => (kv.transaction().when_revision(key, *revision), false),
             (Some([]), _) => return Err(failure),
-            // The command would depend on the read below, so the store would not recognize its repetition.
+            // The command would depend on the read below, so the store would not recognize its
+            // repetition.
             _ if caller.has_idempotency_key() => {
-                return Err(ApiError::invalid("with an Idempotency-Key, a condition can name only one ETag"));
+                return Err(ApiError::invalid(
+                    "with an Idempotency-Key, a condition can name only one ETag",
+                ));
             }
             (one_of, none_of) => {
                 let current = kv.entry(key).await?.1.map_or(0, |entry| entry.modified);
-                if none_of.contains(&current) || one_of.is_some_and(|one_of| !one_of.contains(&current)) {
+                if none_of.contains(&current)
+                    || one_of.is_some_and(|one_of| !one_of.contains(&current))
+                {
                     return Err(failure);
                 }
-                failure = ApiError::of(Code::Aborted, "the key has changed during the request: repeat it");
+                failure = ApiError::of(
+                    Code::Aborted,
+                    "the key has changed during the request: repeat it",
+                );
                 (kv.transaction().when_revision(key, current), false)
             }
         };
-        Some(change(steps).commit().await?).filter(|done| done.succeeded != is_negated).ok_or(failure)
+        Some(change(steps).commit().await?)
+            .filter(|done| done.succeeded != is_negated)
+            .ok_or(failure)
     }
 }
 
 /// Removes all keys with a prefix
 ///
-/// More keys than a transaction takes are removed in steps. With an Idempotency-Key, they are refused.
+/// More keys than a transaction takes are removed in steps. With an Idempotency-Key, they are
+/// refused.
 #[utoipa::path(
     delete, path = "/v1/kv", tag = "keys",
     params(
@@ -204,12 +233,16 @@ impl Required {
 )]
 pub(super) async fn delete_prefix(caller: Caller, uri: Uri) -> Result<Json<Deleted>, ApiError> {
     let [prefix] = query(&uri, ["prefix"])?;
-    let missing = || ApiError::invalid("name a key, or add ?prefix=; the empty prefix removes all keys");
+    let missing =
+        || ApiError::invalid("name a key, or add ?prefix=; the empty prefix removes all keys");
     let keys = KeyRange::prefix(prefix.bytes.ok_or_else(missing)?);
     let kv = caller.writer(std::slice::from_ref(&keys))?;
     let warning = deletion_warning(&keys);
     if caller.has_idempotency_key() {
-        return Ok(Json(Deleted { warning, ..kv.transaction().delete_range(keys).commit().await?.into() }));
+        return Ok(Json(Deleted {
+            warning,
+            ..kv.transaction().delete_range(keys).commit().await?.into()
+        }));
     }
     let done = kv.delete_range(keys).await?;
     Ok(Json(Deleted { revision: Id(done.revision), deleted: done.deleted, warning }))
@@ -217,7 +250,8 @@ pub(super) async fn delete_prefix(caller: Caller, uri: Uri) -> Result<Json<Delet
 
 /// An empty prefix often comes from a variable that is not set.
 pub(super) fn deletion_warning(keys: &KeyRange) -> Option<&'static str> {
-    (*keys == KeyRange::prefix("")).then_some("the prefix is empty, so the deletion covers all keys")
+    (*keys == KeyRange::prefix(""))
+        .then_some("the prefix is empty, so the deletion covers all keys")
 }
 
 #[derive(ToSchema)]
@@ -247,7 +281,9 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
     if let Some(next) = after.bytes.and_then(|after| KeyRange::key(after).end) {
         keys.start = keys.start.max(next);
     }
-    let busy = |_| ApiError::of(Code::ResourceExhausted, "this node sends too many lists: try again later");
+    let busy = |_| {
+        ApiError::of(Code::ResourceExhausted, "this node sends too many lists: try again later")
+    };
     let _slot = Arc::clone(&caller.app.lists).try_acquire_owned().map_err(busy)?;
     // One further key tells whether there are more.
     let list = kv.list_first(keys, left.saturating_add(1).try_into().unwrap_or(usize::MAX)).await?;

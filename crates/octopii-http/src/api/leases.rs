@@ -40,12 +40,18 @@ pub(super) struct NewLease {
     request_body = LeaseRequest,
     responses((status = 200, description = "The lease", body = NewLease))
 )]
-pub(super) async fn grant(caller: Caller, uri: Uri, body: Body) -> Result<Json<NewLease>, ApiError> {
+pub(super) async fn grant(
+    caller: Caller,
+    uri: Uri,
+    body: Body,
+) -> Result<Json<NewLease>, ApiError> {
     let [] = query(&uri, [])?;
     let kv = caller.writer(&[])?;
     let LeaseRequest { ttl_ms } = parse(&caller.app.memory.read(body).await?)?;
     if !(100..=86_400_000).contains(&ttl_ms) {
-        return Err(ApiError::invalid("ttl_ms must be from 100 to 86400000: a lease lives 0.1 s to one day"));
+        return Err(ApiError::invalid(
+            "ttl_ms must be from 100 to 86400000: a lease lives 0.1 s to one day",
+        ));
     }
     Ok(Json(NewLease { id: Id(kv.grant_lease(Duration::from_millis(ttl_ms)).await?), ttl_ms }))
 }
@@ -141,7 +147,8 @@ async fn acquire(
     lease: u64,
     wait: Duration,
 ) -> Result<Option<u64>, ApiError> {
-    // A refusal would cost the lease the place in the queue that it has from a request to another node.
+    // A refusal would cost the lease the place in the queue that it has from a request to another
+    // node.
     let must_queue = !wait.is_zero()
         && kv.entry(format!("locks/{name}")).await?.1.is_some_and(|lock| lock.lease != Some(lease));
     if !must_queue {
@@ -192,7 +199,9 @@ pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, A
     let [lease, token] = query(&uri, ["lease", "token"])?;
     let name = text_tail(&uri)?;
     let (lease, token) = lease.number()?.zip(token.number()?).ok_or_else(|| {
-        ApiError::invalid("add ?lease= and &token= with the lease and the fencing token of the lock")
+        ApiError::invalid(
+            "add ?lease= and &token= with the lease and the fencing token of the lock",
+        )
     })?;
     let key = format!("locks/{name}");
     caller.repeatable_writer(&[KeyRange::key(&key)])?.unlock(&name, lease, token).await?;

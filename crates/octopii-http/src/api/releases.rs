@@ -118,7 +118,9 @@ fn describe(entry: Listed) -> ManifestEntry {
         Listed::File { path, mode, size, digest } => {
             ManifestEntry::File { path: Data(path), mode, size, sha256: digest.to_string() }
         }
-        Listed::Link { path, target } => ManifestEntry::Link { path: Data(path), target: Data(target) },
+        Listed::Link { path, target } => {
+            ManifestEntry::Link { path: Data(path), target: Data(target) }
+        }
     }
 }
 
@@ -133,7 +135,8 @@ fn parts(uri: &Uri) -> Result<(String, Vec<u8>, Vec<u8>), ApiError> {
 async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
     let (name, version, path) = parts(uri)?;
     let invalid = || ApiError::invalid("a version is a number, or `current`");
-    let version = (version != b"current").then(|| parse_number(&version).ok_or_else(invalid)).transpose()?;
+    let version =
+        (version != b"current").then(|| parse_number(&version).ok_or_else(invalid)).transpose()?;
     Ok((caller.open_version(&name, version).await?, path))
 }
 
@@ -171,10 +174,17 @@ pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response,
         (status = 304, description = "The client has this version"),
     )
 )]
-pub(super) async fn list_version(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn list_version(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let (held, _) = open(&caller, &uri).await?;
     let fields = format!(r#""version":{},"digest":"{}","#, held.version(), held.digest());
-    read_if(&headers, &tag(&held), None, async { Ok(entries(&fields, held.list().await?, describe)) }).await
+    read_if(&headers, &tag(&held), None, async {
+        Ok(entries(&fields, held.list().await?, describe))
+    })
+    .await
 }
 
 /// Downloads a file of a version
@@ -207,8 +217,8 @@ pub(super) async fn download_from_version(
     read_if(&headers, &tag, None, async { Ok(content(file, &tag, &method, &headers)) }).await
 }
 
-/// Returns the `ETag` of a version and of all its files, which is the same on every member. There is no `Last-Modified`,
-/// because `current` can go back to older files.
+/// Returns the `ETag` of a version and of all its files, which is the same on every member. There
+/// is no `Last-Modified`, because `current` can go back to older files.
 fn tag(held: &Held) -> String {
     format!("{}-{}", held.version(), held.digest())
 }

@@ -17,7 +17,11 @@ pub(super) const EVENTS: &str = "text/event-stream";
 /// Size at which a stream sends what it has collected, in bytes.
 pub(super) const PIECE: usize = 8 << 10;
 
-pub(super) fn whole(app: &App, kind: &'static str, body: impl Into<Bytes>) -> Result<Response, ApiError> {
+pub(super) fn whole(
+    app: &App,
+    kind: &'static str,
+    body: impl Into<Bytes>,
+) -> Result<Response, ApiError> {
     Ok(([(header::CONTENT_TYPE, kind)], app.memory.hold(body)?).into_response())
 }
 

@@ -83,7 +83,8 @@ pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Respo
     // Only a deletion names more than one key.
     let warning = keys.iter().find_map(deletion_warning);
     let transaction = when.into_iter().try_fold(kv.transaction(), require)?;
-    let transaction = otherwise.into_iter().fold(then.into_iter().fold(transaction, run).otherwise(), run);
+    let transaction =
+        otherwise.into_iter().fold(then.into_iter().fold(transaction, run).otherwise(), run);
     let done = transaction.commit().await?;
     let entries = done.entries.into_iter().map(|entry| entry.map(Entry::from)).collect();
     let committed = Committed {
@@ -93,20 +94,26 @@ pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Respo
         entries,
         warning,
     };
-    whole(&caller.app, JSON, encode(&committed))
-        .map_err(|error| ApiError::of(Code::Unknown, format!("the transaction has run, but {error}")))
+    whole(&caller.app, JSON, encode(&committed)).map_err(|error| {
+        ApiError::of(Code::Unknown, format!("the transaction has run, but {error}"))
+    })
 }
 
 impl Operation {
     fn keys(&self) -> KeyRange {
         match self {
-            Self::Put { key, .. } | Self::Delete { key } | Self::Get { key } => KeyRange::key(&key.0),
+            Self::Put { key, .. } | Self::Delete { key } | Self::Get { key } => {
+                KeyRange::key(&key.0)
+            }
             Self::DeletePrefix { prefix } => KeyRange::prefix(&prefix.0),
         }
     }
 }
 
-fn require(transaction: Transaction<'_>, condition: Condition) -> Result<Transaction<'_>, ApiError> {
+fn require(
+    transaction: Transaction<'_>,
+    condition: Condition,
+) -> Result<Transaction<'_>, ApiError> {
     match (condition.revision, condition.value) {
         (Some(revision), None) => Ok(transaction.when_revision(condition.key.0, revision.0)),
         (None, Some(value)) => Ok(transaction.when_value(condition.key.0, value.0)),
@@ -117,7 +124,9 @@ fn require(transaction: Transaction<'_>, condition: Condition) -> Result<Transac
 fn run(transaction: Transaction<'_>, operation: Operation) -> Transaction<'_> {
     match operation {
         Operation::Put { key, value, lease: None } => transaction.put(key.0, value.0),
-        Operation::Put { key, value, lease: Some(lease) } => transaction.put_leased(key.0, value.0, lease.0),
+        Operation::Put { key, value, lease: Some(lease) } => {
+            transaction.put_leased(key.0, value.0, lease.0)
+        }
         Operation::Delete { .. } | Operation::DeletePrefix { .. } => {
             transaction.delete_range(operation.keys())
         }

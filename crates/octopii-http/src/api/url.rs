@@ -13,7 +13,8 @@ pub(super) fn tail(uri: &Uri) -> Vec<u8> {
 
 /// Like [`tail`], for a name that must be UTF-8.
 pub(super) fn text_tail(uri: &Uri) -> Result<String, ApiError> {
-    String::from_utf8(tail(uri)).map_err(|_| ApiError::invalid("the name in the path must be UTF-8"))
+    String::from_utf8(tail(uri))
+        .map_err(|_| ApiError::invalid("the name in the path must be UTF-8"))
 }
 
 /// A parameter of the query.
@@ -22,8 +23,12 @@ pub(super) struct Parameter {
     pub(super) bytes: Option<Vec<u8>>,
 }
 
-/// Returns the parameters with these names. Any other one is an error, so that a misspelled condition does not go unnoticed.
-pub(super) fn query<const N: usize>(uri: &Uri, names: [&'static str; N]) -> Result<[Parameter; N], ApiError> {
+/// Returns the parameters with these names. Any other one is an error, so that a misspelled
+/// condition does not go unnoticed.
+pub(super) fn query<const N: usize>(
+    uri: &Uri,
+    names: [&'static str; N],
+) -> Result<[Parameter; N], ApiError> {
     let mut parameters = names.map(|name| Parameter { name, bytes: None });
     for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -31,7 +36,9 @@ pub(super) fn query<const N: usize>(uri: &Uri, names: [&'static str; N]) -> Resu
             Some(Parameter { bytes: bytes @ None, .. }) => {
                 *bytes = Some(percent_decode_str(&value.replace('+', " ")).collect());
             }
-            Some(_) => return Err(ApiError::invalid(format!("the query has the parameter {name} twice"))),
+            Some(_) => {
+                return Err(ApiError::invalid(format!("the query has the parameter {name} twice")));
+            }
             // The message quotes nothing, because the query can contain a token by mistake.
             None => {
                 return Err(ApiError::invalid(format!(
@@ -45,7 +52,8 @@ pub(super) fn query<const N: usize>(uri: &Uri, names: [&'static str; N]) -> Resu
 
 impl Parameter {
     pub(super) fn number(&self) -> Result<Option<u64>, ApiError> {
-        let invalid = || ApiError::invalid(format!("{} must be a whole number below 2^64", self.name));
+        let invalid =
+            || ApiError::invalid(format!("{} must be a whole number below 2^64", self.name));
         self.bytes.as_deref().map(|digits| parse_number(digits).ok_or_else(invalid)).transpose()
     }
 

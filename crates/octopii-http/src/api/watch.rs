@@ -18,7 +18,8 @@ use super::url::query;
 use crate::caller::{CHECK_PERIOD, Caller};
 use crate::error::ApiError;
 
-/// Interval of comments, which show both sides that the other one is alive. Each has the position as its id.
+/// Interval of comments, which show both sides that the other one is alive. Each has the position
+/// as its id.
 const COMMENT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Data of the event `change`: all changes of watched keys at one revision.
@@ -48,7 +49,11 @@ pub(super) struct Event {
     ),
     responses((status = 200, description = "An endless stream", content(("text/event-stream"))))
 )]
-pub(super) async fn watch(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn watch(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let [prefix, key, from] = query(&uri, ["prefix", "key", "from"])?;
     let keys = match (prefix.bytes, key.bytes) {
         (prefix, None) => KeyRange::prefix(prefix.unwrap_or_default()),
@@ -65,8 +70,11 @@ pub(super) async fn watch(caller: Caller, uri: Uri, headers: HeaderMap) -> Resul
         None => from.map_or(current, |from| from.saturating_sub(1)),
     };
     let ready = event("ready", Some(last), &encode(&json!({ "revision": Id(last) })));
-    let watcher =
-        Watcher { changes: kv.watch(keys).from(last.saturating_add(1)).await?, caller, failure: None };
+    let watcher = Watcher {
+        changes: kv.watch(keys).from(last.saturating_add(1)).await?,
+        caller,
+        failure: None,
+    };
     let events = stream::unfold(Some(watcher), async |watcher| {
         let mut watcher = watcher?;
         Some(match watcher.next_piece().await {
@@ -101,7 +109,9 @@ impl Watcher {
             match piece {
                 Some(piece) => return self.caller.app.memory.hold(piece),
                 None if begun.elapsed() >= COMMENT_PERIOD => {
-                    return Ok(format!(":\nid: {}\n\n", self.changes.position().saturating_sub(1)).into());
+                    return Ok(
+                        format!(":\nid: {}\n\n", self.changes.position().saturating_sub(1)).into()
+                    );
                 }
                 None => {}
             }
@@ -109,7 +119,10 @@ impl Watcher {
     }
 
     /// Returns the event for `first`, and for further changes that are ready.
-    fn collect(&mut self, first: Option<Result<KvChange, WatchError>>) -> Result<Vec<u8>, ApiError> {
+    fn collect(
+        &mut self,
+        first: Option<Result<KvChange, WatchError>>,
+    ) -> Result<Vec<u8>, ApiError> {
         let mut piece = to_event(first)?;
         while piece.len() < PIECE
             && self.failure.is_none()
@@ -132,6 +145,12 @@ fn to_event(next: Option<Result<KvChange, WatchError>>) -> Result<Vec<u8>, ApiEr
             }
             error => octopii::Status::from(error).into(),
         })?;
-    let events = events.into_iter().map(|event| Event { key: Data(event.key), value: event.value.map(Data) });
-    Ok(event("change", Some(revision), &encode(&Change { revision: Id(revision), events: events.collect() })))
+    let events = events
+        .into_iter()
+        .map(|event| Event { key: Data(event.key), value: event.value.map(Data) });
+    Ok(event(
+        "change",
+        Some(revision),
+        &encode(&Change { revision: Id(revision), events: events.collect() }),
+    ))
 }

@@ -65,18 +65,33 @@ impl Text {
                 self.sample("", &[("protocol", &protocol), ("direction", &direction)], count);
             }
         }
-        self.counter("bulk_tcp_bytes_total", "The part of QUIC's bytes that transfers have moved to TCP.")
-            .by("direction", [("sent", metrics.bulk_tcp_sent), ("received", metrics.bulk_tcp_received)]);
-        self.counter("bulk_tcp_fallbacks_total", "Times that a sent transfer has returned from TCP to QUIC.")
-            .value(metrics.bulk_tcp_fallbacks);
-        self.counter("http_responses_total", "Responses of the HTTP port.")
-            .by("result", ["ok", "client_error", "server_error"].into_iter().zip(traffic.http_responses));
+        self.counter(
+            "bulk_tcp_bytes_total",
+            "The part of QUIC's bytes that transfers have moved to TCP.",
+        )
+        .by(
+            "direction",
+            [("sent", metrics.bulk_tcp_sent), ("received", metrics.bulk_tcp_received)],
+        );
+        self.counter(
+            "bulk_tcp_fallbacks_total",
+            "Times that a sent transfer has returned from TCP to QUIC.",
+        )
+        .value(metrics.bulk_tcp_fallbacks);
+        self.counter("http_responses_total", "Responses of the HTTP port.").by(
+            "result",
+            ["ok", "client_error", "server_error"].into_iter().zip(traffic.http_responses),
+        );
     }
 
     fn verdict(&mut self, Metrics { answers: (status, report), .. }: &Metrics) {
-        let verdict = Verdict::new(&status.members, &[status], std::slice::from_ref(report), &|_| false);
-        self.gauge("member_lag_entries", "Entries that a member lacks. Only the leader reports them.")
-            .by("member", &verdict.lag);
+        let verdict =
+            Verdict::new(&status.members, &[status], std::slice::from_ref(report), &|_| false);
+        self.gauge(
+            "member_lag_entries",
+            "Entries that a member lacks. Only the leader reports them.",
+        )
+        .by("member", &verdict.lag);
         self.gauge("member_revoked", "Whether a member is revoked.").by(
             "member",
             status.members.iter().map(|it| (it.id, u8::from(verdict.revoked.contains(&it.id)))),
@@ -92,14 +107,20 @@ impl Text {
         if status.role == "leader" {
             self.gauge("spare_voters", "Further voters that may fail before writes stop.")
                 .value(verdict.may_fail.unwrap_or(0));
-            self.gauge("store_refuses_writes", "Whether the store refuses to grow, for lack of disk space.")
-                .value(u8::from(verdict.refusal.is_some()));
+            self.gauge(
+                "store_refuses_writes",
+                "Whether the store refuses to grow, for lack of disk space.",
+            )
+            .value(u8::from(verdict.refusal.is_some()));
         }
     }
 
     fn transfers(&mut self, Metrics { transfers, .. }: &Metrics) {
         let directions = [("sent", transfers.sent), ("received", transfers.received)];
-        self.counter("transfers_total", "Transfers of files, directories and bytes that have ended.");
+        self.counter(
+            "transfers_total",
+            "Transfers of files, directories and bytes that have ended.",
+        );
         for (direction, totals) in directions {
             for (result, count) in [("completed", totals.completed), ("failed", totals.failed)] {
                 self.sample("", &[("direction", &direction), ("result", &result)], count);
@@ -108,8 +129,10 @@ impl Text {
         self.counter("transfer_bytes_total", "Content of transfers before compression.")
             .by("direction", directions.map(|(direction, totals)| (direction, totals.bytes)));
         let incoming = transfers.running.iter().filter(|transfer| transfer.is_incoming).count();
-        self.gauge("transfers_running", "Transfers in progress.")
-            .by("direction", [("sent", transfers.running.len() - incoming), ("received", incoming)]);
+        self.gauge("transfers_running", "Transfers in progress.").by(
+            "direction",
+            [("sent", transfers.running.len() - incoming), ("received", incoming)],
+        );
     }
 
     fn disk(&mut self, Metrics { disk, .. }: &Metrics) {
@@ -118,26 +141,35 @@ impl Text {
         let Some(disk) = disk else { return };
         let free = [("data", disk.data_free), ("inbox", disk.inbox_free)];
         self.gauge("disk_free_bytes", "Free space for the data directory and for received files.")
-            .by("directory", free.into_iter().filter_map(|(directory, bytes)| Some((directory, bytes?))));
+            .by(
+                "directory",
+                free.into_iter().filter_map(|(directory, bytes)| Some((directory, bytes?))),
+            );
         let Some(log) = disk.log else { return };
         self.counter("wal_syncs_total", "Syncs of the write-ahead log.").value(log.syncs);
         self.counter("wal_written_bytes_total", "Bytes written to the write-ahead log.")
             .value(log.bytes_written);
-        self.gauge("wal_pending_bytes", "Bytes that wait for the write-ahead log.").value(log.pending_bytes);
+        self.gauge("wal_pending_bytes", "Bytes that wait for the write-ahead log.")
+            .value(log.pending_bytes);
         self.gauge("wal_segments", "Segment files of the write-ahead log.").value(log.segments);
     }
 
     fn consensus(&mut self, ConsensusMetrics { status, stats, .. }: &ConsensusMetrics) {
-        self.gauge("has_quorum", "Whether a majority answers this leader, or a leader calls this follower.")
-            .value(u8::from(stats.has_quorum));
+        self.gauge(
+            "has_quorum",
+            "Whether a majority answers this leader, or a leader calls this follower.",
+        )
+        .value(u8::from(stats.has_quorum));
         self.gauge("is_leader", "Whether this node is the leader.")
             .value(u8::from(status.role == Role::Leader));
         self.gauge("term", "Current term.").value(status.term);
         self.gauge("cluster_version", "Version of the formats that the cluster uses.")
             .value(status.cluster_version);
-        self.counter("leader_changes_total", "Leaders that this node has seen.").value(stats.leader_changes);
+        self.counter("leader_changes_total", "Leaders that this node has seen.")
+            .value(stats.leader_changes);
         let lag = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
-        self.gauge("apply_lag_entries", "Committed entries that this node has not applied.").value(lag);
+        self.gauge("apply_lag_entries", "Committed entries that this node has not applied.")
+            .value(lag);
         self.histogram(
             "sync_duration_seconds",
             "Time until appended entries are durable on this node.",
@@ -163,9 +195,12 @@ impl Text {
         let voters = status.members.iter().filter(|member| member.voter).count();
         self.gauge("members", "Members of the cluster.")
             .by("role", [("voter", voters), ("learner", status.members.len() - voters)]);
-        // Clients get no series, because their number has no small limit. A member can have several connections.
+        // Clients get no series, because their number has no small limit. A member can have several
+        // connections.
         let round_trips: BTreeMap<_, _> = (metrics.connections.iter())
-            .filter(|connection| status.members.iter().any(|member| member.id == connection.peer.node_id))
+            .filter(|connection| {
+                status.members.iter().any(|member| member.id == connection.peer.node_id)
+            })
             .map(|connection| (connection.peer.node_id, connection.rtt.as_secs_f64()))
             .collect();
         self.gauge("member_round_trip_seconds", "Round trip to a connected member.")
@@ -179,15 +214,20 @@ impl Text {
         self.gauge("watches", "Watches of keys that this node serves.").value(watches.watches);
         self.gauge("revision", "Revision of the state on this node.").value(stats.revision);
         let (Some(bytes), Some(room)) = (stats.store_bytes, stats.store_room) else { return };
-        self.gauge("store_bytes", "Disk space of the store, without the write-ahead log.").value(bytes);
-        self.gauge("store_room_bytes", "Free space beyond the reserve. At 0, this node is full.").value(room);
+        self.gauge("store_bytes", "Disk space of the store, without the write-ahead log.")
+            .value(bytes);
+        self.gauge("store_room_bytes", "Free space beyond the reserve. At 0, this node is full.")
+            .value(room);
     }
 
     /// Reports only sums, because a scrape needs no token and must not reveal names.
     fn releases(&mut self, all: &[ReleaseMetrics]) {
         let sum = |count: fn(&ReleaseMetrics) -> usize| all.iter().map(count).sum::<usize>();
-        self.gauge("release_versions_without_majority", "Versions that no majority of the voters holds.")
-            .value(sum(|it| it.without_majority));
+        self.gauge(
+            "release_versions_without_majority",
+            "Versions that no majority of the voters holds.",
+        )
+        .value(sum(|it| it.without_majority));
         self.gauge("release_versions_missing", "Versions that this member does not hold.")
             .value(sum(|it| it.missing));
         let followers = [
@@ -197,8 +237,12 @@ impl Text {
         ];
         self.gauge("release_followers", "Running followers that have reported within 30 s.")
             .by("state", followers);
-        let rollouts = |state| all.iter().flat_map(|it| &it.rollout).filter(|it| it.state() == state).count();
-        let open = [("running", rollouts(RolloutState::Running)), ("halted", rollouts(RolloutState::Halted))];
+        let rollouts =
+            |state| all.iter().flat_map(|it| &it.rollout).filter(|it| it.state() == state).count();
+        let open = [
+            ("running", rollouts(RolloutState::Running)),
+            ("halted", rollouts(RolloutState::Halted)),
+        ];
         self.gauge("release_rollouts", "Rollouts that have not ended.").by("state", open);
     }
 
@@ -238,10 +282,14 @@ impl Text {
 
     fn sample(&mut self, suffix: &str, labels: &[(&str, &dyn Display)], value: impl Display) {
         // An application can choose the names of its limits.
-        let escape = |value: String| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        let labels: Vec<_> =
-            labels.iter().map(|(name, value)| format!("{name}=\"{}\"", escape(value.to_string()))).collect();
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        let escape =
+            |value: String| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels: Vec<_> = labels
+            .iter()
+            .map(|(name, value)| format!("{name}=\"{}\"", escape(value.to_string())))
+            .collect();
+        let labels =
+            if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         self.out += &format!("octopii_{}{suffix}{labels} {value}\n", self.name);
     }
 }

@@ -1,7 +1,7 @@
 //! The data of the status page. Its shape belongs to the page, and is no API.
 //!
-//! The status page is three static files. It polls, and computes its plots from counters. Its content security
-//! policy forbids scripts to write markup.
+//! The status page is three static files. It polls, and computes its plots from counters. Its
+//! content security policy forbids scripts to write markup.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -24,7 +24,8 @@ use crate::error::ApiError;
 /// Time for the answer of a member, in addition to two round trips.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Time for the survey, which is less than the page waits for an answer. A dead member delays a survey by a second.
+/// Time for the survey, which is less than the page waits for an answer. A dead member delays a
+/// survey by a second.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum number of transfers that the page lists.
@@ -52,7 +53,8 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
     let (own, report) = &metrics.answers;
     let statuses: Vec<_> = answers.iter().flat_map(|(status, _)| status).chain([own]).collect();
     let reports = answers.iter().flat_map(|(_, report)| report).chain([report]);
-    let reports: Vec<_> = reports.map(|report| report.clone().for_reader(caller.token.is_operator)).collect();
+    let reports: Vec<_> =
+        reports.map(|report| report.clone().for_reader(caller.token.is_operator)).collect();
     let transfers = &metrics.transfers;
     let releases = metrics.consensus.iter().flat_map(|consensus| &consensus.releases).flatten();
     Ok(Json(json!({
@@ -84,8 +86,12 @@ async fn ask<T: DeserializeOwned + Send + 'static>(
     addr: &Address,
     method: &str,
 ) -> Option<T> {
-    let round_trip =
-        node.connections().iter().filter(|open| open.peer.node_id == id).map(|open| open.min_rtt).max();
+    let round_trip = node
+        .connections()
+        .iter()
+        .filter(|open| open.peer.node_id == id)
+        .map(|open| open.min_rtt)
+        .max();
     let limit = MEMBER_TIMEOUT + 2 * round_trip.unwrap_or_default();
     let asking = async {
         let peer = node.connect(addr.clone()).await.ok()?;
@@ -104,14 +110,15 @@ fn cluster(
     let answer = |id| statuses.iter().find(|answer| answer.node_id == id);
     let verdict = match survey {
         Some(survey) => Verdict::surveyed(survey, &own.members, statuses, reports),
-        None => {
-            Verdict::new(&own.members, statuses, reports, &|id| !answer(id).is_some_and(|it| it.is_active()))
-        }
+        None => Verdict::new(&own.members, statuses, reports, &|id| {
+            !answer(id).is_some_and(|it| it.is_active())
+        }),
     };
     // Until the first checkpoint, all keys are only in the log.
     let store_bytes =
         stats.store_bytes.zip(stats.store_unsaved_bytes).map(|(saved, unsaved)| saved + unsaved);
-    let paths = reports.iter().find(|report| report.node_id == own.node_id).map(|report| &report.over_tcp);
+    let paths =
+        reports.iter().find(|report| report.node_id == own.node_id).map(|report| &report.over_tcp);
     let members = own.members.iter().map(|member| {
         let report = reports.iter().find(|report| report.node_id == member.id);
         json!({
@@ -150,7 +157,8 @@ fn cluster(
     })
 }
 
-/// The errors of followers and the note can quote the content, so they need the right to read the release.
+/// The errors of followers and the note can quote the content, so they need the right to read the
+/// release.
 fn release(release: &ReleaseMetrics, can_read: bool) -> Value {
     let rollout = release.rollout.as_ref().map(|rollout| {
         json!({

@@ -34,7 +34,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the buffers of a connection in bytes. It limits the head of a request.
 const BUFFER: usize = 64 << 10;
 
-/// Number of connections above the limit. They serve probes and metrics, and tell clients about the limit.
+/// Number of connections above the limit. They serve probes and metrics, and tell clients about the
+/// limit.
 const SPARE: usize = 16;
 
 /// Descriptors that HTTP leaves to the TCP connections of members and commands.
@@ -83,8 +84,8 @@ impl Connections {
         Self { shared, limit, tasks: JoinSet::new(), anonymous: VecDeque::new() }
     }
 
-    /// Serves a new connection. Without a spare one, it replaces the oldest one without a token, so that strangers cannot keep
-    /// the clients out.
+    /// Serves a new connection. Without a spare one, it replaces the oldest one without a token, so
+    /// that strangers cannot keep the clients out.
     pub(super) async fn serve(&mut self, stream: TcpStream, addr: SocketAddr) {
         while self.tasks.try_join_next().is_some() {}
         self.prune();
@@ -122,7 +123,12 @@ impl Connections {
     }
 }
 
-async fn handshake(stream: TcpStream, shared: Arc<Shared>, remote: Remote, _descriptor: DescriptorPermit) {
+async fn handshake(
+    stream: TcpStream,
+    shared: Arc<Shared>,
+    remote: Remote,
+    _descriptor: DescriptorPermit,
+) {
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
     let stream = StallLimit::new(stream, Arc::clone(shared.app.node.monitor()));
@@ -154,12 +160,15 @@ where
                 Err(refusal) => refusal.into_response(),
             };
             let class = usize::from(response.status().as_u16() / 100).clamp(3, 5) - 3;
-            monitor.traffic.http_responses[class].fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            monitor.traffic.http_responses[class]
+                .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             match response.status() {
                 StatusCode::REQUEST_TIMEOUT | StatusCode::PAYLOAD_TOO_LARGE => monitor.hit(REQUEST),
                 StatusCode::TOO_MANY_REQUESTS => monitor.hit(BUSY),
                 StatusCode::SERVICE_UNAVAILABLE if !remote.is_trusted() => {
-                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                    response
+                        .headers_mut()
+                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
                 _ => {}
             }
@@ -184,7 +193,8 @@ where
         }
     }
     if !stopping.is_cancelled() {
-        // Closing with unread input resets the connection, and the client would lose the refusal of its request.
+        // Closing with unread input resets the connection, and the client would lose the refusal of
+        // its request.
         let mut stream = stream.into_inner();
         let lingering = async {
             stream.shutdown().await?;

@@ -10,8 +10,13 @@ use crate::error::ApiError;
 
 const WITHOUT_HOST: [&str; 3] = ["/live", "/ready", "/metrics"];
 
-/// Refuses requests that a foreign web page can make a browser send, paths that lead upwards, and partial writes.
-pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>) -> Result<(), ApiError> {
+/// Refuses requests that a foreign web page can make a browser send, paths that lead upwards, and
+/// partial writes.
+pub(super) fn check<B>(
+    request: &Request<B>,
+    hosts: &[String],
+    tls: Option<&Tls>,
+) -> Result<(), ApiError> {
     let headers = request.headers();
     let path = request.uri().path();
     // HAProxy checks health in HTTP/1.0, where Host is optional. A browser always sends it.
@@ -24,10 +29,12 @@ pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let host = host.ok_or_else(|| ApiError::invalid("the request needs a valid header Host"))?;
     if !is_own(host.host(), hosts, tls) {
-        let message = "the header Host names another server: if this name is right, add it to http.hosts";
+        let message =
+            "the header Host names another server: if this name is right, add it to http.hosts";
         return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
     }
-    // A browser sends Origin for the script of the page, and a proxy can replace Host. The script is no secret.
+    // A browser sends Origin for the script of the page, and a proxy can replace Host. The script
+    // is no secret.
     if let Some(origin) = headers.get(header::ORIGIN).filter(|_| path != "/page.js") {
         // A proxy can end TLS, so the scheme can differ from that of this server.
         let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
@@ -37,20 +44,28 @@ pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>
         }
     }
     if path.split('/').any(|segment| segment == "..") {
-        return Err(ApiError::invalid("a path cannot contain `..`: in a key, write its slashes as %2F"));
+        return Err(ApiError::invalid(
+            "a path cannot contain `..`: in a key, write its slashes as %2F",
+        ));
     }
-    // `curl -C N -T FILE` sends only the rest of the file. A handler would store it as the whole content.
+    // `curl -C N -T FILE` sends only the rest of the file. A handler would store it as the whole
+    // content.
     if request.method() == Method::PUT && headers.contains_key(header::CONTENT_RANGE) {
-        return Err(ApiError::invalid("an upload cannot resume: send all of it, without Content-Range"));
+        return Err(ApiError::invalid(
+            "an upload cannot resume: send all of it, without Content-Range",
+        ));
     }
     Ok(())
 }
 
-/// A foreign page can point its own name at this server, but it cannot have an IP address of this server as its name.
+/// A foreign page can point its own name at this server, but it cannot have an IP address of this
+/// server as its name.
 fn is_own(host: &str, hosts: &[String], tls: Option<&Tls>) -> bool {
     let is_known = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => tls.is_some() || ip.to_canonical().is_loopback(),
-        Err(_) => host.eq_ignore_ascii_case("localhost") || tls.is_some_and(|tls| tls.has_name(host)),
+        Err(_) => {
+            host.eq_ignore_ascii_case("localhost") || tls.is_some_and(|tls| tls.has_name(host))
+        }
     };
     is_known || hosts.iter().any(|own| own.eq_ignore_ascii_case(host))
 }

@@ -32,9 +32,13 @@ impl StallLimit {
         Self { stream, monitor, stalled: None }
     }
 
-    /// Linux reports a socket as ready only when a third of its buffer is free, which can take a slow reader minutes. A
-    /// write succeeds as soon as there is any room.
-    fn poll_retry(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    /// Linux reports a socket as ready only when a third of its buffer is free, which can take a
+    /// slow reader minutes. A write succeeds as soon as there is any room.
+    fn poll_retry(
+        &mut self,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let (since, retry) =
             self.stalled.get_or_insert_with(|| (Instant::now(), Box::pin(sleep(RETRY_PERIOD))));
         loop {
@@ -67,7 +71,11 @@ impl AsyncRead for StallLimit {
 }
 
 impl AsyncWrite for StallLimit {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
@@ -112,7 +120,8 @@ mod tests {
         let (listener, socket) =
             (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpSocket::new_v4().unwrap());
         socket.set_recv_buffer_size(32 << 10).unwrap();
-        let mut client = socket.connect(listener.local_addr().unwrap()).await.unwrap().into_std().unwrap();
+        let mut client =
+            socket.connect(listener.local_addr().unwrap()).await.unwrap().into_std().unwrap();
         // The paused clock would jump while an asynchronous read waits for the kernel.
         client.set_nonblocking(false).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();

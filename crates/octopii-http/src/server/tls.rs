@@ -52,14 +52,20 @@ impl Tls {
 }
 
 fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
-    let failed =
-        |path: &Path, reason: &str| HttpError::File { path: path.to_owned(), reason: reason.to_owned() };
-    let content = |path| read_file(&RealVfs, path, 1 << 20).map_err(|e| failed(path, &e.to_string()));
+    let failed = |path: &Path, reason: &str| HttpError::File {
+        path: path.to_owned(),
+        reason: reason.to_owned(),
+    };
+    let content =
+        |path| read_file(&RealVfs, path, 1 << 20).map_err(|e| failed(path, &e.to_string()));
     // The errors of the parser can quote the key.
-    let chain: Vec<_> =
-        CertificateDer::pem_slice_iter(&content(certificate)?).collect::<Result<_, _>>().unwrap_or_default();
-    let leaf =
-        chain.first().cloned().ok_or_else(|| failed(certificate, "it contains no certificate in PEM"))?;
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&content(certificate)?)
+        .collect::<Result<_, _>>()
+        .unwrap_or_default();
+    let leaf = chain
+        .first()
+        .cloned()
+        .ok_or_else(|| failed(certificate, "it contains no certificate in PEM"))?;
     let secret = PrivateKeyDer::from_pem_slice(&content(key)?)
         .map_err(|_| failed(key, "it contains no private key in PEM without a password"))?;
     #[allow(
@@ -70,7 +76,9 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
-        .map_err(|e| failed(key, &format!("it is not usable with {}: {e}", certificate.display())))?;
+        .map_err(|e| {
+            failed(key, &format!("it is not usable with {}: {e}", certificate.display()))
+        })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Loaded { acceptor: Arc::new(config).into(), leaf })
 }

@@ -12,7 +12,8 @@ use crate::support::{Cluster, User, text};
 #[tokio::test]
 async fn wrong_and_expired_tokens_are_refused() {
     let cluster = Cluster::start(1).await;
-    let (user, expired) = (cluster.user().await, cluster.user_with(|token| token.ttl = Duration::ZERO).await);
+    let (user, expired) =
+        (cluster.user().await, cluster.user_with(|token| token.ttl = Duration::ZERO).await);
     let last = if user.secret.ends_with('0') { "1" } else { "0" };
     let similar = format!("{}{last}", &user.secret[..user.secret.len() - 1]);
     for secret in [expired.secret, similar, "short".to_owned(), String::new()] {
@@ -32,7 +33,9 @@ async fn sender_that_has_seen_a_later_revision_is_refused() {
     let revision = text(&user.ask("PUT /v1/kv/a", "1").await.ok()["revision"]);
     let later = (revision.parse::<u64>().unwrap() + 1).to_string();
     user.send("PUT /v1/kv/b", &[("octopii-revision", &later)], "1").await.fails(503, "unavailable");
-    user.send("PUT /v1/kv/b", &[("octopii-revision", "soon")], "1").await.fails(400, "invalid_argument");
+    user.send("PUT /v1/kv/b", &[("octopii-revision", "soon")], "1")
+        .await
+        .fails(400, "invalid_argument");
     let answer = user.send("GET /v1/kv/b", &[("octopii-revision", &revision)], "").await;
     answer.fails(404, "not_found");
     assert_eq!(answer.headers["octopii-revision"], revision);
@@ -64,8 +67,7 @@ async fn reader_changes_nothing() {
     let cluster = Cluster::start(1).await;
     let reader = cluster.user_with(|token| token.is_read_only = true).await;
     cluster.nodes[0].kv().put("a", "1").await.unwrap();
-    let delete =
-        json!({ "when": [{ "key": "a", "revision": "0" }], "otherwise": [{ "delete": { "key": "a" } }] });
+    let delete = json!({ "when": [{ "key": "a", "revision": "0" }], "otherwise": [{ "delete": { "key": "a" } }] });
     reader.ask("POST /v1/txn", delete).await.is_denied();
     for line in [
         "PUT /v1/kv/a",
@@ -87,16 +89,23 @@ async fn reader_changes_nothing() {
 #[tokio::test]
 async fn nothing_gets_round_a_prefix() {
     let cluster = Cluster::start(1).await;
-    let user =
-        cluster.user_with(|token| token.prefixes = vec![b"app/".to_vec(), b"locks/app".to_vec()]).await;
+    let user = cluster
+        .user_with(|token| token.prefixes = vec![b"app/".to_vec(), b"locks/app".to_vec()])
+        .await;
     let lease = json!({ "lease": user.lease().await });
-    for line in
-        ["PUT /v1/kv/app/a", "GET /v1/kv?prefix=app/", "DELETE /v1/kv?prefix=app/x", "POST /v1/locks/app"]
-    {
+    for line in [
+        "PUT /v1/kv/app/a",
+        "GET /v1/kv?prefix=app/",
+        "DELETE /v1/kv?prefix=app/x",
+        "POST /v1/locks/app",
+    ] {
         user.ask(line, &lease).await.ok();
     }
     cluster.nodes[0].kv().put("a", "secret").await.unwrap();
-    assert_eq!(user.ask("GET /v1/kv?prefix=app/&after=", "").await.ok()["entries"][0]["key"], "app/a");
+    assert_eq!(
+        user.ask("GET /v1/kv?prefix=app/&after=", "").await.ok()["entries"][0]["key"],
+        "app/a"
+    );
     for line in [
         "GET /v1/kv/app0",
         "PUT /v1/kv/app",
@@ -167,14 +176,24 @@ async fn only_operators_change_tokens() {
     let id = user.token.id();
     for role in [PeerRole::Client, PeerRole::Member] {
         let client = cluster.client(role);
-        assert_eq!(client.create_http_token(&request).await.unwrap_err().code, Code::PermissionDenied);
+        assert_eq!(
+            client.create_http_token(&request).await.unwrap_err().code,
+            Code::PermissionDenied
+        );
         assert_eq!(client.http_tokens().await.unwrap_err().code, Code::PermissionDenied);
         assert_eq!(client.revoke_http_token(id).await.unwrap_err().code, Code::PermissionDenied);
         // The bytes of a revocation in the log.
         let forged = [&[131, 128, 1, 253][..], &id.to_le_bytes()].concat();
         assert!(client.propose(forged.into()).await.unwrap_err().message.contains("reserved"));
         assert_eq!(
-            client.kv().transaction().delete_range(KeyRange::prefix("")).commit().await.unwrap().deleted,
+            client
+                .kv()
+                .transaction()
+                .delete_range(KeyRange::prefix(""))
+                .commit()
+                .await
+                .unwrap()
+                .deleted,
             0
         );
     }

@@ -23,7 +23,8 @@ pub(crate) async fn cluster() -> Cluster {
     router.register("hang", |_: Context, (): ()| std::future::pending::<Result<(), Status>>());
     router.register_server_stream("count", async |_: Context, to: u64| {
         Ok(stream::iter(
-            (0..to).map(|n| if n < 2 { Ok(n) } else { Err(Status::new(Code::NotFound, "no more")) }),
+            (0..to)
+                .map(|n| if n < 2 { Ok(n) } else { Err(Status::new(Code::NotFound, "no more")) }),
         ))
     });
     router.register_client_stream("sum", async |_: Context, mut numbers: Requests<u64>| {
@@ -57,7 +58,9 @@ async fn methods_of_every_shape_take_json() {
     for wrong in ["\"text\"", "1 2"] {
         user.ask("POST /v1/call/count", wrong).await.fails(400, "invalid_argument");
     }
-    user.ask("POST /v1/call/count", format!("{:?}", "x".repeat(1 << 20))).await.fails(413, "too_large");
+    user.ask("POST /v1/call/count", format!("{:?}", "x".repeat(1 << 20)))
+        .await
+        .fails(413, "too_large");
     for (request, last) in [("2", "end"), ("3", "error")] {
         let mut events = user.events("POST /v1/call/count", &[], request).await;
         assert_eq!([events.expect("message").await, events.expect("message").await], [0, 1]);
@@ -69,14 +72,16 @@ async fn methods_of_every_shape_take_json() {
 #[tokio::test]
 async fn call_has_the_role_of_its_token_and_not_the_rights_of_the_node() {
     let cluster = cluster().await;
-    let (user, operator) = (cluster.user().await, cluster.user_with(|token| token.is_operator = true).await);
+    let (user, operator) =
+        (cluster.user().await, cluster.user_with(|token| token.is_operator = true).await);
     assert_eq!(user.ask("POST /v1/call/who", "").await.ok(), json!(["client", true]));
     assert_eq!(operator.ask("POST /v1/call/who", "").await.ok(), json!(["operator", true]));
     for method in ["octopii.status", "octopii%2Elist_http_tokens", "octopii.member"] {
         operator.ask(&format!("POST /v1/call/{method}"), "").await.is_denied();
     }
     let methods = operator.ask("GET /v1/methods", "").await.ok();
-    let names: Vec<_> = methods["methods"].as_array().unwrap().iter().map(|method| &method["name"]).collect();
+    let names: Vec<_> =
+        methods["methods"].as_array().unwrap().iter().map(|method| &method["name"]).collect();
     assert_eq!(names, ["any", "count", "hang", "next", "sum", "who"]);
 }
 
@@ -87,8 +92,9 @@ async fn response_without_memory_admits_that_the_handler_has_run() {
     }
     let mut router = Router::new();
     router.register("whole", async |_: Context, len: usize| Ok(text(len)));
-    router
-        .register_server_stream("streamed", async |_: Context, len: usize| Ok(stream::iter([Ok(text(len))])));
+    router.register_server_stream("streamed", async |_: Context, len: usize| {
+        Ok(stream::iter([Ok(text(len))]))
+    });
     // Each call keeps its request, and so its memory, while the handler waits.
     router.register_bidirectional("keep", async |_: Context, unread: Requests<String>| {
         std::future::pending::<()>().await;

@@ -15,7 +15,8 @@ fn etag(answer: &Answer) -> String {
 async fn key_changes_only_if_its_etag_permits_it() {
     let cluster = Cluster::start(1).await;
     let (user, kv) = (cluster.user().await, cluster.nodes[0].kv());
-    // `E` stands for the ETag. The flags tell whether the condition holds for an existing key, and for an absent one.
+    // `E` stands for the ETag. The flags tell whether the condition holds for an existing key, and
+    // for an absent one.
     for (name, tags, holds) in [
         ("if-match", "E", [true, false]),
         ("if-match", "*", [true, false]),
@@ -39,15 +40,26 @@ async fn key_changes_only_if_its_etag_permits_it() {
             if !exists {
                 kv.delete("a").await.unwrap();
             }
-            let status = user.send(line, &[(name, &tags)], changed.unwrap_or_default()).await.status;
-            let value = kv.entry("a").await.unwrap().1.map(|entry| String::from_utf8(entry.value).unwrap());
-            let expected =
-                if holds[usize::from(!exists)] { (200, changed) } else { (412, exists.then_some("old")) };
-            assert_eq!((status, value.as_deref()), expected, "{line}, {name}: {tags}, exists: {exists}");
+            let status =
+                user.send(line, &[(name, &tags)], changed.unwrap_or_default()).await.status;
+            let value =
+                kv.entry("a").await.unwrap().1.map(|entry| String::from_utf8(entry.value).unwrap());
+            let expected = if holds[usize::from(!exists)] {
+                (200, changed)
+            } else {
+                (412, exists.then_some("old"))
+            };
+            assert_eq!(
+                (status, value.as_deref()),
+                expected,
+                "{line}, {name}: {tags}, exists: {exists}"
+            );
         }
     }
     for tags in ["7", "", "\"7", "\"7\" 8", "*, \"7\""] {
-        user.send("PUT /v1/kv/a", &[("if-none-match", tags)], "").await.fails(400, "invalid_argument");
+        user.send("PUT /v1/kv/a", &[("if-none-match", tags)], "")
+            .await
+            .fails(400, "invalid_argument");
     }
     for (line, name) in [("DELETE /v1/kv?prefix=", "if-match"), ("POST /v1/txn", "if-none-match")] {
         user.send(line, &[(name, "*")], "").await.fails(412, "condition_failed");
@@ -57,9 +69,12 @@ async fn key_changes_only_if_its_etag_permits_it() {
     assert_eq!(tag, format!("{:?}", text(&read.ok()["modified"])));
     let unchanged = user.send("GET /v1/kv/a?raw", &[("if-none-match", &tag)], "").await;
     assert_eq!((unchanged.status, &etag(&unchanged)), (304, &tag));
-    user.send("PUT /v1/kv/a?if_revision=1", &[("if-match", &tag)], "").await.fails(412, "condition_failed");
-    let rivals =
-        join_all((0..8).map(async |_| user.send("PUT /v1/kv/a", &[("if-match", &tag)], "").await.status));
+    user.send("PUT /v1/kv/a?if_revision=1", &[("if-match", &tag)], "")
+        .await
+        .fails(412, "condition_failed");
+    let rivals = join_all(
+        (0..8).map(async |_| user.send("PUT /v1/kv/a", &[("if-match", &tag)], "").await.status),
+    );
     assert_eq!(rivals.await.into_iter().filter(|status| *status == 200).count(), 1);
     user.send("GET /v1/kv/a", &[("if-match", &tag)], "").await.fails(412, "condition_failed");
 
@@ -94,7 +109,8 @@ async fn parts_of_two_versions_of_a_file_are_not_mixed() {
     ];
     for version in 0..2 {
         for (condition, status) in conditions {
-            let answer = user.send("GET /v1/files/f", &[condition, ("range", "bytes=4-")], "").await;
+            let answer =
+                user.send("GET /v1/files/f", &[condition, ("range", "bytes=4-")], "").await;
             assert_eq!(answer.status, status[version], "{condition:?}");
         }
         fs::write(&path, "BBBBBBBB").unwrap();

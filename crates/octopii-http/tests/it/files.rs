@@ -18,26 +18,33 @@ fn content(len: usize) -> Vec<u8> {
 #[tokio::test]
 async fn upload_is_whole_and_verified_or_leaves_nothing() {
     let cluster = Cluster::start(1).await;
-    let (user, inbox, large) = (cluster.user().await, cluster.nodes[0].inbox_dir(), content((2 << 20) + 7));
+    let (user, inbox, large) =
+        (cluster.user().await, cluster.nodes[0].inbox_dir(), content((2 << 20) + 7));
     let sha256 = Digest::of(&large).to_string();
-    let stored = user.send(&format!("PUT /v1/inbox/a%20b?sha256={sha256}"), &[], large.clone()).await.ok();
+    let stored =
+        user.send(&format!("PUT /v1/inbox/a%20b?sha256={sha256}"), &[], large.clone()).await.ok();
     assert_eq!(stored, json!({ "name": "a b", "size": large.len(), "sha256": sha256 }));
     assert!(fs::read(inbox.join("a b")).unwrap() == large);
     assert_ne!(user.ask("PUT /v1/inbox/a%20b", "").await.ok()["name"], "a b");
 
-    user.ask(&format!("PUT /v1/inbox/c?sha256={sha256}"), "other").await.fails(422, "digest_mismatch");
+    user.ask(&format!("PUT /v1/inbox/c?sha256={sha256}"), "other")
+        .await
+        .fails(422, "digest_mismatch");
     for name in ["..%2Fout", "%2E%2E", "a/b", "%2Fabsolute", "a%00"] {
         user.ask(&format!("PUT /v1/inbox/{name}"), "x").await.fails(400, "invalid_argument");
     }
     for line in ["PUT /v1/inbox/rest", "PUT /v1/kv/rest"] {
-        user.send(line, &[("content-range", "bytes 5-8/9")], "rest").await.fails(400, "invalid_argument");
+        user.send(line, &[("content-range", "bytes 5-8/9")], "rest")
+            .await
+            .fails(400, "invalid_argument");
     }
     for (framing, status) in [
         ("Content-Length: 9\r\n\r\ncut", "400"),
         ("Transfer-Encoding: chunked\r\n\r\n3\r\ncut\r\n", "400"),
         ("Content-Length: 1000000000000000000\r\n\r\n", "507"),
     ] {
-        let mut stream = connect(&user, &format!("PUT /v1/inbox/cut HTTP/1.1\r\nHEADERS{framing}")).await;
+        let mut stream =
+            connect(&user, &format!("PUT /v1/inbox/cut HTTP/1.1\r\nHEADERS{framing}")).await;
         if status == "400" {
             tokio::io::AsyncWriteExt::shutdown(&mut stream).await.unwrap();
         }
@@ -55,19 +62,33 @@ async fn repeated_upload_makes_no_copy_and_a_conditional_one_replaces_nothing() 
     for (existing, status, files) in
         [(Existing::KeepBoth, 201, 2), (Existing::Replace, 201, 1), (Existing::Refuse, 409, 1)]
     {
-        let cluster = Cluster::configured(1, |config| config.existing = existing, |builder| builder).await;
+        let cluster =
+            Cluster::configured(1, |config| config.existing = existing, |builder| builder).await;
         let (user, inbox) = (cluster.user().await, cluster.nodes[0].inbox_dir());
-        let stored = user.send("PUT /v1/inbox/a", &[("if-none-match", "*")], first.clone()).await.ok();
+        let stored =
+            user.send("PUT /v1/inbox/a", &[("if-none-match", "*")], first.clone()).await.ok();
         for query in [String::new(), format!("?sha256={}", Digest::of(&first))] {
-            assert_eq!(user.send(&format!("PUT /v1/inbox/a{query}"), &[], first.clone()).await.ok(), stored);
+            assert_eq!(
+                user.send(&format!("PUT /v1/inbox/a{query}"), &[], first.clone()).await.ok(),
+                stored
+            );
         }
         for condition in [("if-none-match", "*"), ("if-match", "\"1\"")] {
-            user.send("PUT /v1/inbox/a", &[condition], "small").await.fails(412, "condition_failed");
+            user.send("PUT /v1/inbox/a", &[condition], "small")
+                .await
+                .fails(412, "condition_failed");
         }
-        assert!(fs::read(inbox.join("a")).unwrap() == first && fs::read_dir(&inbox).unwrap().count() == 1);
+        assert!(
+            fs::read(inbox.join("a")).unwrap() == first
+                && fs::read_dir(&inbox).unwrap().count() == 1
+        );
         for _ in 0..2 {
             let answer = user.send("PUT /v1/inbox/a", &[], other.clone()).await;
-            assert_eq!((answer.status, fs::read_dir(&inbox).unwrap().count()), (status, files), "{existing}");
+            assert_eq!(
+                (answer.status, fs::read_dir(&inbox).unwrap().count()),
+                (status, files),
+                "{existing}"
+            );
             if status == 201 {
                 assert!(fs::read(inbox.join(text(&answer.ok()["name"]))).unwrap() == other);
             }
@@ -79,11 +100,14 @@ async fn repeated_upload_makes_no_copy_and_a_conditional_one_replaces_nothing() 
 #[tokio::test]
 async fn simultaneous_equal_uploads_make_one_file() {
     for existing in [Existing::KeepBoth, Existing::Refuse] {
-        let cluster = Cluster::configured(1, |config| config.existing = existing, |builder| builder).await;
+        let cluster =
+            Cluster::configured(1, |config| config.existing = existing, |builder| builder).await;
         let user = cluster.user().await;
         for name in ["a", "b", "c"] {
             let line = format!("PUT /v1/inbox/{name}");
-            for answer in futures_util::future::join_all((0..4).map(|_| user.ask(&line, "same"))).await {
+            for answer in
+                futures_util::future::join_all((0..4).map(|_| user.ask(&line, "same"))).await
+            {
                 assert_eq!(answer.ok()["name"], name, "{existing}");
             }
         }
@@ -100,8 +124,10 @@ async fn download_has_ranges_and_stays_in_its_share() {
     fs::write(shared.join("empty"), "").unwrap();
     fs::write(dir.path().join("secret"), "secret").unwrap();
     std::os::unix::fs::symlink(dir.path(), shared.join("link")).unwrap();
-    let private = SharedPath::new(dir.path().join("secret")).permits(|peer| peer.role.may_administer());
-    let cluster = Cluster::with(1, |builder| builder.share(&shared).share_path(private.clone())).await;
+    let private =
+        SharedPath::new(dir.path().join("secret")).permits(|peer| peer.role.may_administer());
+    let cluster =
+        Cluster::with(1, |builder| builder.share(&shared).share_path(private.clone())).await;
     let user = cluster.user_with(|token| token.is_read_only = true).await;
 
     let whole = user.ask("GET /v1/files/shared/a", "").await;
@@ -114,13 +140,19 @@ async fn download_has_ranges_and_stays_in_its_share() {
         ("bytes=7-", "\"older\"", 200, 0..600_000),
         ("bytes=0-1,4-5", etag, 200, 0..600_000),
     ] {
-        let answer = user.send("GET /v1/files/shared/a", &[("range", range), ("if-range", known)], "").await;
+        let answer =
+            user.send("GET /v1/files/shared/a", &[("range", range), ("if-range", known)], "").await;
         assert!(answer.status == status && answer.body == large[part], "{range}");
     }
-    user.send("GET /v1/files/shared/a", &[("range", "bytes=600000-")], "").await.fails(416, "invalid_range");
+    user.send("GET /v1/files/shared/a", &[("range", "bytes=600000-")], "")
+        .await
+        .fails(416, "invalid_range");
     assert_eq!(user.ask("HEAD /v1/files/shared/a", "").await.headers["content-length"], "600000");
     assert_eq!(user.ask("GET /v1/files/shared/empty", "").await.status, 200);
-    assert_eq!(user.ask("GET /v1/sha256/shared/a", "").await.ok()["sha256"], Digest::of(&large).to_string());
+    assert_eq!(
+        user.ask("GET /v1/sha256/shared/a", "").await.ok()["sha256"],
+        Digest::of(&large).to_string()
+    );
     assert_eq!(user.ask("GET /v1/ls?path=shared", "").await.ok()["entries"][2]["kind"], "link");
 
     for line in [

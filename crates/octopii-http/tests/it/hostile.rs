@@ -35,8 +35,12 @@ async fn foreign_hosts_origins_and_paths_are_refused() {
     for origin in ["http://pages.example", "null", "http://127.0.0.1:1"] {
         user.send("PUT /v1/kv/a", &[("origin", origin)], "").await.fails(403, "foreign_origin");
     }
-    user.send("GET /v1/token", &[("host", "[::1]:80"), ("origin", "http://[::1]:80")], "").await.ok();
-    for (line, status) in [("GET /ready", "200"), ("OPTIONS /live", "200"), ("GET /v1/token", "400")] {
+    user.send("GET /v1/token", &[("host", "[::1]:80"), ("origin", "http://[::1]:80")], "")
+        .await
+        .ok();
+    for (line, status) in
+        [("GET /ready", "200"), ("OPTIONS /live", "200"), ("GET /v1/token", "400")]
+    {
         let response = read_all(connect(&user, &format!("{line} HTTP/1.0\r\n\r\n")).await).await;
         assert_eq!(response.split(' ').nth(1), Some(status), "{response}");
     }
@@ -125,10 +129,14 @@ async fn strangers_cannot_take_all_connections() {
 
 #[tokio::test]
 async fn other_addresses_need_tls_and_certificates_are_reloaded() {
-    let (cluster, dir, mut settings) = (Cluster::start(1).await, tempfile::tempdir().unwrap(), settings());
+    let (cluster, dir, mut settings) =
+        (Cluster::start(1).await, tempfile::tempdir().unwrap(), settings());
     let mut open = settings.clone();
     open.bind = Some(([0, 0, 0, 0], 0).into());
-    assert!(matches!(HttpServer::start(&cluster.nodes[0], &open).await, Err(HttpError::NeedsTls(_))));
+    assert!(matches!(
+        HttpServer::start(&cluster.nodes[0], &open).await,
+        Err(HttpError::NeedsTls(_))
+    ));
     let path = dir.path().join("tls.pem");
     (settings.certificate, settings.key) = (Some(path.clone()), Some(path.clone()));
     let issue = |name: &str| {
@@ -141,12 +149,14 @@ async fn other_addresses_need_tls_and_certificates_are_reloaded() {
     let ask = async |root, name: &'static str, host: &str| {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(root).unwrap();
-        let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let config =
+            rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         let stream = TcpStream::connect(server.local_addr()).await.unwrap();
-        let connecting =
-            tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name.try_into().unwrap(), stream);
+        let connecting = tokio_rustls::TlsConnector::from(Arc::new(config))
+            .connect(name.try_into().unwrap(), stream);
         let mut stream = connecting.await.unwrap();
-        let request = format!("GET /v1/token HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET /v1/token HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         read_all(stream).await
     };

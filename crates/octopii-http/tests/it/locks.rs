@@ -13,7 +13,10 @@ async fn lock(user: &User, lease: &str) -> Answer {
 
 /// Takes the lock, and returns the request that frees it.
 async fn hold(user: &User, lease: &str) -> String {
-    format!("DELETE /v1/locks/l?lease={lease}&token={}", text(&lock(user, lease).await.ok()["token"]))
+    format!(
+        "DELETE /v1/locks/l?lease={lease}&token={}",
+        text(&lock(user, lease).await.ok()["token"])
+    )
 }
 
 async fn wait_for_waiter(user: &User) {
@@ -86,7 +89,9 @@ async fn repeated_wait_keeps_its_place() {
     let lease = user.lease().await;
     strand(&cluster, &user, &lease).await;
     let mut changes = kv.watch("lock").await.unwrap();
-    user.ask("POST /v1/locks/l", json!({ "lease": lease, "wait_ms": 50 })).await.fails(409, "lock_held");
+    user.ask("POST /v1/locks/l", json!({ "lease": lease, "wait_ms": 50 }))
+        .await
+        .fails(409, "lock_held");
     let last = kv.put("lock-end", "").await.unwrap();
     // The only change of the queue is the departure at the end of the wait.
     assert_eq!(changes.next().await.unwrap().unwrap().events[0].value, None);

@@ -45,7 +45,8 @@ async fn has_metrics(user: &User, lines: &[&str]) -> bool {
 #[tokio::test]
 async fn the_list_of_a_version_describes_every_entry() {
     let (cluster, source) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
-    let (user, at) = (cluster.user().await, |name: &[u8]| source.path().join(OsStr::from_bytes(name)));
+    let (user, at) =
+        (cluster.user().await, |name: &[u8]| source.path().join(OsStr::from_bytes(name)));
     assert_eq!(user.ask("GET /v1/releases", "").await.ok(), json!({ "releases": [] }));
     fs::create_dir(at(b"bin")).unwrap();
     fs::write(at(b"bin/a \xff?"), "run").unwrap();
@@ -63,7 +64,10 @@ async fn the_list_of_a_version_describes_every_entry() {
     assert_eq!(user.ask("GET /v1/releases", "").await.ok(), json!({ "releases": [status] }));
     let list = user.ask("GET /v1/releases/site/current", "").await.ok();
     assert_eq!(list, user.ask(&format!("GET /v1/releases/site/{version}"), "").await.ok());
-    assert_eq!((&list["version"], &list["digest"]), (&json!(version), &status["versions"][0]["digest"]));
+    assert_eq!(
+        (&list["version"], &list["digest"]),
+        (&json!(version), &status["versions"][0]["digest"])
+    );
     let (entries, sha256) = (list["entries"].as_array().unwrap(), Digest::of(b"run").to_string());
     let expected = [
         json!({ "kind": "directory", "path": "bin", "mode": 0o750 }),
@@ -73,12 +77,20 @@ async fn the_list_of_a_version_describes_every_entry() {
     assert_eq!((&entries[..3], entries.len()), (&expected[..], 153));
     assert_eq!(user.ask("GET /v1/releases/site/current/bin/a%20%FF%3F", "").await.body, "run");
 
-    for missing in ["other", "other/current", "site/1", "site/1/z0", "site/current/z150", "site/current/z0/a"]
+    for missing in
+        ["other", "other/current", "site/1", "site/1/z0", "site/current/z150", "site/current/z0/a"]
     {
         user.ask(&format!("GET /v1/releases/{missing}"), "").await.fails(404, "not_found");
     }
-    for wrong in ["Site", "%FF", "%2E%2E/current", "site/newest", "site/-1/z0", "site?a", "site/current/z0?a"]
-    {
+    for wrong in [
+        "Site",
+        "%FF",
+        "%2E%2E/current",
+        "site/newest",
+        "site/-1/z0",
+        "site?a",
+        "site/current/z0?a",
+    ] {
         user.ask(&format!("GET /v1/releases/{wrong}"), "").await.fails(400, "invalid_argument");
     }
     user.ask("PUT /v1/releases/site/current/z0", "").await.fails(405, "method_not_allowed");
@@ -87,12 +99,17 @@ async fn the_list_of_a_version_describes_every_entry() {
 #[tokio::test]
 async fn a_client_reads_one_version_from_any_member() {
     let cluster = Cluster::start(3).await;
-    let (user, old) = (cluster.user().await, publish(&cluster, "site", "<script>old</script>").await);
+    let (user, old) =
+        (cluster.user().await, publish(&cluster, "site", "<script>old</script>").await);
     let (other, file) = (user.at(&cluster.servers[2]), "GET /v1/releases/site/current/index.html");
-    until(async || user.ask(file, "").await.status == 200 && other.ask(file, "").await.status == 200).await;
+    until(async || {
+        user.ask(file, "").await.status == 200 && other.ask(file, "").await.status == 200
+    })
+    .await;
     let list = user.ask("GET /v1/releases/site/current", "").await;
     let tag = list.headers["etag"].to_str().unwrap();
-    let rest = other.send(file, &[("if-match", tag), ("if-range", tag), ("range", "bytes=8-")], "").await;
+    let rest =
+        other.send(file, &[("if-match", tag), ("if-range", tag), ("range", "bytes=8-")], "").await;
     assert_eq!((rest.status, &rest.body[..]), (206, &b"old</script>"[..]));
     assert_eq!(rest.headers["content-type"], "application/octet-stream");
     assert_eq!(rest.headers["x-content-type-options"], "nosniff");
@@ -100,7 +117,10 @@ async fn a_client_reads_one_version_from_any_member() {
         assert_eq!(other.send(line, &[("if-none-match", tag)], "").await.status, 304);
     }
     other.send(file, &[("range", "bytes=20-")], "").await.fails(416, "invalid_range");
-    other.send("GET /v1/releases/site", &[("if-match", tag)], "").await.fails(412, "condition_failed");
+    other
+        .send("GET /v1/releases/site", &[("if-match", tag)], "")
+        .await
+        .fails(412, "condition_failed");
 
     publish(&cluster, "site", "<script>new</script>").await;
     until(async || other.ask(file, "").await.status == 200).await;
@@ -112,14 +132,16 @@ async fn a_client_reads_one_version_from_any_member() {
 
     // The file of the older version is not newer than any date that the client has seen.
     cluster.nodes[0].releases().undo("site").await.unwrap();
-    let undone = other.send(file, &[("if-modified-since", "Fri, 01 Jan 2100 00:00:00 GMT")], "").await;
+    let undone =
+        other.send(file, &[("if-modified-since", "Fri, 01 Jan 2100 00:00:00 GMT")], "").await;
     assert_eq!(undone.body, "<script>old</script>");
 }
 
 #[tokio::test]
 async fn no_path_leads_out_of_a_version() {
     let (cluster, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
-    let (user, source, secret) = (cluster.user().await, dir.path().join("source"), dir.path().join("secret"));
+    let (user, source, secret) =
+        (cluster.user().await, dir.path().join("source"), dir.path().join("secret"));
     fs::create_dir_all(source.join("dir")).unwrap();
     fs::write(&secret, "secret").unwrap();
     fs::write(source.join("dir/file"), "content").unwrap();
@@ -128,15 +150,17 @@ async fn no_path_leads_out_of_a_version() {
     }
     let version = cluster.nodes[0].releases().put("site", &source).await.unwrap().version();
     fs::write(place(&cluster, 0, version).join("files/.octopii-state"), "secret").unwrap();
-    let get = async |path: &str| user.ask(&format!("GET /v1/releases/site/current/{path}"), "").await;
+    let get =
+        async |path: &str| user.ask(&format!("GET /v1/releases/site/current/{path}"), "").await;
     assert_eq!(get("dir/file").await.body, "content");
     for path in ["file", "outside", "up", "dir"] {
         get(path).await.fails(409, "failed_precondition");
     }
     let (absolute, long) = (secret.to_str().unwrap().replace('/', "%2F"), "a".repeat(5000));
-    for path in ["outside/secret", "up/manifest", "%2E%2E/manifest", "dir%2F..%2F..%2Fmanifest", &absolute]
-        .into_iter()
-        .chain([".octopii-state", "dir//file", "dir/file/", "a%00", &long])
+    for path in
+        ["outside/secret", "up/manifest", "%2E%2E/manifest", "dir%2F..%2F..%2Fmanifest", &absolute]
+            .into_iter()
+            .chain([".octopii-state", "dir//file", "dir/file/", "a%00", &long])
     {
         get(path).await.fails(404, "not_found");
     }
@@ -148,10 +172,14 @@ async fn an_uncommitted_version_is_not_served() {
     let (user, first) = (cluster.user().await, publish(&cluster, "site", "first").await);
     // A publisher that has uploaded the same content, and has not committed it.
     let status = user.ask("GET /v1/releases/site", "").await.ok();
-    let digest = data_encoding::HEXLOWER.decode(text(&status["versions"][0]["digest"]).as_bytes()).unwrap();
+    let digest =
+        data_encoding::HEXLOWER.decode(text(&status["versions"][0]["digest"]).as_bytes()).unwrap();
     let begin = json!(["site", { "Begin": { "content": { "digest": digest, "files": 1, "bytes": 5 }, "created": 0 } }]);
-    let (client, addr, mut options) =
-        (cluster.client(PeerRole::Operator), cluster.nodes[0].local_addr(), CallOptions::from(PATIENCE));
+    let (client, addr, mut options) = (
+        cluster.client(PeerRole::Operator),
+        cluster.nodes[0].local_addr(),
+        CallOptions::from(PATIENCE),
+    );
     options.encoding = Encoding::Json;
     let pending: u64 =
         client.rpc().call(addr, "octopii.change_release", &begin, options.clone()).await.unwrap();
@@ -167,7 +195,9 @@ async fn an_uncommitted_version_is_not_served() {
     let known = &user.ask("GET /v1/releases/site", "").await.ok()["versions"][1];
     assert_eq!((&known["committed"], &known["holders"]), (&json!(false), &json!([1])));
     for path in ["", "/index.html"] {
-        user.ask(&format!("GET /v1/releases/site/{pending}{path}"), "").await.fails(404, "not_found");
+        user.ask(&format!("GET /v1/releases/site/{pending}{path}"), "")
+            .await
+            .fails(404, "not_found");
     }
 }
 
@@ -183,7 +213,10 @@ async fn a_member_without_a_copy_refers_to_the_others() {
     for line in [file, "GET /v1/releases/site/current"] {
         let answer = other.ask(line, "").await;
         answer.fails(503, "unavailable");
-        assert!(String::from_utf8_lossy(&answer.body).contains("node 3 does not hold"), "{answer:?}");
+        assert!(
+            String::from_utf8_lossy(&answer.body).contains("node 3 does not hold"),
+            "{answer:?}"
+        );
     }
     let lines = ["versions_missing 1", "versions_without_majority 0"];
     until(async || has_metrics(&other, &lines).await).await;
@@ -248,32 +281,45 @@ async fn a_limited_token_reads_only_the_releases_that_it_names() {
 async fn followers_appear_in_the_metrics_and_on_the_page() {
     let (cluster, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
     let (user, version) = (cluster.user().await, publish(&cluster, "site", "content").await);
-    // A client receives a version only once at a time, so followers that share one would report errors at first.
+    // A client receives a version only once at a time, so followers that share one would report
+    // errors at first.
     let clients = [(); 3].map(|()| cluster.client(PeerRole::Client).releases());
-    let follow = |at: usize, label: &str| clients[at].follow("site", dir.path().join(label)).label(label);
+    let follow =
+        |at: usize, label: &str| clients[at].follow("site", dir.path().join(label)).label(label);
     let followers = [
         follow(0, "good"),
         follow(1, "slow").exec(async |_| std::future::pending().await),
         follow(2, "bad").check(async |_| Err("<b>secret</b>".to_owned())),
     ];
     let tasks = followers.map(|follower| tokio::spawn(follower.into_future()));
-    let lines = ["ok", "behind", "failing"].map(|state| format!("followers{{state=\"{state}\"}} 1"));
+    let lines =
+        ["ok", "behind", "failing"].map(|state| format!("followers{{state=\"{state}\"}} 1"));
     until(async || has_metrics(&user, &lines.each_ref().map(String::as_str)).await).await;
 
-    let shown = async |user: &User| user.ask("GET /status.json", "").await.ok()["releases"][0].clone();
+    let shown =
+        async |user: &User| user.ask("GET /status.json", "").await.ok()["releases"][0].clone();
     let page = shown(&user).await;
-    assert_eq!((&page["current"], &page["followers"]), (&json!(version.to_string()), &json!([1, 1, 1])));
-    assert!(page["errors"][0][0] == "bad" && text(&page["errors"][0][1]).contains("<b>secret</b>"), "{page}");
+    assert_eq!(
+        (&page["current"], &page["followers"]),
+        (&json!(version.to_string()), &json!([1, 1, 1]))
+    );
+    assert!(
+        page["errors"][0][0] == "bad" && text(&page["errors"][0][1]).contains("<b>secret</b>"),
+        "{page}"
+    );
     let page = shown(&cluster.user_with(|token| token.is_read_only = true).await).await;
     assert_eq!((&page["followers"], &page["errors"]), (&json!([1, 1, 1]), &json!([])));
 
     // The OpenAPI document has its own description of the library's types.
     let schemas = &user.ask("GET /v1/openapi.json", "").await.ok()["components"]["schemas"];
     let status = user.ask("GET /v1/releases/site", "").await.ok();
-    let fields = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
-    for (name, object) in
-        [("Release", &status), ("Version", &status["versions"][0]), ("Follower", &status["followers"][0])]
-    {
+    let fields =
+        |object: &Value| object.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+    for (name, object) in [
+        ("Release", &status),
+        ("Version", &status["versions"][0]),
+        ("Follower", &status["followers"][0]),
+    ] {
         assert_eq!(fields(&schemas[name]["properties"]), fields(object), "{name}");
     }
     tasks.iter().for_each(tokio::task::JoinHandle::abort);

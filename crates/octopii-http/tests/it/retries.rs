@@ -16,7 +16,8 @@ use crate::support::{Cluster, PATIENCE, settings};
 #[tokio::test]
 async fn retried_write_is_applied_once_at_any_node() {
     let cluster = Cluster::start(3).await;
-    let (user, kv, key) = (cluster.user().await, cluster.nodes[0].kv(), [("idempotency-key", "one")]);
+    let (user, kv, key) =
+        (cluster.user().await, cluster.nodes[0].kv(), [("idempotency-key", "one")]);
     let [a, b, c] = [0, 1, 2].map(|n| user.at(&cluster.servers[n]));
     let (first, second) =
         tokio::join!(a.send("PUT /v1/kv/a", &key, "old"), b.send("PUT /v1/kv/a", &key, "old"));
@@ -42,7 +43,8 @@ async fn retried_write_is_applied_once_at_any_node() {
 #[tokio::test]
 async fn key_belongs_to_one_request_of_one_token() {
     let cluster = Cluster::start(1).await;
-    let (user, other, key) = (cluster.user().await, cluster.user().await, [("idempotency-key", "one")]);
+    let (user, other, key) =
+        (cluster.user().await, cluster.user().await, [("idempotency-key", "one")]);
     let first = user.send("PUT /v1/kv/a", &key, "1").await.ok();
     user.send("PUT /v1/kv/a", &key, "2").await.fails(422, "idempotency_key_reused");
     assert_ne!(other.send("PUT /v1/kv/a", &key, "1").await.ok(), first);
@@ -55,7 +57,8 @@ async fn key_belongs_to_one_request_of_one_token() {
 #[tokio::test]
 async fn tokens_keys_and_owners_survive_a_restore() {
     let cluster = Cluster::start(1).await;
-    let (user, other, key) = (cluster.user().await, cluster.user().await, [("idempotency-key", "one")]);
+    let (user, other, key) =
+        (cluster.user().await, cluster.user().await, [("idempotency-key", "one")]);
     let (first, lease) = (user.send("PUT /v1/kv/a", &key, "1").await.ok(), user.lease().await);
     let (mut backup, mut bytes, configs) =
         (cluster.nodes[0].backup().await.unwrap(), Vec::new(), testing::configs(1));
@@ -102,7 +105,9 @@ async fn full_store_answers_copies_and_deletes_but_stores_no_values_in_replies()
     user.send("PUT /v1/kv/a", &key("new"), "1").await.fails(409, "failed_precondition");
 
     let take = json!({ "then": [{ "get": { "key": "a" } }, { "delete": { "key": "b" } }] });
-    user.send("POST /v1/txn", &key("take"), take.to_string()).await.fails(409, "failed_precondition");
+    user.send("POST /v1/txn", &key("take"), take.to_string())
+        .await
+        .fails(409, "failed_precondition");
     assert_eq!(user.ask("POST /v1/txn", take).await.ok()["entries"][0]["value"], "1");
     assert_eq!(user.send("DELETE /v1/kv/a", &key("delete"), "").await.ok()["deleted"], 1);
 }

@@ -15,8 +15,8 @@ use octopii::raft::{
 };
 use octopii::rpc::{Context, Router};
 use octopii::transfer::{
-    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TreeDestination, TreeInbox,
-    TreeOffer, TreePolicy,
+    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TreeDestination,
+    TreeInbox, TreeOffer, TreePolicy,
 };
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, Config, IdentitySource, NodeBuilder, OctopiiNode, Replicated, Status};
@@ -39,7 +39,8 @@ impl Fixture {
 
     async fn with(configure: impl Fn(NodeBuilder) -> NodeBuilder) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (shared, authority) = (dir.path().join("shared"), local_authority(&RealVfs, dir.path()).unwrap());
+        let (shared, authority) =
+            (dir.path().join("shared"), local_authority(&RealVfs, dir.path()).unwrap());
         std::fs::create_dir(&shared).unwrap();
         std::fs::write(shared.join("file"), "content").unwrap();
         let mut router = Router::new();
@@ -69,7 +70,8 @@ impl Fixture {
 
     /// Starts a node without consensus, which shares `shared` too.
     async fn peer(&self, name: &str, identity: IdentitySource) -> OctopiiNode {
-        let mut config = Config { identity, consensus: false, ..Config::new(self.dir.path().join(name)) };
+        let mut config =
+            Config { identity, consensus: false, ..Config::new(self.dir.path().join(name)) };
         config.transfer.min_free_space = 0;
         let builder = OctopiiNode::builder(config).share(self.dir.path().join("shared"));
         builder.start(&self.cluster.runtime).await.unwrap()
@@ -108,7 +110,9 @@ async fn every_part_of_a_request_stays_within_the_prefixes() {
     denied(kv.transaction().otherwise().put("secret", "2").commit().await);
     denied(kv.try_lock("other", PATIENCE, Duration::ZERO).await);
     denied(client.query(KeyRange::prefix("").page_end_query()).await);
-    denied(client.query(KvQuery::Range { start: "app/".into(), end: None, limit: 9 }.encode()).await);
+    denied(
+        client.query(KvQuery::Range { start: "app/".into(), end: None, limit: 9 }.encode()).await,
+    );
     denied(client.propose(KvCommand::ExpireLease { lease: 1, renewed: 1 }.encode()).await);
     // The command of another certificate.
     let grant = KvCommand::GrantLease(PATIENCE).encode();
@@ -128,7 +132,10 @@ async fn every_part_of_a_request_stays_within_the_prefixes() {
         matches!(&refusal, WatchError::Refused(status) if status.code == Code::PermissionDenied),
         "{refusal}"
     );
-    assert_eq!(timeout(PATIENCE, inside.next()).await.unwrap().unwrap().unwrap().revision, revision);
+    assert_eq!(
+        timeout(PATIENCE, inside.next()).await.unwrap().unwrap().unwrap().revision,
+        revision
+    );
 }
 
 #[tokio::test]
@@ -159,13 +166,16 @@ async fn leases_and_locks_belong_to_their_certificate() {
     denied(rival.delete_range("app/").await);
     denied(rival.unlock("app/l", of_lock, lock.token()).await);
 
-    let (mut queue, token) = (fixture.node().kv().watch("lock-queue/").await.unwrap(), lock.token());
+    let (mut queue, token) =
+        (fixture.node().kv().watch("lock-queue/").await.unwrap(), lock.token());
     let release = async {
         queue.next().await.unwrap().unwrap();
         lock.release().await.unwrap();
     };
     let (next, ()) =
-        timeout(PATIENCE, Box::pin(async { tokio::join!(rival.lock("app/l"), release) })).await.unwrap();
+        timeout(PATIENCE, Box::pin(async { tokio::join!(rival.lock("app/l"), release) }))
+            .await
+            .unwrap();
     assert!(next.unwrap().token() > token);
     assert_eq!(kv.renew_lease(of_lock).await.unwrap_err().code, Code::FailedPrecondition);
     fixture.node().kv().delete("app/held").await.unwrap().unwrap();
@@ -174,8 +184,9 @@ async fn leases_and_locks_belong_to_their_certificate() {
 #[tokio::test]
 async fn one_node_id_shares_leases_only_with_the_same_prefixes() {
     let fixture = Fixture::start().await;
-    let [owner, other, reissued] = ["prefix=a,prefix=b", "prefix=ab", "prefix=b,prefix=a,expires=4000000000"]
-        .map(|rights| fixture.client(&fixture.limited(10, rights)));
+    let [owner, other, reissued] =
+        ["prefix=a,prefix=b", "prefix=ab", "prefix=b,prefix=a,expires=4000000000"]
+            .map(|rights| fixture.client(&fixture.limited(10, rights)));
     let lease = owner.kv().lease(PATIENCE).await.unwrap();
     lease.put("b", "1").await.unwrap();
     denied(other.kv().renew_lease(lease.id()).await);
@@ -214,13 +225,18 @@ async fn sessions_belong_to_their_certificate() {
     let propose = async |id, rights, key: &str| {
         let put = KvCommand::Put { key: key.into(), value: "new".into() }.encode();
         let numbered = Bytes::from([&[7; 16][..], &[0; 16], &put].concat());
-        let (client, addr) = (fixture.client(&fixture.limited(id, rights)), fixture.node().local_addr());
-        let reply =
-            client.rpc().call_raw(addr, "octopii.propose_numbered", numbered, PATIENCE).await.unwrap();
+        let (client, addr) =
+            (fixture.client(&fixture.limited(id, rights)), fixture.node().local_addr());
+        let reply = client
+            .rpc()
+            .call_raw(addr, "octopii.propose_numbered", numbered, PATIENCE)
+            .await
+            .unwrap();
         KvResponse::decode(&reply).unwrap()
     };
     // All use one session and one number. Each gets its own reply, and a copy gets it again.
-    let holders = [(10, "", "a"), (11, "prefix=b", "b1"), (12, "prefix=b", "b2"), (12, "prefix=c", "c")];
+    let holders =
+        [(10, "", "a"), (11, "prefix=b", "b1"), (12, "prefix=b", "b2"), (12, "prefix=c", "c")];
     for (id, rights, key) in holders {
         fixture.node().kv().put(key, key).await.unwrap();
         for _ in 0..2 {
@@ -234,9 +250,16 @@ async fn renewal_keeps_the_rights_and_the_end() {
     let fixture = Fixture::start().await;
     let operator = fixture.client(&fixture.authority.issue_as(9, PeerRole::Operator).unwrap());
     let rights = Rights::default().with_prefix("app/").read_only().until(now() + 600);
-    let mut request =
-        TokenRequest { role: "operator".into(), lifetime_secs: 3600, node_id: None, addresses: Vec::new() };
-    assert_eq!(operator.create_token_with(&request, &rights).await.unwrap_err().code, Code::InvalidArgument);
+    let mut request = TokenRequest {
+        role: "operator".into(),
+        lifetime_secs: 3600,
+        node_id: None,
+        addresses: Vec::new(),
+    };
+    assert_eq!(
+        operator.create_token_with(&request, &rights).await.unwrap_err().code,
+        Code::InvalidArgument
+    );
     request.role = "client".into();
     let token = operator.create_token_with(&request, &rights).await.unwrap();
     assert!(token.expires() <= UNIX_EPOCH + Duration::from_secs(now() + 600));
@@ -246,7 +269,10 @@ async fn renewal_keeps_the_rights_and_the_end() {
     let (second, recorded) = (peer.identity(), operator.issued_rights().await.unwrap());
     assert_ne!(first.hash(), second.hash());
     for identity in [first, second] {
-        assert_eq!((identity.rights(), Some(*identity.validity().end())), (&rights, rights.expires()));
+        assert_eq!(
+            (identity.rights(), Some(*identity.validity().end())),
+            (&rights, rights.expires())
+        );
         assert_eq!(recorded[&identity.hash().to_string()], rights);
     }
     // The issuing node reads its files again.
@@ -266,8 +292,9 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
         let text = octopii_http::prometheus_text(&fixture.node().metrics().await);
         assert!(text.contains(&format!("\noctopii_certificates_expiring {count}\n")), "{text}");
     };
-    let [later, soon] = [8, 6]
-        .map(|days| fixture.client(&fixture.limited(days, &format!("expires={}", now() + days * 86_400))));
+    let [later, soon] = [8, 6].map(|days| {
+        fixture.client(&fixture.limited(days, &format!("expires={}", now() + days * 86_400)))
+    });
     later.kv().revision().await.unwrap();
     expiring(0).await;
     soon.kv().revision().await.unwrap();
@@ -292,7 +319,9 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(Duration::from_secs(30), asking).await.expect("the connection outlives the certificate");
+    timeout(Duration::from_secs(30), asking)
+        .await
+        .expect("the connection outlives the certificate");
     assert!(now() > end);
     let ending = async {
         loop {
@@ -311,9 +340,11 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
 
 #[tokio::test]
 async fn external_certificate_is_announced_in_its_last_quarter() {
-    let (root_key, mut root) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let (root_key, mut root) =
+        (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
     root.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let (roots, issuer) = (root.self_signed(&root_key).unwrap().pem(), rcgen::Issuer::new(root, root_key));
+    let (roots, issuer) =
+        (root.self_signed(&root_key).unwrap().pem(), rcgen::Issuer::new(root, root_key));
     let time = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     for (hours_left, count) in [(7, 0), (5, 1)] {
         let (key, end) = (rcgen::KeyPair::generate().unwrap(), now() + hours_left * 3600);
@@ -322,7 +353,8 @@ async fn external_certificate_is_announced_in_its_last_quarter() {
         let rules = NameRules::new("test", [("node-{id}.test", PeerRole::Member)]).unwrap();
         let chain = params.signed_by(&key, &issuer).unwrap().pem();
         let identity = Identity::external(&chain, &key.serialize_pem(), &roots, rules).unwrap();
-        let adjust = |config: &mut Config| config.identity = IdentitySource::Identity(identity.clone());
+        let adjust =
+            |config: &mut Config| config.identity = IdentitySource::Identity(identity.clone());
         let cluster = Cluster::configured(1, adjust, |builder| builder).await;
         let text = octopii_http::prometheus_text(&cluster.nodes[0].metrics().await);
         assert!(text.contains(&format!("\noctopii_certificates_expiring {count}\n")), "{text}");
@@ -350,13 +382,22 @@ async fn prefixes_give_nothing_of_another_state_machine() {
         identity: IdentitySource::LocalAuthority(fixture.dir.path().to_owned()),
         ..configs[0].clone()
     };
-    let _counter =
-        OctopiiNode::builder(config).replicate(Counter(0)).start(&fixture.cluster.runtime).await.unwrap();
+    let _counter = OctopiiNode::builder(config)
+        .replicate(Counter(0))
+        .start(&fixture.cluster.runtime)
+        .await
+        .unwrap();
     let client = |rights| {
-        Client::new(&fixture.cluster.runtime, &fixture.limited(10, rights), [configs[0].bind], PATIENCE)
-            .unwrap()
+        Client::new(
+            &fixture.cluster.runtime,
+            &fixture.limited(10, rights),
+            [configs[0].bind],
+            PATIENCE,
+        )
+        .unwrap()
     };
-    let (prefixed, put) = (client("prefix=a"), KvCommand::Put { key: "a".into(), value: Vec::new() });
+    let (prefixed, put) =
+        (client("prefix=a"), KvCommand::Put { key: "a".into(), value: Vec::new() });
     denied(prefixed.propose(put.encode()).await);
     denied(prefixed.query(KvQuery::Get { key: "a".into() }.encode()).await);
     denied(client("read-only").propose(Bytes::new()).await);
@@ -395,16 +436,23 @@ async fn policies_and_fetches_can_admit_a_limited_sender() {
     let inbox = tempfile::tempdir().unwrap();
     let open = || Open(TreeInbox::new(inbox.path()));
     let fixture =
-        Fixture::with(|builder| builder.receive("open", open()).receive_trees("open", open())).await;
+        Fixture::with(|builder| builder.receive("open", open()).receive_trees("open", open()))
+            .await;
     let (addr, shared) = (fixture.node().local_addr(), fixture.dir.path().join("shared"));
     for (id, rights, is_admitted) in [(10, "prefix=app/", true), (11, "prefix=other/", false)] {
-        let peer = fixture.peer(&id.to_string(), IdentitySource::Identity(fixture.limited(id, rights))).await;
+        let peer = fixture
+            .peer(&id.to_string(), IdentitySource::Identity(fixture.limited(id, rights)))
+            .await;
         // The other side has dialled this connection.
         fixture.node().connect(peer.local_addr()).await.unwrap();
         for (path, name) in [(shared.join("file"), "shared/file"), (shared.clone(), "shared")] {
             let sent = peer.transfer(path, addr).purpose("open").await;
             assert_eq!(sent.is_ok(), is_admitted, "{sent:?}");
-            fixture.node().fetch(peer.local_addr(), name, tempfile::tempdir().unwrap().path()).await.unwrap();
+            fixture
+                .node()
+                .fetch(peer.local_addr(), name, tempfile::tempdir().unwrap().path())
+                .await
+                .unwrap();
         }
         let seen: String = peer.peer(addr).call("open", &(), PATIENCE).await.unwrap();
         assert_eq!(seen, rights);

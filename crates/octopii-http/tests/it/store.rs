@@ -9,19 +9,27 @@ use crate::support::{Cluster, PATIENCE, text};
 async fn keys_and_values_of_any_bytes_survive() {
     let cluster = Cluster::start(1).await;
     let user = cluster.user().await;
-    let revision = user.send("PUT /v1/kv/a%2F..%2F%FF", &[], &b"\xff\x00"[..]).await.ok()["revision"].clone();
+    let revision =
+        user.send("PUT /v1/kv/a%2F..%2F%FF", &[], &b"\xff\x00"[..]).await.ok()["revision"].clone();
     assert_eq!(cluster.nodes[0].kv().get(b"a/../\xff").await.unwrap().unwrap(), b"\xff\x00");
     let entry = json!({ "key": { "base64": "YS8uLi//" }, "value": { "base64": "/wA=" }, "created": revision, "modified": revision, "lease": null });
     assert_eq!(user.ask("GET /v1/kv?prefix=a/", "").await.ok()["entries"], json!([entry]));
     assert_eq!(user.ask("GET /v1/kv/a%2F..%2F%FF?raw=true", "").await.body, &b"\xff\x00"[..]);
-    let read = json!({ "then": [{ "get": { "key": entry["key"] } }, { "get": { "key": "missing" } }] });
+    let read =
+        json!({ "then": [{ "get": { "key": entry["key"] } }, { "get": { "key": "missing" } }] });
     assert_eq!(user.ask("POST /v1/txn", read).await.ok()["entries"], json!([entry, null]));
 
     let first = text(&user.ask("PUT /v1/kv/a+b%20c?if_revision=0", "größe").await.ok()["revision"]);
     user.ask("PUT /v1/kv/a+b%20c?if_revision=0", "second").await.fails(412, "condition_failed");
     user.ask("DELETE /v1/kv/a+b%20c?if_revison=1", "").await.fails(400, "invalid_argument");
-    assert_eq!(user.ask("GET /v1/kv?prefix=a%2Bb+c", "").await.ok()["entries"][0]["value"], "größe");
-    assert_eq!(user.ask(&format!("DELETE /v1/kv/a+b%20c?if_revision={first}"), "").await.ok()["deleted"], 1);
+    assert_eq!(
+        user.ask("GET /v1/kv?prefix=a%2Bb+c", "").await.ok()["entries"][0]["value"],
+        "größe"
+    );
+    assert_eq!(
+        user.ask(&format!("DELETE /v1/kv/a+b%20c?if_revision={first}"), "").await.ok()["deleted"],
+        1
+    );
     user.ask("GET /v1/kv/a+b%20c", "").await.fails(404, "not_found");
     user.ask("DELETE /v1/kv", "").await.fails(400, "invalid_argument");
     assert_eq!(user.ask("DELETE /v1/kv?prefix=", "").await.ok()["deleted"], 1);
@@ -101,7 +109,9 @@ async fn lock_passes_to_the_waiting_lease() {
     let (first, second) = (user.lease().await, user.lease().await);
     let held = user.ask("POST /v1/locks/a/b", json!({ "lease": first })).await.ok();
     assert_eq!(user.ask("POST /v1/locks/a/b", json!({ "lease": first })).await.ok(), held);
-    user.ask("POST /v1/locks/a/b", json!({ "lease": second, "wait_ms": 50 })).await.fails(409, "lock_held");
+    user.ask("POST /v1/locks/a/b", json!({ "lease": second, "wait_ms": 50 }))
+        .await
+        .fails(409, "lock_held");
     let token = text(&held["token"]);
     user.ask(&format!("DELETE /v1/locks/a/b?lease={second}&token={token}"), "").await.ok();
     let fenced = json!({ "when": [{ "key": held["key"], "revision": held["token"] }] });

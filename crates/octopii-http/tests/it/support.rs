@@ -10,7 +10,9 @@ use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole, local_authority};
 use octopii::testing::{Configs, configs};
-use octopii::{Client, Config, HttpSettings, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime};
+use octopii::{
+    Client, Config, HttpSettings, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime,
+};
 use octopii_http::HttpServer;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -69,7 +71,9 @@ impl Cluster {
         loop {
             // On a busy machine, a member can miss the question for its version.
             match self.nodes[0].create_http_token(&request).await {
-                Ok((secret, token)) => return User { addr: self.servers[0].local_addr(), secret, token },
+                Ok((secret, token)) => {
+                    return User { addr: self.servers[0].local_addr(), secret, token };
+                }
                 Err(status) => assert!(Instant::now() < end, "{status}"),
             }
             sleep(Duration::from_millis(100)).await;
@@ -83,8 +87,10 @@ impl Cluster {
     /// Returns a client with a certificate.
     pub(crate) fn client(&self, role: PeerRole) -> Client {
         let IdentitySource::LocalAuthority(dir) = &self.configs[0].identity else { unreachable!() };
-        let identity =
-            local_authority(&octopii::vfs::RealVfs, dir).unwrap().issue_as(100 + role as u64, role).unwrap();
+        let identity = local_authority(&octopii::vfs::RealVfs, dir)
+            .unwrap()
+            .issue_as(100 + role as u64, role)
+            .unwrap();
         Client::new(&self.runtime, &identity, [self.nodes[0].local_addr()], PATIENCE).unwrap()
     }
 }
@@ -112,7 +118,8 @@ impl User {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
         tokio::spawn(connection);
         let (method, uri) = line.split_once(' ').unwrap();
-        let mut request = Request::builder().method(method).uri(uri).body(Full::new(body.into())).unwrap();
+        let mut request =
+            Request::builder().method(method).uri(uri).body(Full::new(body.into())).unwrap();
         let (host, bearer) = (self.addr.to_string(), format!("Bearer {}", self.secret));
         for (name, value) in [("host", &*host), ("authorization", &*bearer)].iter().chain(headers) {
             request
@@ -122,7 +129,12 @@ impl User {
         timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
     }
 
-    pub(crate) async fn send(&self, line: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn send(
+        &self,
+        line: &str,
+        headers: &[(&str, &str)],
+        body: impl Into<Bytes>,
+    ) -> Answer {
         let (head, body) = self.open(line, headers, body).await.into_parts();
         let body = timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes();
         Answer { line: line.to_owned(), status: head.status.as_u16(), headers: head.headers, body }
@@ -136,9 +148,19 @@ impl User {
         text(&self.ask("POST /v1/leases", r#"{"ttl_ms": 600000}"#).await.ok()["id"])
     }
 
-    pub(crate) async fn events(&self, line: &str, headers: &[(&str, &str)], body: &'static str) -> Events {
+    pub(crate) async fn events(
+        &self,
+        line: &str,
+        headers: &[(&str, &str)],
+        body: &'static str,
+    ) -> Events {
         let response = self.open(line, headers, body).await;
-        assert_eq!(response.headers()["content-type"], "text/event-stream", "{line}: {}", response.status());
+        assert_eq!(
+            response.headers()["content-type"],
+            "text/event-stream",
+            "{line}: {}",
+            response.status()
+        );
         Events { body: response.into_body(), unread: String::new() }
     }
 }
@@ -202,9 +224,14 @@ impl Events {
         let end = Instant::now() + PATIENCE;
         loop {
             let event = self.next_block(end).await?;
-            let field = |name| event.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
+            let field =
+                |name| event.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
             if let Some(name) = field("event: ") {
-                return Some((name, field("id: "), serde_json::from_str(&field("data: ").unwrap()).unwrap()));
+                return Some((
+                    name,
+                    field("id: "),
+                    serde_json::from_str(&field("data: ").unwrap()).unwrap(),
+                ));
             }
         }
     }

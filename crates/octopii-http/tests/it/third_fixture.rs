@@ -1,4 +1,5 @@
-//! Tests that the data of commit ed3d945 opens. `crates/octopii/tests/fixtures/data-dir-3/README.md` describes it.
+//! Tests that the data of commit ed3d945 opens.
+//! `crates/octopii/tests/fixtures/data-dir-3/README.md` describes it.
 
 #[path = "../../../octopii/tests/fixtures/unpack.rs"]
 mod unpack;
@@ -22,7 +23,8 @@ const PARTS: [&str; 2] = ["early", "late"];
 
 /// Returns the responses of the release.
 fn expected() -> Value {
-    serde_json::from_str(include_str!("../../../octopii/tests/fixtures/data-dir-3/expected.json")).unwrap()
+    serde_json::from_str(include_str!("../../../octopii/tests/fixtures/data-dir-3/expected.json"))
+        .unwrap()
 }
 
 fn number(value: &Value) -> u64 {
@@ -84,14 +86,24 @@ impl Gateway {
 
     async fn check_tokens(&self, part: &str) {
         for (name, description) in expected()[part]["descriptions"].as_object().unwrap() {
-            assert_same(&self.user(part, name).await.ask("GET /v1/token", "").await.ok(), description);
+            assert_same(
+                &self.user(part, name).await.ask("GET /v1/token", "").await.ok(),
+                description,
+            );
         }
         let reader = self.user(part, "reader").await;
-        assert_eq!(reader.ask(&format!("GET /v1/kv/{part}/small"), "").await.ok()["value"], "value");
+        assert_eq!(
+            reader.ask(&format!("GET /v1/kv/{part}/small"), "").await.ok()["value"],
+            "value"
+        );
         reader.ask(&format!("PUT /v1/kv/{part}/small"), "other").await.is_denied();
         reader.ask("GET /v1/kv/outside", "").await.is_denied();
         for name in ["expired", "revoked"] {
-            self.user(part, name).await.ask("GET /v1/token", "").await.fails(401, "unauthenticated");
+            self.user(part, name)
+                .await
+                .ask("GET /v1/token", "")
+                .await
+                .fails(401, "unauthenticated");
         }
     }
 
@@ -103,14 +115,18 @@ impl Gateway {
             let headers = [("idempotency-key", &*key)];
             let repeated = writer.send(&text(&retry["line"]), &headers, text(&retry["body"])).await;
             assert_same(&repeated.ok(), &retry["reply"]);
-            writer.send("PUT /v1/kv/other", &headers, "").await.fails(422, "idempotency_key_reused");
+            writer
+                .send("PUT /v1/kv/other", &headers, "")
+                .await
+                .fails(422, "idempotency_key_reused");
         }
         assert_eq!(writer.ask("GET /v1/kv?prefix=", "").await.ok()["entries"], before["entries"]);
     }
 
     /// Passes the lock through its queue, and ends all leases of the part.
     async fn check_lock_and_leases(&self, part: &str) {
-        let (released, kv, writer) = (&expected()[part], self.node.kv(), self.user(part, "writer").await);
+        let (released, kv, writer) =
+            (&expected()[part], self.node.kv(), self.user(part, "writer").await);
         let [holder, first, second] = [0, 1, 2].map(|n| number(&released["leases"][n]));
         let lock = async || {
             let entry = kv.entry(format!("locks/{part}")).await.unwrap().1;
@@ -121,7 +137,8 @@ impl Gateway {
 
         let renewal = format!("POST /v1/leases/{holder}/renew");
         writer.ask(&renewal, "").await.ok();
-        let (secret, token) = self.node.create_http_token(&HttpTokenRequest::default()).await.unwrap();
+        let (secret, token) =
+            self.node.create_http_token(&HttpTokenRequest::default()).await.unwrap();
         User { secret, token, ..writer.clone() }.ask(&renewal, "").await.is_denied();
         kv.renew_lease(second).await.unwrap();
 
@@ -184,7 +201,10 @@ async fn backup_restores_the_early_part() {
     let (mut config, list) = (configs[0].clone(), &expected()["early"]["list"]);
     config.raft.request_timeout = PATIENCE;
     let mut backup = fs::File::open(home.path().join("store.backup")).unwrap();
-    assert_eq!(octopii::raft::restore(&config.data_dir, &mut backup).unwrap(), number(&list["revision"]));
+    assert_eq!(
+        octopii::raft::restore(&config.data_dir, &mut backup).unwrap(),
+        number(&list["revision"])
+    );
 
     let gateway = Gateway::start(config, &runtime).await;
     let found = gateway.user("early", "writer").await.ask("GET /v1/kv?prefix=", "").await.ok();
@@ -220,7 +240,8 @@ async fn partial_file_resumes_and_received_directory_is_updated() {
         authority: Some(home.join("octopii-authority.pem")),
         ..Config::new(home.join("sender"))
     };
-    let sender = OctopiiNode::builder(sender).share(home.join("shared")).start(&runtime).await.unwrap();
+    let sender =
+        OctopiiNode::builder(sender).share(home.join("shared")).start(&runtime).await.unwrap();
 
     let fetch = node.fetch_digest(Digest::of(&large), [sender.local_addr()], inbox.join("large"));
     assert_eq!(fetch.await.unwrap().resumed, 4 << 20);

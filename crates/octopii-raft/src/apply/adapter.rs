@@ -68,13 +68,19 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let meta = meta.clone();
         let installing = move || match snapshot {
             SnapshotData::File(path) => shared.install_file(&meta, &path).map_err(io::Error::other),
             SnapshotData::Staged(_guard) => shared.install_staged(),
-            SnapshotData::Checkpoint(_) => Err(io::Error::other("a checkpoint cannot be installed")),
+            SnapshotData::Checkpoint(_) => {
+                Err(io::Error::other("a checkpoint cannot be installed"))
+            }
         };
         self.shared.executor.blocking(installing).await
     }
@@ -89,14 +95,18 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
 impl RaftSnapshotBuilder<TypeConfig> for RaftMachine {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, NodeId, Member, SnapshotData>> {
+    async fn build_snapshot(
+        &mut self,
+    ) -> io::Result<Snapshot<LeaderId, NodeId, Member, SnapshotData>> {
         let shared = Arc::clone(&self.shared);
         if !std::mem::take(&mut self.shared.growth().is_unreported) {
             self.shared.executor.blocking(move || shared.write_snapshot(true)).await?;
         }
         // openraft ignores a snapshot without a position.
-        let none =
-            || Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotData::File(PathBuf::new()) };
+        let none = || Snapshot {
+            meta: SnapshotMeta::default(),
+            snapshot: SnapshotData::File(PathBuf::new()),
+        };
         Ok(self.get_current_snapshot().await?.unwrap_or_else(none))
     }
 }
@@ -152,13 +162,21 @@ mod tests {
         let dirs = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut leader = machine(dirs.0.path());
         assert_eq!(put(&leader, 0, 7), KvResponse::Previous(None));
-        assert_eq!(put(&leader, 1, 7), KvResponse::Previous(None), "a copy returns the first reply");
+        assert_eq!(
+            put(&leader, 1, 7),
+            KvResponse::Previous(None),
+            "a copy returns the first reply"
+        );
         assert_eq!(put(&leader, 2, 8), KvResponse::Previous(Some(vec![7])));
         let snapshot = leader.get_snapshot_builder().await.build_snapshot().await.unwrap();
 
         let mut follower = machine(dirs.1.path());
         follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
-        assert_eq!(put(&follower, 3, 7), KvResponse::Previous(None), "a copy of a command in the snapshot");
+        assert_eq!(
+            put(&follower, 3, 7),
+            KvResponse::Previous(None),
+            "a copy of a command in the snapshot"
+        );
         assert_eq!(
             put(&follower, 4, 9),
             KvResponse::Previous(Some(vec![8])),
@@ -177,7 +195,9 @@ mod tests {
 
     #[tokio::test]
     async fn entry_of_a_newer_release_stops_the_member() {
-        for newer in [upgrade(0, LATEST + 1), Commands::Newer { kind: 200, content: "later".into() }] {
+        for newer in
+            [upgrade(0, LATEST + 1), Commands::Newer { kind: 200, content: "later".into() }]
+        {
             let dir = tempfile::tempdir().unwrap();
             let machine = machine(dir.path());
             let error = apply(&machine, 1, newer).unwrap_err().to_string();
@@ -207,21 +227,26 @@ mod tests {
         apply(&machine, 2, upgrade(0, LATEST - 1)).unwrap();
         assert_eq!((machine.shared.version().number, machine.shared.version().since), (LATEST, 1));
         let id = ProposalId { client: 5, sequence: 0, settled: 0, seen: None };
-        let commands: Arc<[_]> = [Command::new(id, KvCommand::Delete { key: "k".into() }.encode())].into();
+        let commands: Arc<[_]> =
+            [Command::new(id, KvCommand::Delete { key: "k".into() }.encode())].into();
         assert_eq!(
-            apply(&machine, 3, Commands::Marked { since: 0, commands: Arc::clone(&commands) }).unwrap(),
+            apply(&machine, 3, Commands::Marked { since: 0, commands: Arc::clone(&commands) })
+                .unwrap(),
             []
         );
         assert_eq!(apply(&machine, 4, Commands::Marked { since: 1, commands }).unwrap().len(), 1);
     }
 
-    /// One member applies the whole log. The other starts from a snapshot after each entry, also of version 3.
+    /// One member applies the whole log. The other starts from a snapshot after each entry, also of
+    /// version 3.
     #[tokio::test]
     async fn members_refuse_the_same_late_commands_across_snapshots_and_the_upgrade() {
         let batch = |clients: std::ops::Range<u128>, seen| {
             let delete = KvCommand::Delete { key: "k".into() }.encode();
             let id = |client| ProposalId { client, sequence: 0, settled: 0, seen };
-            Commands::Batch(clients.map(|client| Command::new(id(client), delete.clone())).collect())
+            Commands::Batch(
+                clients.map(|client| Command::new(id(client), delete.clone())).collect(),
+            )
         };
         let full = MAX_CLIENTS as u128;
         let log = [
@@ -241,8 +266,9 @@ mod tests {
             let outcomes = apply(&steady, index, entry.clone()).unwrap();
             assert_eq!(outcomes.contains(&Outcome::TooLate), is_late, "entry {index}");
             assert!(apply(&restarted, index, entry).unwrap() == outcomes, "entry {index}");
-            let saved =
-                |machine: &RaftMachine| machine.shared.with_state(|state| state.header.encode()).unwrap();
+            let saved = |machine: &RaftMachine| {
+                machine.shared.with_state(|state| state.header.encode()).unwrap()
+            };
             assert!(saved(&steady) == saved(&restarted), "entry {index}");
             let header = Header::read(dirs.1.path(), &mut &saved(&restarted)[..]).unwrap();
             restarted.shared.with_state(|state| state.header = header).unwrap();

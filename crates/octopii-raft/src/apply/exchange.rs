@@ -1,4 +1,5 @@
-//! Exchanges snapshots with other members. This node verifies every snapshot before it sends or installs it.
+//! Exchanges snapshots with other members. This node verifies every snapshot before it sends or
+//! installs it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,12 +14,15 @@ use crate::snapshot::stream::{self, Parts};
 use crate::snapshot::{file, received};
 
 impl SharedMachine {
-    /// Opens a snapshot for sending, and returns its revision and its bytes. A store verifies its content while
-    /// it is read.
+    /// Opens a snapshot for sending, and returns its revision and its bytes. A store verifies its
+    /// content while it is read.
     ///
-    /// If the current file is damaged, writes a new one from the state in memory and returns the error. The next
-    /// attempt sends the new snapshot.
-    pub(crate) async fn open_outgoing(self: &Arc<Self>, snapshot: SnapshotData) -> io::Result<(u64, Parts)> {
+    /// If the current file is damaged, writes a new one from the state in memory and returns the
+    /// error. The next attempt sends the new snapshot.
+    pub(crate) async fn open_outgoing(
+        self: &Arc<Self>,
+        snapshot: SnapshotData,
+    ) -> io::Result<(u64, Parts)> {
         let shared = Arc::clone(self);
         let opening = move || match snapshot {
             SnapshotData::Checkpoint(checkpoint) => {
@@ -39,9 +43,11 @@ impl SharedMachine {
         last: u64,
     ) -> io::Result<(SnapshotMeta, SnapshotData)> {
         let current = || {
-            self.current_snapshot().filter(|(meta, _)| meta.last_log_id.is_some_and(|id| id.index >= last))
+            self.current_snapshot()
+                .filter(|(meta, _)| meta.last_log_id.is_some_and(|id| id.index >= last))
         };
-        // A member repeats its request. Before the entry is applied, each one would write the same snapshot again.
+        // A member repeats its request. Before the entry is applied, each one would write the same
+        // snapshot again.
         if current().is_none() && self.applied().borrow().index >= Some(last) {
             let shared = Arc::clone(self);
             self.executor.blocking(move || shared.write_snapshot(false)).await?;
@@ -66,8 +72,8 @@ impl SharedMachine {
         Err(io::Error::other(error))
     }
 
-    /// Verifies a file from another member, and stages it if the state is on disk. openraft stops the node if an
-    /// installation fails, so the steps that can fail are here.
+    /// Verifies a file from another member, and stages it if the state is on disk. openraft stops
+    /// the node if an installation fails, so the steps that can fail are here.
     pub(crate) async fn prepare_incoming(
         self: &Arc<Self>,
         meta: &SnapshotMeta,
@@ -81,7 +87,8 @@ impl SharedMachine {
             let verified = shared.open_received(&meta, &path);
             if !shared.is_on_disk {
                 verified?;
-                return received::sync(&**shared.store.vfs(), &path).map(|()| SnapshotData::File(path));
+                return received::sync(&**shared.store.vfs(), &path)
+                    .map(|()| SnapshotData::File(path));
             }
             let staged = verified.map(|verified| shared.stage(segment, verified));
             // The request can be cancelled by now.
@@ -91,7 +98,8 @@ impl SharedMachine {
         self.executor.blocking(preparing).await
     }
 
-    /// Removes the file of a received snapshot. Does nothing if the installation has moved the file.
+    /// Removes the file of a received snapshot. Does nothing if the installation has moved the
+    /// file.
     pub(crate) async fn discard(self: &Arc<Self>, path: PathBuf) {
         let shared = Arc::clone(self);
         self.executor.blocking(move || shared.store.remove(&path)).await;

@@ -26,8 +26,8 @@ pub(crate) struct LogGrowth {
     pub(super) snapshot_bytes: u64,
     /// Last entry of the latest snapshot that this process has written.
     pub(crate) written: Option<u64>,
-    /// Whether that snapshot was written without a request of openraft, for example for a backup. openraft purges
-    /// the log only up to a snapshot that it knows.
+    /// Whether that snapshot was written without a request of openraft, for example for a backup.
+    /// openraft purges the log only up to a snapshot that it knows.
     pub(crate) is_unreported: bool,
     /// Last entry of the snapshot that this process has started from or installed.
     start: Option<u64>,
@@ -56,8 +56,8 @@ impl LogGrowth {
         self.snapshots.extend(last.map(|last| (last, self.bytes)));
     }
 
-    /// Returns whether the log outweighs the latest snapshot. Snapshots then write at most twice as much as the
-    /// log, for a state of any size.
+    /// Returns whether the log outweighs the latest snapshot. Snapshots then write at most twice as
+    /// much as the log, for a state of any size.
     pub(crate) fn is_snapshot_due(&self, min_commands: u64) -> bool {
         (self.new_commands >= min_commands || self.new_bytes >= SNAPSHOT_BYTES)
             && self.new_bytes >= self.snapshot_bytes
@@ -70,11 +70,13 @@ impl LogGrowth {
 
     /// Returns an entry up to `saved` that is followed by at least `bytes` of log.
     pub(crate) fn followed_by(&self, bytes: u64, saved: u64) -> Option<u64> {
-        let old = self.snapshots.partition_point(|&(last, at)| last <= saved && self.bytes - at >= bytes);
+        let old =
+            self.snapshots.partition_point(|&(last, at)| last <= saved && self.bytes - at >= bytes);
         Some(self.snapshots[old.checked_sub(1)?].0)
     }
 
-    /// Returns the last entry to purge, so that `keep_bytes` remain. `saved` is the end of the latest snapshot.
+    /// Returns the last entry to purge, so that `keep_bytes` remain. `saved` is the end of the
+    /// latest snapshot.
     pub(crate) fn purgeable(&self, keep_bytes: u64, saved: u64) -> Option<u64> {
         // The log before the start has an unknown size. It stays until the next snapshot.
         self.followed_by(keep_bytes, saved).or(self.start.filter(|start| *start < saved))
@@ -92,8 +94,10 @@ mod tests {
 
     #[test]
     fn snapshots_of_a_growing_state_write_at_most_twice_the_log() {
-        let command =
-            Command::new(ProposalId { client: 1, sequence: 0, settled: 0, seen: None }, vec![0; 5000].into());
+        let command = Command::new(
+            ProposalId { client: 1, sequence: 0, settled: 0, seen: None },
+            vec![0; 5000].into(),
+        );
         let (mut growth, mut written) = (LogGrowth::default(), 0);
         for index in 1..=100_000 {
             growth.applied(std::slice::from_ref(&command));

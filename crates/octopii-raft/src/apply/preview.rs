@@ -18,7 +18,8 @@ use crate::store::state::StateView;
 
 const CACHE_BYTES: u64 = 32 << 20;
 
-/// Applies the entries behind the latest checkpoint in memory only, and passes the result to `read`. Blocks.
+/// Applies the entries behind the latest checkpoint in memory only, and passes the result to
+/// `read`. Blocks.
 pub(crate) fn preview<T>(
     wal: &WriteAheadLog,
     state_dir: &Path,
@@ -32,6 +33,8 @@ pub(crate) fn preview<T>(
     let application = Application::OnDisk(machine, latest.state());
     let mut state = ReplicatedState { header: latest.header, application, typed: None };
     // Without a limit, no time goes into trimming the history.
-    new_cluster::read_from(wal, Some(first), |entry| state.apply(&entry, u64::MAX, |_, _| Ok(())).map(drop))?;
+    new_cluster::read_from(wal, Some(first), |entry| {
+        state.apply(&entry, u64::MAX, |_, _| Ok(())).map(drop)
+    })?;
     read(state.on_disk().expect("the application is on disk"))
 }

@@ -16,7 +16,8 @@ use crate::state_machine::{Rejected, StateMachine};
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
 use crate::store::state::StateView;
 
-/// Revisions that a restored or recovered cluster skips if its clock is behind. At 30,000 commands per second, they last a year.
+/// Revisions that a restored or recovered cluster skips if its clock is behind. At 30,000 commands
+/// per second, they last a year.
 const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
 
 pub(super) struct ReplicatedState {
@@ -30,16 +31,18 @@ pub(super) enum Application {
     OnDisk(Arc<dyn DiskStateMachine>, StateView),
 }
 
-/// Calls the application. An uncaught panic would end openraft's apply task, but not its core. The node would
-/// continue without ever applying another entry.
+/// Calls the application. An uncaught panic would end openraft's apply task, but not its core. The
+/// node would continue without ever applying another entry.
 pub(crate) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
     catch_panic_with(|| "Restart this node".to_owned(), f)
 }
 
 fn catch_panic_with<T>(remedy: impl FnOnce() -> String, f: impl FnOnce() -> T) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(f)).map_err(|panic| {
-        let text =
-            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        let text = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or(panic.downcast_ref::<&str>().copied());
         io::Error::other(format!(
             "the state machine panicked: {}. {}",
             text.unwrap_or("no message"),
@@ -55,7 +58,8 @@ fn describe(command: &Command) -> String {
 }
 
 impl ReplicatedState {
-    /// Applies an entry and returns the outcomes of its commands. After an error, the state is undefined.
+    /// Applies an entry and returns the outcomes of its commands. After an error, the state is
+    /// undefined.
     ///
     /// `recorded` gets the revision and the events after the history was extended.
     pub(super) fn apply(
@@ -73,15 +77,19 @@ impl ReplicatedState {
                 self.header.meta.last_membership =
                     StoredMembership::new(Some(entry.log_id), membership.clone());
             }
-            // The leader has prepared these commands for types that the cluster no longer uses. It proposes them again.
+            // The leader has prepared these commands for types that the cluster no longer uses. It
+            // proposes them again.
             EntryPayload::Normal(Commands::Batch(_)) if !self.header.version.types.is_empty() => {}
-            EntryPayload::Normal(Commands::Marked { since, .. }) if *since != self.header.version.since => {}
+            EntryPayload::Normal(Commands::Marked { since, .. })
+                if *since != self.header.version.since => {}
             EntryPayload::Normal(Commands::Batch(commands) | Commands::Marked { commands, .. }) => {
                 // Short commands can have long replies.
                 let mut reply_bytes = 0;
                 for command in commands.iter() {
-                    let outcome = self.apply_command(command, self.header.revision + 1, &mut events)?;
-                    let is_dropped = reply_bytes > MAX_REPLY_BYTES && matches!(outcome, Outcome::Reply(_));
+                    let outcome =
+                        self.apply_command(command, self.header.revision + 1, &mut events)?;
+                    let is_dropped =
+                        reply_bytes > MAX_REPLY_BYTES && matches!(outcome, Outcome::Reply(_));
                     reply_bytes += outcome.parts().1.len();
                     outcomes.push(if is_dropped { Outcome::AlreadyApplied } else { outcome });
                 }
@@ -104,7 +112,9 @@ impl ReplicatedState {
                     state.skip_to(self.header.revision)?;
                 }
             }
-            EntryPayload::Normal(Commands::Upgrade(upgrade)) => self.upgrade(upgrade, entry.log_id.index)?,
+            EntryPayload::Normal(Commands::Upgrade(upgrade)) => {
+                self.upgrade(upgrade, entry.log_id.index)?
+            }
             EntryPayload::Normal(Commands::Newer { kind, .. }) => {
                 return Err(io::Error::other(format!(
                     "entry {} has the kind {kind} of a newer version of Octopii: start this node with that version",
@@ -117,7 +127,11 @@ impl ReplicatedState {
     }
 
     /// Raises the cluster version. Fails if this program lacks the new one.
-    fn upgrade(&mut self, Upgrade { replaces, number, types }: &Upgrade, index: u64) -> io::Result<()> {
+    fn upgrade(
+        &mut self,
+        Upgrade { replaces, number, types }: &Upgrade,
+        index: u64,
+    ) -> io::Result<()> {
         let before = &self.header.version;
         if *replaces != before.since {
             return Ok(());
@@ -147,7 +161,8 @@ impl ReplicatedState {
         Ok(())
     }
 
-    /// Applies a command, unless it is a copy of an earlier one. Copies and rejected commands use no revision.
+    /// Applies a command, unless it is a copy of an earlier one. Copies and rejected commands use
+    /// no revision.
     fn apply_command(
         &mut self,
         command: &Command,
@@ -160,15 +175,18 @@ impl ReplicatedState {
             return Ok(seen);
         }
         let version = &self.header.version;
-        let remedy = || format!("Correct the program, because a restart applies {} again", describe(command));
+        let remedy = || {
+            format!("Correct the program, because a restart applies {} again", describe(command))
+        };
         let applied = match self.typed.as_ref().filter(|_| !version.types.is_empty()) {
             _ if command.is_refused => {
                 Ok(Err(Rejected::new(String::from_utf8_lossy(&command.payload)).into()))
             }
-            // The leader has checked the command, so other members apply it. This one must not skip it.
-            Some(typed) => {
-                catch_panic_with(remedy, || typed.apply(&command.payload))?.map(Ok).map_err(io::Error::other)
-            }
+            // The leader has checked the command, so other members apply it. This one must not skip
+            // it.
+            Some(typed) => catch_panic_with(remedy, || typed.apply(&command.payload))?
+                .map(Ok)
+                .map_err(io::Error::other),
             None => catch_panic_with(remedy, || match &mut self.application {
                 Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
                 Application::OnDisk(machine, state) => state.apply_among(
@@ -187,8 +205,11 @@ impl ReplicatedState {
                 Outcome::Reply(reply)
             }
             Err(MachineError::Rejected(rejected)) => Outcome::Rejected(rejected),
-            // The error may come from a file or a socket of the application, so other members may not have it.
-            Err(MachineError::Io(error)) if self.on_disk().is_some_and(|state| !state.has_failed()) => {
+            // The error may come from a file or a socket of the application, so other members may
+            // not have it.
+            Err(MachineError::Io(error))
+                if self.on_disk().is_some_and(|state| !state.has_failed()) =>
+            {
                 return Err(io::Error::other(format!(
                     "`apply` has failed at {}: {error}. The store is \
                      intact. If the command is invalid, change the program: return `Rejected` from `apply`, and check such \

@@ -1,7 +1,8 @@
 //! Decides whether a state machine on disk may grow.
 //!
-//! Each node keeps a *reserve* free, for deletions and for the compaction that frees their space. The *room* is the free
-//! space beyond it. No function here runs during `apply`, so free space never decides what a member applies.
+//! Each node keeps a *reserve* free, for deletions and for the compaction that frees their space.
+//! The *room* is the free space beyond it. No function here runs during `apply`, so free space
+//! never decides what a member applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,23 +11,26 @@ use octopii_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// With less room than this, a node is *short of space*. It keeps little log and history, and reports to the leader.
+/// With less room than this, a node is *short of space*. It keeps little log and history, and
+/// reports to the leader.
 pub(crate) const SHORT: i64 = 128 << 20;
 
 /// Commands cannot use up this much room between two measurements.
 pub(crate) const PLENTY: i64 = 32 * SHORT;
 
-/// Room that one byte of a command takes: once in the log, and twice each as a value and in the history, because the
-/// reserve counts changes twice until their checkpoint.
+/// Room that one byte of a command takes: once in the log, and twice each as a value and in the
+/// history, because the reserve counts changes twice until their checkpoint.
 pub(crate) const WEIGHT: i64 = 5;
 
 /// Time for which the leader uses a report.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Age at which a follower repeats its measurement before it takes entries. Another program can fill the disk at any time.
+/// Age at which a follower repeats its measurement before it takes entries. Another program can
+/// fill the disk at any time.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(1);
 
-/// End of a refusal. It is true for a command, whose refusal the cluster has committed, but not in a report of the leader.
+/// End of a refusal. It is true for a command, whose refusal the cluster has committed, but not in
+/// a report of the leader.
 pub const STILL_WORKING: &str = ". Reads, deletions and backups still work";
 
 /// Says that a follower lacks entries because it has no room.
@@ -42,12 +46,14 @@ pub(crate) struct Room(Mutex<Accounts>);
 struct Accounts {
     own: Measured,
     reported: BTreeMap<NodeId, (Measured, Instant)>,
-    /// Size of all commands that this node has admitted as the leader, and of those that have ended.
+    /// Size of all commands that this node has admitted as the leader, and of those that have
+    /// ended.
     admitted: i64,
     ended: i64,
     /// Free space that the next checkpoint does not need, with the time of its measurement.
     spare: Option<(i64, Instant)>,
-    /// Size of the entries that this node has received as a follower, and that the measurement lacks.
+    /// Size of the entries that this node has received as a follower, and that the measurement
+    /// lacks.
     received: BTreeMap<u64, i64>,
 }
 
@@ -100,10 +106,13 @@ impl Room {
         self.0.lock().spare.is_some_and(|(_, at)| at.elapsed() > MEASUREMENT_LIFETIME)
     }
 
-    /// Returns the free space that is left for the log, after the received entries have been applied and saved.
+    /// Returns the free space that is left for the log, after the received entries have been
+    /// applied and saved.
     pub(super) fn spare(&self) -> i64 {
         let accounts = self.0.lock();
-        accounts.spare.map_or(i64::MAX, |(spare, _)| spare - WEIGHT * accounts.received.values().sum::<i64>())
+        accounts
+            .spare
+            .map_or(i64::MAX, |(spare, _)| spare - WEIGHT * accounts.received.values().sum::<i64>())
     }
 
     /// Counts entries, by their index and size, until they are applied.
@@ -114,7 +123,8 @@ impl Room {
         }
     }
 
-    /// Records the room of another member. A member reports it only while it is short of space or behind.
+    /// Records the room of another member. A member reports it only while it is short of space or
+    /// behind.
     pub(crate) fn report(&self, member: NodeId, room: i64) {
         let mut accounts = self.0.lock();
         let measured = Measured { room, ended: accounts.ended };
@@ -130,7 +140,8 @@ impl Room {
 
     /// Admits commands of `bytes` on the leader `own_id`. Otherwise returns the reason.
     ///
-    /// `is_needed` gets a member without room and all such members. It returns whether commits depend on that member.
+    /// `is_needed` gets a member without room and all such members. It returns whether commits
+    /// depend on that member.
     pub(crate) fn admit(
         &self,
         own_id: NodeId,
@@ -144,7 +155,8 @@ impl Room {
             measured.room.saturating_sub(WEIGHT * (accounts.admitted + bytes - measured.ended))
         };
         let short = accounts.reported.iter().filter(|(_, (measured, _))| measured.room < SHORT);
-        let others = short.map(|(id, (measured, _))| (left(measured), *id)).filter(|(left, _)| *left < 0);
+        let others =
+            short.map(|(id, (measured, _))| (left(measured), *id)).filter(|(left, _)| *left < 0);
         let full = others.clone().map(|(_, id)| id).collect();
         let needed = others.filter(|(_, id)| is_needed(*id, &full));
         let (left, node) = needed.fold((left(&accounts.own), own_id), Ord::min);

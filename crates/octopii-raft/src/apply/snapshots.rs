@@ -16,16 +16,23 @@ use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::state_machine::typed::check_types;
 
-/// Size of the large replies in a checkpoint, unless the node is short of space. They contain previous and deleted values,
-/// and only serve a client that repeats its command just after a restart.
+/// Size of the large replies in a checkpoint, unless the node is short of space. They contain
+/// previous and deleted values, and only serve a client that repeats its command just after a
+/// restart.
 const SAVED_REPLY_BYTES: usize = 8 << 20;
 
 impl SharedMachine {
     /// Returns the latest durable state. The log can be purged up to its position.
     pub(super) fn current_snapshot(&self) -> Option<(SnapshotMeta, SnapshotData)> {
-        match self.latest_checkpoint.lock().clone().filter(|latest| latest.header.meta.last_log_id.is_some())
+        match self
+            .latest_checkpoint
+            .lock()
+            .clone()
+            .filter(|latest| latest.header.meta.last_log_id.is_some())
         {
-            Some(latest) => Some((latest.header.meta.clone(), SnapshotData::Checkpoint(Box::new(latest)))),
+            Some(latest) => {
+                Some((latest.header.meta.clone(), SnapshotData::Checkpoint(Box::new(latest))))
+            }
             None => self.store.current().map(|(meta, path)| (meta, SnapshotData::File(path))),
         }
     }
@@ -39,14 +46,18 @@ impl SharedMachine {
 
     /// Makes the current state durable, while the node applies further commands.
     ///
-    /// On a full disk, the previous snapshot stays, the log keeps its entries, and the node continues. An error
-    /// means that the node must stop. `is_requested` is true if openraft waits for this snapshot.
+    /// On a full disk, the previous snapshot stays, the log keeps its entries, and the node
+    /// continues. An error means that the node must stop. `is_requested` is true if openraft waits
+    /// for this snapshot.
     pub(crate) fn write_snapshot(&self, is_requested: bool) -> io::Result<()> {
         let written = if self.is_on_disk { self.write_checkpoint()? } else { self.write_file() };
         let had_failed = self.has_failed.swap(written.is_err(), Ordering::Relaxed);
         match written {
             Ok(bytes) => {
-                let last = self.current_snapshot().and_then(|(meta, _)| meta.last_log_id).map(|id| id.index);
+                let last = self
+                    .current_snapshot()
+                    .and_then(|(meta, _)| meta.last_log_id)
+                    .map(|id| id.index);
                 let mut growth = self.growth();
                 growth.snapshot_bytes = bytes;
                 growth.written = last;
@@ -78,10 +89,13 @@ impl SharedMachine {
         let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
         let unsaved_bytes = self.applied().borrow().unsaved_bytes;
         let check_space = || self.check_space(2 * unsaved_bytes);
-        let space = check_space().or_else(|_| checkpoints.discard_staged().and_then(|()| check_space()));
+        let space =
+            check_space().or_else(|_| checkpoints.discard_staged().and_then(|()| check_space()));
         let begun = self.change(|state| {
             self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
-            Ok(space.map(|()| (state.header.clone(), state.on_disk().expect(ON_DISK).begin_checkpoint())))
+            Ok(space.map(|()| {
+                (state.header.clone(), state.on_disk().expect(ON_DISK).begin_checkpoint())
+            }))
         });
         let (mut header, mut changes) = match begun? {
             Ok(begun) => begun,
@@ -90,8 +104,9 @@ impl SharedMachine {
         header.sessions.shrink(if self.room.is_short() { 0 } else { SAVED_REPLY_BYTES });
         let written = checkpoints.write(header, &mut changes);
         let latest = self.change(|state| {
-            written
-                .inspect(|latest| state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored)))
+            written.inspect(|latest| {
+                state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored))
+            })
         })?;
         Ok(Ok(self.latest_checkpoint.lock().insert(latest).header_bytes))
     }
@@ -101,15 +116,20 @@ impl SharedMachine {
         let free = self.store.vfs().free_space(self.store.dir())?;
         let needed = RESERVED_FOR_LOG + bytes;
         if free < needed {
-            let message =
-                format!("the disk has {free} bytes free, but {needed} are needed: free some disk space");
+            let message = format!(
+                "the disk has {free} bytes free, but {needed} are needed: free some disk space"
+            );
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
         Ok(())
     }
 
     /// Replaces a state in memory by the snapshot in a file. The new state is durable on return.
-    pub(crate) fn install_file(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
+    pub(crate) fn install_file(
+        &self,
+        meta: &SnapshotMeta,
+        path: &Path,
+    ) -> Result<(), SnapshotError> {
         let mut verified = self.open_received(meta, path)?;
         let mut difference = None;
         let installed = self.change(|state| {
@@ -118,12 +138,16 @@ impl SharedMachine {
             };
             match &self.typed {
                 Some(typed) => {
-                    catch_panic(|| typed.restore(&verified.header.version.types, &mut verified.payload))??
-                        .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
+                    catch_panic(|| {
+                        typed.restore(&verified.header.version.types, &mut verified.payload)
+                    })??
+                    .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
                 }
-                None => catch_panic(|| machine.restore(&mut verified.payload))?.inspect_err(|error| {
-                    difference = Some(format!("`StateMachine::restore` has failed: {error}"));
-                })?,
+                None => catch_panic(|| machine.restore(&mut verified.payload))?.inspect_err(
+                    |error| {
+                        difference = Some(format!("`StateMachine::restore` has failed: {error}"));
+                    },
+                )?,
             }
             *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);
             state.header = verified.header;
@@ -136,7 +160,11 @@ impl SharedMachine {
     }
 
     /// Adds a segment to the snapshot that the store receives. An error leaves the state as it is.
-    pub(super) fn stage(&self, segment: Segment, file: VerifiedSnapshot) -> io::Result<StagingGuard> {
+    pub(super) fn stage(
+        &self,
+        segment: Segment,
+        file: VerifiedSnapshot,
+    ) -> io::Result<StagingGuard> {
         let mut checkpoints = self.checkpoints.lock();
         let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
         let machine = self.with_state(|_| self.disk_machine.clone().expect(ON_DISK))?;
@@ -149,7 +177,8 @@ impl SharedMachine {
     /// Replaces a state on disk by the staged snapshot. The new state is durable on return.
     pub(super) fn install_staged(&self) -> io::Result<()> {
         let mut checkpoints = self.checkpoints.lock();
-        let committed = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.commit_staged();
+        let committed =
+            checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.commit_staged();
         let replaced = self.change(|state| {
             let latest = committed?;
             state.header = latest.header.clone();
@@ -173,7 +202,9 @@ impl SharedMachine {
             "its metadata differs from the announced metadata"
         } else if verified.header.is_store && !self.is_on_disk {
             "it belongs to a state machine on disk"
-        } else if let Err(reason) = check_types(self.typed.as_deref(), &verified.header.version.types) {
+        } else if let Err(reason) =
+            check_types(self.typed.as_deref(), &verified.header.version.types)
+        {
             return Err(SnapshotError::OtherTypes { path: verified.path, reason });
         } else {
             return Ok(verified);

@@ -13,11 +13,12 @@ use crate::protocol::types::Entry;
 use crate::snapshot::file::RESERVED_FOR_LOG;
 use crate::store::Store;
 
-/// Part of the reserve that does not depend on the store. It is free space, not prepared space of the log, because
-/// copy-on-write file systems need new blocks for both.
+/// Part of the reserve that does not depend on the store. It is free space, not prepared space of
+/// the log, because copy-on-write file systems need new blocks for both.
 const RESERVE: u64 = 64 << 20;
 
-/// Free space below which a follower takes no entries at all. A failed write of the log would stop it.
+/// Free space below which a follower takes no entries at all. A failed write of the log would stop
+/// it.
 const LAST_SPACE: i64 = 1 << 20;
 
 impl SharedMachine {
@@ -37,8 +38,8 @@ impl SharedMachine {
         Ok(())
     }
 
-    /// Returns whether this follower can store entries, and counts them if so. Those that make the store larger must
-    /// leave the space without which it writes no checkpoint.
+    /// Returns whether this follower can store entries, and counts them if so. Those that make the
+    /// store larger must leave the space without which it writes no checkpoint.
     pub(crate) async fn can_store(self: &Arc<Self>, entries: &[Entry]) -> bool {
         if entries.is_empty() || !self.is_on_disk {
             return true;
@@ -50,9 +51,12 @@ impl SharedMachine {
             }
         }
         let spare = self.room.spare();
-        let can_store = spare >= RESERVED_FOR_LOG as i64 || (spare >= LAST_SPACE && !self.grows_by(entries));
+        let can_store =
+            spare >= RESERVED_FOR_LOG as i64 || (spare >= LAST_SPACE && !self.grows_by(entries));
         if can_store {
-            let sizes = entries.iter().map(|entry| (entry.log_id.index, entry_bytes(commands(entry)) as i64));
+            let sizes = entries
+                .iter()
+                .map(|entry| (entry.log_id.index, entry_bytes(commands(entry)) as i64));
             self.room.receive(sizes);
         }
         can_store
@@ -78,7 +82,10 @@ impl SharedMachine {
     }
 
     /// Calls the store while no checkpoint is written. Blocks.
-    pub(crate) fn with_store<T>(&self, call: impl FnOnce(&mut dyn Store) -> io::Result<T>) -> io::Result<T> {
+    pub(crate) fn with_store<T>(
+        &self,
+        call: impl FnOnce(&mut dyn Store) -> io::Result<T>,
+    ) -> io::Result<T> {
         call(self.checkpoints.lock().as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.store())
     }
 }

@@ -34,7 +34,8 @@ use crate::store::state::StateView;
 const SLOW: Duration = Duration::from_millis(5);
 const STEPS_AFTER_SLOW: u32 = 50;
 
-/// Size from which a command counts as slow, because a look at it would cost more than a change of the thread.
+/// Size from which a command counts as slow, because a look at it would cost more than a change of
+/// the thread.
 const LARGE_COMMAND: usize = 64 << 10;
 
 /// The state of a node. Locks are taken in the order of the fields.
@@ -49,8 +50,8 @@ pub(crate) struct SharedMachine {
     growth: Mutex<LogGrowth>,
     /// Copy of the version in `state`, which a slow command can lock for a long time.
     version: Mutex<Arc<ClusterVersion>>,
-    /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after each entry would slow down
-    /// all commands, which could not change the map in place.
+    /// Copy of the map in `state`, in which timers, leases and tokens are current. A copy after
+    /// each entry would slow down all commands, which could not change the map in place.
     for_renewals: Mutex<Option<StateView>>,
     applied: watch::Sender<Applied>,
     /// Changes after a command that has called `StateWriter::signal`, and after a snapshot.
@@ -61,7 +62,8 @@ pub(crate) struct SharedMachine {
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
     pub(crate) kind: MachineKind,
-    /// Whether the state machine understands the requests of the key-value store, once that is known.
+    /// Whether the state machine understands the requests of the key-value store, once that is
+    /// known.
     pub(crate) serves_store: OnceLock<bool>,
     pub(crate) is_on_disk: bool,
     /// The state machine, if it is on disk.
@@ -70,7 +72,8 @@ pub(crate) struct SharedMachine {
     pub(crate) typed: Option<Arc<dyn TypedMachine>>,
     pub(crate) history_bytes: u64,
     observers: Mutex<Vec<Arc<dyn Observer>>>,
-    /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of failures.
+    /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series
+    /// of failures.
     pub(super) has_failed: AtomicBool,
 }
 
@@ -79,7 +82,8 @@ pub(crate) trait Observer: Send + Sync {
     /// Receives the events of the commands up to `revision`, as a record of the history.
     fn applied(&self, revision: u64, events: &[u8]) -> io::Result<()>;
 
-    /// Receives the revision after every change of the state. A snapshot raises it without any events.
+    /// Receives the revision after every change of the state. A snapshot raises it without any
+    /// events.
     fn reached(&self, revision: u64);
 }
 
@@ -105,9 +109,10 @@ pub(crate) struct Applied {
 
 impl Applied {
     fn of(state: &mut ReplicatedState) -> Self {
-        let (latest_timer, unsaved_bytes, deleted_bytes) = state
-            .on_disk()
-            .map_or((0, 0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes));
+        let (latest_timer, unsaved_bytes, deleted_bytes) =
+            state.on_disk().map_or((0, 0, 0), |disk| {
+                (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes)
+            });
         let index = state.header.meta.last_log_id.map(|id| id.index);
         let revision = state.header.revision;
         let evicted = state.header.sessions.evicted();
@@ -164,8 +169,8 @@ impl SharedMachine {
         })
     }
 
-    /// Runs commands or queries. Most steps need no disk, and take less time than a change of the thread. They
-    /// run in place, unless a recent one was slow.
+    /// Runs commands or queries. Most steps need no disk, and take less time than a change of the
+    /// thread. They run in place, unless a recent one was slow.
     pub(crate) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -173,7 +178,8 @@ impl SharedMachine {
         self.run_step(false, work).await
     }
 
-    /// Like [`run`](Self::run). With `is_slow`, the step never runs in place, where it would also delay the network.
+    /// Like [`run`](Self::run). With `is_slow`, the step never runs in place, where it would also
+    /// delay the network.
     pub(super) async fn run_step<T: Send + 'static>(
         self: &Arc<Self>,
         is_slow: bool,
@@ -202,11 +208,14 @@ impl SharedMachine {
 
     /// Returns whether `entry` is likely to be slow, or needs a blocking thread anyway.
     pub(super) fn is_slow(&self, entry: &Entry) -> bool {
-        let (EntryPayload::Normal(commands), Some(machine)) = (&entry.payload, &self.disk_machine) else {
+        let (EntryPayload::Normal(commands), Some(machine)) = (&entry.payload, &self.disk_machine)
+        else {
             return false;
         };
-        let locked = self.state.try_lock().filter(|_| self.blocking_steps.load(Ordering::Relaxed) == 0);
-        let Some(Ok(ReplicatedState { application: Application::OnDisk(_, state), .. })) = locked.as_deref()
+        let locked =
+            self.state.try_lock().filter(|_| self.blocking_steps.load(Ordering::Relaxed) == 0);
+        let Some(Ok(ReplicatedState { application: Application::OnDisk(_, state), .. })) =
+            locked.as_deref()
         else {
             return true;
         };
@@ -237,7 +246,8 @@ impl SharedMachine {
         Arc::clone(&self.version.lock())
     }
 
-    /// Returns whether a read or the verification of the store has failed. A restart or a snapshot repairs the store.
+    /// Returns whether a read or the verification of the store has failed. A restart or a snapshot
+    /// repairs the store.
     pub(crate) fn is_damaged(&self) -> bool {
         self.latest_checkpoint.lock().as_ref().is_some_and(|latest| latest.stored.has_failed())
     }
@@ -255,7 +265,10 @@ impl SharedMachine {
                 self.growth().applied(commands.as_slice());
             }
             state.apply(entry, self.history_bytes, |revision, events| {
-                self.observers.lock().iter().try_for_each(|observer| observer.applied(revision, events))
+                self.observers
+                    .lock()
+                    .iter()
+                    .try_for_each(|observer| observer.applied(revision, events))
             })
         })
     }
@@ -294,14 +307,16 @@ impl SharedMachine {
         let reading = self.executor.blocking(move || {
             let state = shared.with_state(|state| state.on_disk().map(StateView::for_reader));
             let state = state.map_err(ConsensusError::stopped)?;
-            let state =
-                state.ok_or_else(|| Rejected::new("this cluster replicates a state machine in memory"))?;
+            let state = state.ok_or_else(|| {
+                Rejected::new("this cluster replicates a state machine in memory")
+            })?;
             Ok(read(&state).map_err(MachineError::Io)?)
         });
         reading.await
     }
 
-    /// Like [`read`](Self::read), but waits for no command. Only timers, tokens, and the owners and timers of leases are current.
+    /// Like [`read`](Self::read), but waits for no command. Only timers, tokens, and the owners and
+    /// timers of leases are current.
     pub(crate) async fn read_for_renewal<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
@@ -310,7 +325,8 @@ impl SharedMachine {
         Ok(self.executor.blocking(move || read(&state)).await.map_err(MachineError::Io)?)
     }
 
-    /// Stops writing snapshots and closes the store. openraft does not wait for snapshots when it shuts down.
+    /// Stops writing snapshots and closes the store. openraft does not wait for snapshots when it
+    /// shuts down.
     pub(crate) async fn close(self: &Arc<Self>) {
         // An interrupted snapshot is not worth a warning.
         self.has_failed.store(true, Ordering::Relaxed);
@@ -326,7 +342,10 @@ impl SharedMachine {
         self.executor.blocking(closing).await;
     }
 
-    pub(super) fn with_state<T>(&self, read: impl FnOnce(&mut ReplicatedState) -> T) -> io::Result<T> {
+    pub(super) fn with_state<T>(
+        &self,
+        read: impl FnOnce(&mut ReplicatedState) -> T,
+    ) -> io::Result<T> {
         usable(&mut self.state.lock()).map(read)
     }
 
@@ -340,7 +359,8 @@ impl SharedMachine {
         let changed = change(state);
         match &changed {
             Ok(_) => {
-                let before = std::mem::replace(&mut *self.version.lock(), Arc::clone(&state.header.version));
+                let before =
+                    std::mem::replace(&mut *self.version.lock(), Arc::clone(&state.header.version));
                 if before.number != state.header.version.number {
                     self.version_changed.notify_one();
                 }
@@ -353,7 +373,10 @@ impl SharedMachine {
                     self.signals.send_replace(());
                 }
                 self.applied.send_modify(|applied| *applied = Applied::of(state));
-                self.observers.lock().iter().for_each(|observer| observer.reached(state.header.revision));
+                self.observers
+                    .lock()
+                    .iter()
+                    .for_each(|observer| observer.reached(state.header.revision));
             }
             Err(error) => {
                 *locked = Err(error.to_string());
@@ -372,7 +395,9 @@ impl From<MachineError> for ConsensusError {
     fn from(error: MachineError) -> Self {
         match error {
             MachineError::Rejected(rejected) => rejected.into(),
-            MachineError::Io(error) if error.kind() == REPLACED => Self::Unreadable(error.to_string()),
+            MachineError::Io(error) if error.kind() == REPLACED => {
+                Self::Unreadable(error.to_string())
+            }
             MachineError::Io(_) => {
                 tracing::error!("{error}");
                 Self::Unreadable(error.to_string())

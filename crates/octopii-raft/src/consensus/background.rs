@@ -1,7 +1,7 @@
 //! Tasks that run as long as consensus does. They sleep while there is nothing to do.
 //!
-//! Octopii decides about snapshots, purges and heartbeats. openraft counts entries instead of bytes, purges during
-//! the transfer of a snapshot, and wakes an idle node 50 times per second.
+//! Octopii decides about snapshots, purges and heartbeats. openraft counts entries instead of
+//! bytes, purges during the transfer of a snapshot, and wakes an idle node 50 times per second.
 
 pub(crate) mod compaction;
 pub(crate) mod dead_leader;

@@ -8,57 +8,69 @@ use crate::error::ConsensusError;
 use crate::network::message::Change;
 
 impl Consensus {
-    /// Adds the node at `addr` as a learner, which receives the log but does not vote. `addr` is an IP
-    /// address or a host name, with a port. The node must be running and must not belong to another cluster.
+    /// Adds the node at `addr` as a learner, which receives the log but does not vote. `addr` is an
+    /// IP address or a host name, with a port. The node must be running and must not belong to
+    /// another cluster.
     ///
-    /// Returns when the change is committed; the learner catches up later. Works on every member. Succeeds if
-    /// the learner was added before.
+    /// Returns when the change is committed; the learner catches up later. Works on every member.
+    /// Succeeds if the learner was added before.
     ///
-    /// A node id belongs to one consensus log permanently: a node that lost its data needs a new id.
-    pub async fn add_learner(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+    /// A node id belongs to one consensus log permanently: a node that lost its data needs a new
+    /// id.
+    pub async fn add_learner(
+        &self,
+        id: NodeId,
+        addr: impl Into<Address>,
+    ) -> Result<(), ConsensusError> {
         self.change(Change::AddLearner { id, addr: addr.into() }).await
     }
 
     /// Makes a learner a voter. Waits until the learner has caught up, within
-    /// [`request_timeout`](crate::RaftConfig::request_timeout). Succeeds if the node is a voter already.
+    /// [`request_timeout`](crate::RaftConfig::request_timeout). Succeeds if the node is a voter
+    /// already.
     ///
-    /// The leader refuses this and every other change of voters unless a majority of the new voters works.
+    /// The leader refuses this and every other change of voters unless a majority of the new voters
+    /// works.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::Promote { id }).await
     }
 
-    /// Like [`promote_learner`](Self::promote_learner), but does nothing if the cluster has the configured number
-    /// of [`voters`](crate::RaftConfig::voters).
+    /// Like [`promote_learner`](Self::promote_learner), but does nothing if the cluster has the
+    /// configured number of [`voters`](crate::RaftConfig::voters).
     pub async fn promote_if_needed(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::PromoteIfNeeded { id }).await
     }
 
-    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. `old` need not run.
+    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. `old` need
+    /// not run.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::Replace { old, new }).await
     }
 
     /// Changes the address of a member. The member must already run at `addr`, with its data.
-    pub async fn move_member(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+    pub async fn move_member(
+        &self,
+        id: NodeId,
+        addr: impl Into<Address>,
+    ) -> Result<(), ConsensusError> {
         self.change(Change::Move { id, addr: addr.into() }).await
     }
 
-    /// Removes a voter or a learner. A leader that removes itself steps down. Succeeds if the node is not a
-    /// member.
+    /// Removes a voter or a learner. A leader that removes itself steps down. Succeeds if the node
+    /// is not a member.
     pub async fn remove(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::Remove { id }).await
     }
 
-    /// Asks the leader to transfer its leadership to the voter `to`, which must work. Returns before the election;
-    /// [`status`](Self::status) shows the result.
+    /// Asks the leader to transfer its leadership to the voter `to`, which must work. Returns
+    /// before the election; [`status`](Self::status) shows the result.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::TransferLeader { to }).await
     }
 
     async fn change(&self, change: Change) -> Result<(), ConsensusError> {
         let node_id = self.inner.node_id;
-        let removes_this_node =
-            matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == node_id);
+        let removes_this_node = matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == node_id);
         match self.ask_leader(LeaderRequest::Change(change)).await {
             Ok(_) => Ok(()),
             Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),

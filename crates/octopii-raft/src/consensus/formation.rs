@@ -1,11 +1,13 @@
-//! What a node tells a client about its cluster, so that the client can distinguish clusters of the same authority.
+//! What a node tells a client about its cluster, so that the client can distinguish clusters of the
+//! same authority.
 
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 
 use super::Consensus;
 
-/// The cluster of a node, as far as the node knows it without a quorum. The default stands for a node of an earlier release.
+/// The cluster of a node, as far as the node knows it without a quorum. The default stands for a
+/// node of an earlier release.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Formation {
@@ -15,7 +17,8 @@ pub struct Formation {
     pub revision: u64,
     /// Whether the node has no membership yet, or still the first one.
     pub is_new: bool,
-    /// Whether the node is new and knows no other member. A first node that has lost its data looks like this.
+    /// Whether the node is new and knows no other member. A first node that has lost its data looks
+    /// like this.
     pub is_alone: bool,
 }
 
@@ -23,7 +26,8 @@ impl Consensus {
     /// Returns the formation of this node's cluster. Sends no requests.
     #[doc(hidden)]
     pub fn formation(&self) -> Formation {
-        let membership = self.inner.raft.server_metrics().borrow_watched().membership_config.clone();
+        let membership =
+            self.inner.raft.server_metrics().borrow_watched().membership_config.clone();
         let is_new = membership.log_id().is_none_or(|id| id.index == 0);
         let applied = *self.inner.machine.applied().borrow();
         Formation {

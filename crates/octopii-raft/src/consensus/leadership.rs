@@ -1,6 +1,7 @@
 //! The leader, as an application should see it.
 //!
-//! openraft keeps a leader in its role until it hears of a newer term, which a partition can prevent for ever.
+//! openraft keeps a leader in its role until it hears of a newer term, which a partition can
+//! prevent for ever.
 
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use octopii_transport::NodeId;
@@ -10,12 +11,14 @@ use super::background::events::living_leader;
 use crate::error::ConsensusError;
 
 impl Consensus {
-    /// Returns whether this node is the leader, and a majority has answered it within five election timeouts, or 2 s if that is longer.
+    /// Returns whether this node is the leader, and a majority has answered it within five election
+    /// timeouts, or 2 s if that is longer.
     pub fn is_leader(&self) -> bool {
         self.inner.raft.is_leader() && self.living_leader() == Some(self.inner.node_id)
     }
 
-    /// Returns the current leader, and then each other one, until this node has [ended](Self::ended).
+    /// Returns the current leader, and then each other one, until this node has
+    /// [ended](Self::ended).
     #[doc(hidden)]
     pub fn leader_changes(&self) -> BoxStream<'static, Option<NodeId>> {
         let changes = unfold((self.clone(), None), async |(consensus, reported)| {

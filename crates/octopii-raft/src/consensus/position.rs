@@ -1,6 +1,7 @@
 //! Methods for clients that name a committed entry with each command; see `protocol::session`.
 //!
-//! A client must learn that entry before it sends the first copy. The node that receives a copy cannot tell its age.
+//! A client must learn that entry before it sends the first copy. The node that receives a copy
+//! cannot tell its age.
 
 use std::sync::Arc;
 
@@ -13,15 +14,16 @@ use crate::protocol::version;
 use crate::state_machine::Rejected;
 
 impl Consensus {
-    /// Returns the index of a committed entry, or `None` if the cluster version is too low to use it. Unless the entry
-    /// `is_confirmed` by a majority, it can be of any age.
+    /// Returns the index of a committed entry, or `None` if the cluster version is too low to use
+    /// it. Unless the entry `is_confirmed` by a majority, it can be of any age.
     #[doc(hidden)]
     pub async fn position(&self, is_confirmed: bool) -> Result<Option<u64>, ConsensusError> {
         let inner = Arc::clone(&self.inner);
         let mut index = self.inner.leader.known_commit();
         if is_confirmed {
             let deadline = inner.executor.deadline(inner.config.request_timeout);
-            let confirmed = self.run(async move { inner.leader.read_position(deadline).await }).await;
+            let confirmed =
+                self.run(async move { inner.leader.read_position(deadline).await }).await;
             index = confirmed.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN)))?;
         }
         Ok((self.inner.machine.version().number >= version::FOURTH).then_some(index))
@@ -33,15 +35,17 @@ impl Consensus {
         self.inner.leader.known_commit()
     }
 
-    /// Returns whether [`propose_after`](Self::propose_after) can use this position. If not, the client needs a new one.
+    /// Returns whether [`propose_after`](Self::propose_after) can use this position. If not, the
+    /// client needs a new one.
     #[doc(hidden)]
     pub fn is_usable_position(&self, seen: u64) -> bool {
         let machine = &self.inner.machine;
         machine.version().number >= version::FOURTH && seen >= machine.applied().borrow().evicted
     }
 
-    /// Like [`propose_numbered`](Self::propose_numbered), for a client that has `seen` this position before it sent any
-    /// copy. The inner result is in the log, so it holds for all copies. An outer error says nothing about the others.
+    /// Like [`propose_numbered`](Self::propose_numbered), for a client that has `seen` this
+    /// position before it sent any copy. The inner result is in the log, so it holds for all
+    /// copies. An outer error says nothing about the others.
     #[doc(hidden)]
     pub async fn propose_after(
         &self,
@@ -58,7 +62,9 @@ impl Consensus {
         seen: Option<u64>,
         numbered: Bytes,
     ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
-        let other = || Rejected::new("this cluster replicates no `Replicated` type: use `kv()` or `propose`");
+        let other = || {
+            Rejected::new("this cluster replicates no `Replicated` type: use `kv()` or `propose`")
+        };
         let typed = self.inner.machine.typed.as_ref().ok_or_else(other)?;
         let command = Command::decode(numbered).map_err(Rejected::new)?;
         let mut admitted = typed.admit(&command.payload);

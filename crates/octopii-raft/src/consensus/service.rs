@@ -52,11 +52,12 @@ pub(crate) struct Service {
 type Response<T> = Result<T, Status>;
 
 impl Service {
-    /// Returns a router with all consensus methods. The handlers keep the service, and thereby the consensus
-    /// core, alive until the server stops.
+    /// Returns a router with all consensus methods. The handlers keep the service, and thereby the
+    /// consensus core, alive until the server stops.
     pub(crate) fn router(self: &Arc<Self>) -> Router {
         let mut router = Router::new();
-        // Members speak only bincode. A typed handler would also compile JSON and reflection for each message.
+        // Members speak only bincode. A typed handler would also compile JSON and reflection for
+        // each message.
         macro_rules! register {
             ($method:expr, raw $handler:ident) => {{
                 let service = Arc::clone(self);
@@ -119,7 +120,10 @@ impl Service {
             Some(position) => {
                 let permit = self.append_order.wait_for_turn(context.peer.node_id, position).await;
                 Some(permit.map_err(|_| {
-                    Status::new(Code::Aborted, "the leader has started a new sequence of entries".to_owned())
+                    Status::new(
+                        Code::Aborted,
+                        "the leader has started a new sequence of entries".to_owned(),
+                    )
                 })?)
             }
         };
@@ -127,8 +131,9 @@ impl Service {
             return Err(Status::new(Code::Unavailable, "the disk has no space for these entries"));
         }
         let mut appended = pin!(catch_core_panic(self.local.raft.append_entries(request)));
-        // The first poll passes the entries to the core, which preserves their order from then on. The
-        // response follows when the entries are durable. The next request must not wait for that.
+        // The first poll passes the entries to the core, which preserves their order from then on.
+        // The response follows when the entries are durable. The next request must not wait for
+        // that.
         let first = poll_fn(|cx| Poll::Ready(appended.as_mut().poll(cx))).await;
         drop(permit);
         let answer = match first {
@@ -147,7 +152,11 @@ impl Service {
         Ok(wire::encode(&reply).into())
     }
 
-    async fn vote(&self, context: Context, request: message::VoteRequest) -> Response<message::VoteReply> {
+    async fn vote(
+        &self,
+        context: Context,
+        request: message::VoteRequest,
+    ) -> Response<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
         vote_reply(catch_core_panic(self.local.raft.vote(request)).await)
     }
@@ -180,23 +189,38 @@ impl Service {
         request: message::TransferRequest,
     ) -> Response<message::TransferReply> {
         self.local.check_vote(&context, &request.from)?;
-        let request =
-            TransferLeaderRequest::new(request.from.into(), request.to, request.last.map(Into::into));
-        Ok(match catch_core_panic(self.local.raft.handle_transfer_leader(request)).await.map_err(fatal)? {
-            Ok(()) => message::TransferReply::Accepted,
-            Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                message::TransferReply::VoteChanged { expected: expected.into(), actual: actual.into() }
-            }
-            Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                message::TransferReply::LogNotFlushed {
-                    expected: expected.map(Into::into),
-                    actual: actual.map(Into::into),
+        let request = TransferLeaderRequest::new(
+            request.from.into(),
+            request.to,
+            request.last.map(Into::into),
+        );
+        Ok(
+            match catch_core_panic(self.local.raft.handle_transfer_leader(request))
+                .await
+                .map_err(fatal)?
+            {
+                Ok(()) => message::TransferReply::Accepted,
+                Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+                    message::TransferReply::VoteChanged {
+                        expected: expected.into(),
+                        actual: actual.into(),
+                    }
                 }
-            }
-        })
+                Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+                    message::TransferReply::LogNotFlushed {
+                        expected: expected.map(Into::into),
+                        actual: actual.map(Into::into),
+                    }
+                }
+            },
+        )
     }
 
-    async fn leader_gone(&self, _: Context, leader: WireVote) -> Response<message::LeaderGoneReply> {
+    async fn leader_gone(
+        &self,
+        _: Context,
+        leader: WireVote,
+    ) -> Response<message::LeaderGoneReply> {
         Ok(self.dead_leader.confirm(leader.into()).await.map(Into::into))
     }
 
@@ -215,17 +239,21 @@ impl Service {
             ));
         };
         // A replaced leader must not interrupt the snapshot of its successor.
-        if let Some(newer) = self.read_index.vote().filter(|own| own.leader.term > vote.leader.term) {
+        if let Some(newer) = self.read_index.vote().filter(|own| own.leader.term > vote.leader.term)
+        {
             self.machine.discard(path).await;
             return Ok(newer);
         }
         let installed = match self.machine.prepare_incoming(&meta, segment, &path).await {
-            // Returns when the new state is durable. The core ignores the snapshot if this node has caught up, or
-            // follows another leader.
+            // Returns when the new state is durable. The core ignores the snapshot if this node has
+            // caught up, or follows another leader.
             Ok(snapshot) if segment.is_last => {
                 let installing =
                     self.local.raft.install_full_snapshot(vote.into(), Snapshot { meta, snapshot });
-                catch_core_panic(installing).await.map(|installed| installed.vote.into()).map_err(fatal)
+                catch_core_panic(installing)
+                    .await
+                    .map(|installed| installed.vote.into())
+                    .map_err(fatal)
             }
             Ok(_) => Ok(vote),
             Err(error) => {
@@ -245,7 +273,10 @@ impl Service {
     ) -> Response<message::SnapshotReply> {
         let from = context.peer.node_id;
         if self.local.member(from).is_none() {
-            return Err(refused(Code::PermissionDenied, format!("node {from} is not a member of the group")));
+            return Err(refused(
+                Code::PermissionDenied,
+                format!("node {from} is not a member of the group"),
+            ));
         }
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
         let taken = self.machine.snapshot_with(request.last).await;
@@ -267,7 +298,11 @@ impl Service {
         Ok(proposed.encode())
     }
 
-    async fn read_index(&self, context: Context, request: Option<WireVote>) -> Response<LeaderReply> {
+    async fn read_index(
+        &self,
+        context: Context,
+        request: Option<WireVote>,
+    ) -> Response<LeaderReply> {
         let found = self.read_index.find(context.peer.node_id, request).await;
         // The sender cannot apply the log up to this position without the commit notice.
         self.network.flush_notices.notify_waiters();
@@ -314,7 +349,11 @@ impl Service {
         reply(upgraded, LeaderReply::Upgraded)
     }
 
-    async fn check_commands(&self, _: Context, request: Vec<ByteBuf>) -> Response<Vec<Option<String>>> {
+    async fn check_commands(
+        &self,
+        _: Context,
+        request: Vec<ByteBuf>,
+    ) -> Response<Vec<Option<String>>> {
         let check = |command: &ByteBuf| self.machine.typed.as_ref()?.check(command, true).err();
         Ok(request.iter().map(check).collect())
     }

@@ -63,7 +63,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(70);
 
 pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError> {
-    let ConsensusOptions { endpoint, transfer, wal, vfs, state_dir, config, state_machine } = options;
+    let ConsensusOptions { endpoint, transfer, wal, vfs, state_dir, config, state_machine } =
+        options;
     if wal.durability() != Durability::Synced {
         return Err(StartError::NotSynced);
     }
@@ -85,7 +86,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     };
     let client = Client::new(&endpoint, StreamKind::Raft);
     let config = Arc::new(config);
-    let recovery = SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
+    let recovery =
+        SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
     let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
     let is_blank = log.is_blank();
     if let Some(typed) = &machine.typed {
@@ -117,11 +119,16 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         snapshot_damaged_at: Arc::default(),
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
-    let raft =
-        Raft::new(node_id, library_config, network.clone(), log.clone(), RaftMachine { shared: machine });
+    let raft = Raft::new(
+        node_id,
+        library_config,
+        network.clone(),
+        log.clone(),
+        RaftMachine { shared: machine },
+    );
     let raft = polled_with(mute, Box::pin(raft)).await.map_err(invalid_state)?;
-    // openraft publishes the state on disk before it answers its first request. Until then the membership
-    // looks empty, and this node could not check the senders of requests.
+    // openraft publishes the state on disk before it answers its first request. Until then the
+    // membership looks empty, and this node could not check the senders of requests.
     catch_core_panic(raft.with_raft_state(|_| ())).await.map_err(invalid_state)?;
     network.metrics.get_or_init(|| raft.server_metrics());
     network.data_metrics.get_or_init(|| raft.data_metrics());
@@ -130,7 +137,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         new_cluster::end(&wal).await?;
     }
     let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);
-    let local = LocalNode { node_id, incarnation, raft, earlier_member, stop_reason: Arc::default() };
+    let local =
+        LocalNode { node_id, incarnation, raft, earlier_member, stop_reason: Arc::default() };
     // Only now is it certain that this program can read the state.
     let recorded = machine_record::update(&network.machine, is_blank).await;
     if let Some(error) = local.second_cluster().or(recorded.err()) {
@@ -181,12 +189,18 @@ async fn open(
     let machine = on_disk.or(in_memory).expect("a state machine has one of both kinds");
     Ok((
         log,
-        SharedMachine::new(executor.clone(), snapshots, machine, storage.kind, recovery.config.history_bytes),
+        SharedMachine::new(
+            executor.clone(),
+            snapshots,
+            machine,
+            storage.kind,
+            recovery.config.history_bytes,
+        ),
     ))
 }
 
-/// Replaces the log of the previous cluster by a snapshot. New members must not see its memberships, because
-/// they would refuse the new incarnation of this node.
+/// Replaces the log of the previous cluster by a snapshot. New members must not see its
+/// memberships, because they would refuse the new incarnation of this node.
 async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), StartError> {
     let failed = |error: &dyn std::fmt::Display| StartError::InvalidState(error.to_string());
     let wait = || raft.wait(Some(network.config.snapshot_timeout));
@@ -235,10 +249,15 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         log: log.clone(),
     });
     let max_deadline = ServerOptions::default().max_deadline.max(config.snapshot_timeout);
-    let server = ServerOptions { max_deadline, request_timeout: ARRIVAL_TIMEOUT, ..ServerOptions::default() };
+    let server = ServerOptions {
+        max_deadline,
+        request_timeout: ARRIVAL_TIMEOUT,
+        ..ServerOptions::default()
+    };
     let server = Server::spawn(&endpoint, StreamKind::Raft, service.router(), server)
         .map_err(|_| StartError::EndpointInUse)?;
-    let leader = LeaderClient { read_index, timers, operations, network, removal: Arc::clone(&removal) };
+    let leader =
+        LeaderClient { read_index, timers, operations, network, removal: Arc::clone(&removal) };
     let (proposals, proposed) = Queue::new(config.max_in_flight);
     let (queries, asked) = Queue::new(config.max_in_flight);
     let mut tasks = JoinSet::new();
@@ -271,16 +290,24 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
 }
 
 /// Accepts the snapshots that members send.
-fn receive_snapshots(local: &LocalNode, network: &Network, log: &LogStore) -> Arc<ReceivedSnapshots> {
+fn receive_snapshots(
+    local: &LocalNode,
+    network: &Network,
+    log: &LogStore,
+) -> Arc<ReceivedSnapshots> {
     let local = local.clone();
     let log = log.clone();
-    // The leader can have joined while this node was away. Only its snapshot then contains the new membership.
+    // The leader can have joined while this node was away. Only its snapshot then contains the new
+    // membership.
     let is_leader = move |from| log.vote().is_some_and(|vote| vote.leader_id.node_id == from);
     let is_member = move |from| {
-        local.membership().nodes().next().is_none() || local.member(from).is_some() || is_leader(from)
+        local.membership().nodes().next().is_none()
+            || local.member(from).is_some()
+            || is_leader(from)
     };
     let store = &network.machine.store;
-    let received = ReceivedSnapshots::new(Arc::clone(store.vfs()), store.incoming(), Box::new(is_member));
+    let received =
+        ReceivedSnapshots::new(Arc::clone(store.vfs()), store.incoming(), Box::new(is_member));
     network.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
     received
 }

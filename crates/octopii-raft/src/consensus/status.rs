@@ -24,8 +24,8 @@ pub enum Role {
     Stopped,
 }
 
-/// State of a node and its view of the group. Log positions start at 0. `None` means that there is no such
-/// entry yet.
+/// State of a node and its view of the group. Log positions start at 0. `None` means that there is
+/// no such entry yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
@@ -49,7 +49,8 @@ pub struct Status {
     pub snapshot: Option<u64>,
     /// Last entry that was purged from the log.
     pub purged: Option<u64>,
-    /// Version of the formats that the cluster uses. It rises when every member supports a newer one.
+    /// Version of the formats that the cluster uses. It rises when every member supports a newer
+    /// one.
     pub cluster_version: u32,
     /// All members, sorted by id.
     pub members: Vec<MemberStatus>,
@@ -77,7 +78,8 @@ pub struct PeerProgress {
     pub voter: bool,
     /// Last entry known to be durable on the member.
     pub matched: Option<u64>,
-    /// Number of entries that the member lacks. Without `matched`, that is unknown, and this is the length of the log.
+    /// Number of entries that the member lacks. Without `matched`, that is unknown, and this is the
+    /// length of the log.
     pub lag: u64,
 }
 
@@ -117,10 +119,12 @@ pub(crate) fn status(raft: &Raft, is_removed: bool, cluster_version: u32) -> Sta
     }
 }
 
-/// Returns the cause alone. openraft puts the log entry and the Rust type of the error in front of it.
+/// Returns the cause alone. openraft puts the log entry and the Rust type of the error in front of
+/// it.
 pub(crate) fn cause(error: &impl std::fmt::Display) -> String {
     let text = error.to_string();
-    text.split_once("std::io::error::Error: ").map_or_else(|| text.clone(), |(_, cause)| cause.to_owned())
+    text.split_once("std::io::error::Error: ")
+        .map_or_else(|| text.clone(), |(_, cause)| cause.to_owned())
 }
 
 pub(crate) fn peer_progress(raft: &Raft) -> Vec<PeerProgress> {

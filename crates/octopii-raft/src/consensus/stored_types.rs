@@ -1,7 +1,8 @@
 //! Checks at the start that a [`TypedMachine`] can read the snapshot and every entry after it.
 //!
-//! Entries from before the first agreement are *unmarked*: nothing in them describes their types. The first start checks
-//! that they decode, and records the types of its program. These must stay the same while unmarked data is in use.
+//! Entries from before the first agreement are *unmarked*: nothing in them describes their types.
+//! The first start checks that they decode, and records the types of its program. These must stay
+//! the same while unmarked data is in use.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,10 +19,12 @@ use crate::protocol::proposal::Commands;
 use crate::protocol::version;
 use crate::state_machine::typed::{TypedMachine, check_types};
 
-/// Length of one part of the recorded types, as the metadata of the log allows. A shorter part is the last one.
+/// Length of one part of the recorded types, as the metadata of the log allows. A shorter part is
+/// the last one.
 const PART: usize = 64 << 10;
 
-/// Restores the snapshot, and checks the later entries without applying them. Records the types and the initial state.
+/// Restores the snapshot, and checks the later entries without applying them. Records the types and
+/// the initial state.
 pub(super) async fn check(
     wal: &WriteAheadLog,
     log: &mut LogStore,
@@ -42,18 +45,21 @@ pub(super) async fn check(
     }
     let has_unmarked = check_entries(log, machine, &**typed, recorded.as_deref()).await?;
     let mut records = Vec::new();
-    if (has_unmarked || machine.version().types.is_empty()) && recorded.as_deref() != Some(typed.supported())
+    if (has_unmarked || machine.version().types.is_empty())
+        && recorded.as_deref() != Some(typed.supported())
     {
         let parts = typed.supported().chunks(PART).chain([&[][..]]).enumerate();
         records.extend(parts.map(|(number, part)| (key(number), part.to_vec())));
     }
-    // Without a snapshot, the log is applied to the initial state. Another one would give another result.
+    // Without a snapshot, the log is applied to the initial state. Another one would give another
+    // result.
     if machine.store.current().is_none() {
         let typed = Arc::clone(typed);
         let topic = topic.clone();
         let key = |version: u32| format!("initial-state-{version}");
-        let keeping =
-            move || typed.keep_initial(&|version| topic.metadata(&key(version)).filter(|_| !is_blank));
+        let keeping = move || {
+            typed.keep_initial(&|version| topic.metadata(&key(version)).filter(|_| !is_blank))
+        };
         for (version, state) in machine.executor.blocking(keeping).await {
             records.push((key(version), if state.len() <= PART { state } else { Vec::new() }));
         }
@@ -68,7 +74,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Checks the entries behind the snapshot. Returns whether some commands are from before the members agreed on types.
+/// Checks the entries behind the snapshot. Returns whether some commands are from before the
+/// members agreed on types.
 async fn check_entries(
     log: &mut LogStore,
     machine: &SharedMachine,
@@ -81,7 +88,9 @@ async fn check_entries(
     let mut entries = pin!(log.entries_stream(first..).await);
     let mut has_unmarked = false;
     while let Some(entry) = entries.try_next().await? {
-        let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else { continue };
+        let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else {
+            continue;
+        };
         // No member applies a command that is refused or settled.
         let mut commands = content
             .as_slice()

@@ -1,7 +1,7 @@
 //! Asks the members what they see of each other.
 //!
-//! Followers do not talk to each other while a leader lives, so only a probe shows whether they could elect the next one.
-//! A survey runs only on request, and its connections end soon after it.
+//! Followers do not talk to each other while a leader lives, so only a probe shows whether they
+//! could elect the next one. A survey runs only on request, and its connections end soon after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,10 +30,12 @@ use crate::standing::{Cut, Standing};
 /// Pause before a probe is repeated. The first one can fail on a connection from before a restart.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Time without a call after which a connection ends that only a probe has needed. Its timers would wake an idle node.
+/// Time without a call after which a connection ends that only a probe has needed. Its timers would
+/// wake an idle node.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// What the members have told one of them. Nodes exchange it in bincode, so further fields need a new method.
+/// What the members have told one of them. Nodes exchange it in bincode, so further fields need a
+/// new method.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The condition of the members.
@@ -79,16 +81,19 @@ struct Replication {
 /// The answer of a member to the request for its view.
 enum Answer {
     View(MemberView),
-    /// The member runs a release without views. Its links count as working, unless the other end finds them broken.
+    /// The member runs a release without views. Its links count as working, unless the other end
+    /// finds them broken.
     OlderRelease,
     Missing,
 }
 
 impl Consensus {
-    /// Lets all members probe each other. Takes about a second, or four heartbeat intervals if that is longer, unless all
-    /// answer and have caught up. Needs no quorum. Concurrent callers share one survey.
+    /// Lets all members probe each other. Takes about a second, or four heartbeat intervals if that
+    /// is longer, unless all answer and have caught up. Needs no quorum. Concurrent callers share
+    /// one survey.
     ///
-    /// After [`check_commit`](Self::check_commit), the result also shows which members still store entries.
+    /// After [`check_commit`](Self::check_commit), the result also shows which members still store
+    /// entries.
     #[doc(hidden)]
     pub async fn survey(&self) -> Result<Survey, ConsensusError> {
         let inner = Arc::clone(&self.inner);
@@ -99,7 +104,8 @@ impl Consensus {
                 return Ok(survey.clone());
             }
             let begun = Instant::now();
-            let survey = Box::pin(collect(&inner.leader.operations.local, &inner.leader.network)).await?;
+            let survey =
+                Box::pin(collect(&inner.leader.operations.local, &inner.leader.network)).await?;
             *last = Some((begun, survey.clone()));
             Ok(survey)
         });
@@ -112,7 +118,8 @@ async fn collect(local: &LocalNode, network: &Network) -> Result<Survey, Consens
     let applied = network.machine.applied().borrow().index.unwrap_or(0);
     let committed = network.announced_commit.load(Ordering::Relaxed).max(applied);
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
-    let asking = others.map(|(&id, member)| async move { (id, ask_for_view(network, id, member).await) });
+    let asking =
+        others.map(|(&id, member)| async move { (id, ask_for_view(network, id, member).await) });
     let (own, answers) = join(view(local, network), join_all(asking)).await;
     let mut answers = BTreeMap::from_iter(answers);
     answers.insert(local.node_id, Answer::View(own?));
@@ -135,7 +142,8 @@ async fn ask_for_view(network: &Network, id: NodeId, member: &Member) -> Answer 
     }
 }
 
-/// Combines the `answers` of all members. The entry `committed` was committed before they were asked.
+/// Combines the `answers` of all members. The entry `committed` was committed before they were
+/// asked.
 fn summarize(
     voters: Vec<BTreeSet<NodeId>>,
     answers: &BTreeMap<NodeId, Answer>,
@@ -159,13 +167,15 @@ fn summarize(
             standing.running.insert(to);
             survey.supports.insert(to, contact.supports);
             survey.dialled.extend((to != from).then_some(to));
-            // This also finds a lag that the leader does not report, because it runs an older release.
+            // This also finds a lag that the leader does not report, because it runs an older
+            // release.
             if contact.applied.is_some_and(|applied| applied.saturating_add(MAX_LAG) < committed) {
                 standing.behind.insert(to);
             }
         }
     }
-    let has_older_leader = matches!(leader.and_then(|id| answers.get(&id)), Some(Answer::OlderRelease));
+    let has_older_leader =
+        matches!(leader.and_then(|id| answers.get(&id)), Some(Answer::OlderRelease));
     standing.is_lag_unknown = leaders.is_empty() && !has_older_leader;
     // A deposed leader may not know it yet.
     if let Some(replication) = leaders.into_iter().max_by_key(|replication| replication.term) {
@@ -182,11 +192,15 @@ fn summarize(
 }
 
 /// Probes the other members, and returns what this one sees. Fails if its consensus has stopped.
-pub(crate) async fn view(local: &LocalNode, network: &Network) -> Result<MemberView, ConsensusError> {
+pub(crate) async fn view(
+    local: &LocalNode,
+    network: &Network,
+) -> Result<MemberView, ConsensusError> {
     let membership = local.membership();
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
     let probing = others.map(|(&id, member)| async move { (id, probe(network, id, member).await) });
-    let (contacts, replication) = join(join_all(probing), replication(local, time_limit(network))).await;
+    let (contacts, replication) =
+        join(join_all(probing), replication(local, time_limit(network))).await;
     let running_state = local.raft.metrics().borrow_watched().running_state.clone();
     running_state.map_err(|error| ConsensusError::Stopped(cause(&error)))?;
     let machine = &network.machine;
@@ -206,7 +220,8 @@ pub(crate) async fn view(local: &LocalNode, network: &Network) -> Result<MemberV
 
 /// On the leader, gives the members the time `limit` to store the entries that exist now.
 ///
-/// A number of entries would be no measure: under load a sound member lacks many, and a stuck one can lack a single one.
+/// A number of entries would be no measure: under load a sound member lacks many, and a stuck one
+/// can lack a single one.
 async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> {
     if !local.raft.is_leader() {
         return None;
@@ -214,7 +229,9 @@ async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> 
     let goal = local.raft.metrics().borrow_watched().last_log_index;
     let waiting = local.raft.wait(Some(limit));
     let stored = waiting.metrics(
-        |now| now.replication.iter().flatten().all(|(_, matched)| matched.map(|id| id.index) >= goal),
+        |now| {
+            now.replication.iter().flatten().all(|(_, matched)| matched.map(|id| id.index) >= goal)
+        },
         "all members have stored the log",
     );
     // After a timeout, the progress names the members that are late.
@@ -227,7 +244,8 @@ async fn replication(local: &LocalNode, limit: Duration) -> Option<Replication> 
     })
 }
 
-/// Returns the answer of a member whose consensus runs with its data. `None` if there is none within the time limit.
+/// Returns the answer of a member whose consensus runs with its data. `None` if there is none
+/// within the time limit.
 async fn probe(network: &Network, id: NodeId, member: &Member) -> Option<Contact> {
     let endpoint = &network.endpoint;
     let was_connected = endpoint.cached_connection(&member.addr).is_some();
@@ -252,7 +270,12 @@ async fn call_until_answered(network: &Network, id: NodeId, member: &Member) -> 
     }
 }
 
-async fn call(network: &Network, id: NodeId, member: &Member, limit: Duration) -> Result<Contact, Status> {
+async fn call(
+    network: &Network,
+    id: NodeId,
+    member: &Member,
+    limit: Duration,
+) -> Result<Contact, Status> {
     // A member whose consensus has stopped still tells its version, but not its vote.
     let (vote, reply) = join(
         network.call::<_, Option<WireVote>>(id, member, message::CURRENT_VOTE, (), limit),
@@ -261,7 +284,9 @@ async fn call(network: &Network, id: NodeId, member: &Member, limit: Duration) -
     .await;
     vote?;
     match reply {
-        Ok(reply) => Ok(Contact { supports: reply.support.number, applied: reply.applied.or(Some(0)) }),
+        Ok(reply) => {
+            Ok(Contact { supports: reply.support.number, applied: reply.applied.or(Some(0)) })
+        }
         Err(status) if status.code == Code::Unimplemented => {
             Ok(Contact { supports: version::FIRST, applied: None })
         }
@@ -278,10 +303,14 @@ fn time_limit(network: &Network) -> Duration {
 mod tests {
     use super::*;
 
-    /// Returns the view of a member that reaches those of the members 1 to 3 that have `applied` an entry.
+    /// Returns the view of a member that reaches those of the members 1 to 3 that have `applied` an
+    /// entry.
     fn seeing(applied: [Option<u64>; 3]) -> Answer {
         let contacts = applied.map(|applied| applied.map(|_| Contact { supports: 4, applied }));
-        Answer::View(MemberView { contacts: (1..).zip(contacts).collect(), ..MemberView::default() })
+        Answer::View(MemberView {
+            contacts: (1..).zip(contacts).collect(),
+            ..MemberView::default()
+        })
     }
 
     fn standing(answers: [Answer; 3]) -> Standing {
@@ -290,14 +319,16 @@ mod tests {
 
     #[test]
     fn members_of_an_older_release_count_unless_they_lag() {
-        let beside_older = |applied| standing([seeing(applied), Answer::OlderRelease, Answer::OlderRelease]);
+        let beside_older =
+            |applied| standing([seeing(applied), Answer::OlderRelease, Answer::OlderRelease]);
         assert_eq!(beside_older([Some(500); 3]).may_fail(), Some(1));
         assert_eq!(beside_older([Some(500), Some(450), Some(20)]).behind, [3].into());
     }
 
     #[test]
     fn nobody_is_spare_without_the_view_of_a_leader() {
-        let electing = standing([seeing([Some(500); 3]), seeing([Some(500); 3]), Answer::OlderRelease]);
+        let electing =
+            standing([seeing([Some(500); 3]), seeing([Some(500); 3]), Answer::OlderRelease]);
         assert_eq!(electing.may_fail(), Some(0));
         assert!(!electing.may_stop(2));
     }
@@ -308,6 +339,9 @@ mod tests {
         let dead = standing([without_third(), without_third(), Answer::Missing]);
         assert_eq!((dead.running, dead.cuts), ([1, 2].into(), [].into()));
         let cut_off = standing([without_third(), seeing([Some(500); 3]), Answer::Missing]);
-        assert_eq!((cut_off.unchecked, cut_off.cuts), ([3].into(), [Cut { from: 1, to: 3 }].into()));
+        assert_eq!(
+            (cut_off.unchecked, cut_off.cuts),
+            ([3].into(), [Cut { from: 1, to: 3 }].into())
+        );
     }
 }

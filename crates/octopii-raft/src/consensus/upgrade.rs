@@ -1,4 +1,5 @@
-//! Methods for the cluster version, and for the commands of a [`TypedMachine`](crate::internal::TypedMachine).
+//! Methods for the cluster version, and for the commands of a
+//! [`TypedMachine`](crate::internal::TypedMachine).
 
 use std::sync::Arc;
 
@@ -13,11 +14,11 @@ use crate::protocol::proposal::{Command, ProposalId};
 use crate::protocol::version;
 
 impl Consensus {
-    /// Asks the leader to raise the cluster version now, and waits until this node has applied the result. The leader
-    /// also tries that by itself, twice per second.
+    /// Asks the leader to raise the cluster version now, and waits until this node has applied the
+    /// result. The leader also tries that by itself, twice per second.
     ///
-    /// Succeeds if the cluster then uses the newest formats and types of this program. Otherwise, returns
-    /// [`ConsensusError::Refused`] with a member that lacks them or does not answer.
+    /// Succeeds if the cluster then uses the newest formats and types of this program. Otherwise,
+    /// returns [`ConsensusError::Refused`] with a member that lacks them or does not answer.
     pub async fn upgrade(&self) -> Result<(), ConsensusError> {
         let inner = Arc::clone(&self.inner);
         let upgraded = self.run(async move {
@@ -37,10 +38,15 @@ impl Consensus {
         if self.machine().version().number >= number { Ok(()) } else { upgraded }
     }
 
-    /// Proposes a command that the [`TypedMachine`](crate::internal::TypedMachine) has encoded for the agreed types.
+    /// Proposes a command that the [`TypedMachine`](crate::internal::TypedMachine) has encoded for
+    /// the agreed types.
     #[doc(hidden)]
     pub async fn propose_typed(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
-        self.submit(Command { is_typed: true, ..Command::new(ProposalId::default(), command) }, true).await
+        self.submit(
+            Command { is_typed: true, ..Command::new(ProposalId::default(), command) },
+            true,
+        )
+        .await
     }
 }
 
@@ -55,11 +61,14 @@ impl Inner {
             let LeaderAnswer::Upgraded(Upgraded { since, obstacle }) =
                 self.leader.ask(&LeaderRequest::Upgrade(newest.to_vec()), deadline).await?
             else {
-                return Err(ConsensusError::stopped("unexpected answer to a request for an upgrade"));
+                return Err(ConsensusError::stopped(
+                    "unexpected answer to a request for an upgrade",
+                ));
             };
             let mut applied = machine.applied();
-            let applying =
-                async { drop(applied.wait_for(|applied| applied.index.unwrap_or(0) >= since).await) };
+            let applying = async {
+                drop(applied.wait_for(|applied| applied.index.unwrap_or(0) >= since).await)
+            };
             timeout_at(deadline, applying).await.map_err(|_| ConsensusError::NoQuorum {
                 waited,
                 last: "this node has not applied the cluster version".to_owned(),

@@ -2,8 +2,8 @@
 //!
 //! All its entries in the map begin with `h`, so they are outside the key space.
 //!
-//! Commands for tokens are reserved. A certificate without limits can propose any bytes, so `Consensus::propose`
-//! refuses these.
+//! Commands for tokens are reserved. A certificate without limits can propose any bytes, so
+//! `Consensus::propose` refuses these.
 
 pub(super) mod idempotency;
 pub(crate) mod message;

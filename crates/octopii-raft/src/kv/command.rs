@@ -1,8 +1,9 @@
 //! Commands of the store as the log contains them.
 //!
-//! [`KvCommand`] cannot get variants, so a later command becomes a variant of [`StoreCommand`]. Its encoding begins with
-//! a tag that [`KvCommand`] does not use: [`LATER`] plus the cluster version that introduces it. Every program rejects
-//! such a command alike until the cluster has that version, and a program without the version has stopped by then.
+//! [`KvCommand`] cannot get variants, so a later command becomes a variant of [`StoreCommand`]. Its
+//! encoding begins with a tag that [`KvCommand`] does not use: [`LATER`] plus the cluster version
+//! that introduces it. Every program rejects such a command alike until the cluster has that
+//! version, and a program without the version has stopped by then.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ const LATER: u8 = 128;
 /// Tag of a [`LockCommand`].
 const LOCK: u8 = LATER + 3;
 
-/// Tag of the command of a limited certificate. The owner of its leases (8 bytes) and the command follow.
+/// Tag of the command of a limited certificate. The owner of its leases (8 bytes) and the command
+/// follow.
 pub(super) const FOR_NODE: u8 = LATER + 4;
 
 pub(super) enum StoreCommand<'a> {
@@ -97,13 +99,14 @@ impl LockCommand {
 pub enum LockLease {
     /// The lease with this id.
     Existing(u64),
-    /// A new lease with this time to live, but at most [`FIRST_TTL`](Self::FIRST_TTL). The command creates none if the
-    /// result is [`LockState::Taken`].
+    /// A new lease with this time to live, but at most [`FIRST_TTL`](Self::FIRST_TTL). The command
+    /// creates none if the result is [`LockState::Taken`].
     New(Duration),
 }
 
 impl LockLease {
-    /// Longest time to live of a new lease. A waiter that is gone delays the queue by no more than this.
+    /// Longest time to live of a new lease. A waiter that is gone delays the queue by no more than
+    /// this.
     pub const FIRST_TTL: Duration = Duration::from_secs(10);
 }
 

@@ -1,8 +1,8 @@
 //! Keys in the map of the key-value store, and their changes in its history.
 //!
-//! A key is stored behind a `k`. Its value follows three numbers: the revisions of its creation and of its last
-//! change, and its lease or 0. An event has the length of the key (2 bytes), the key, and unless it was removed,
-//! a 1 and the value.
+//! A key is stored behind a `k`. Its value follows three numbers: the revisions of its creation and
+//! of its last change, and its lease or 0. An event has the length of the key (2 bytes), the key,
+//! and unless it was removed, a 1 and the value.
 
 use std::io;
 
@@ -28,7 +28,9 @@ pub(super) fn stored_key(key: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn stored_value(created: u64, modified: u64, lease: Option<u64>, value: &[u8]) -> Bytes {
-    [[created, modified, lease.unwrap_or(0)].map(u64::to_le_bytes).as_flattened(), value].concat().into()
+    [[created, modified, lease.unwrap_or(0)].map(u64::to_le_bytes).as_flattened(), value]
+        .concat()
+        .into()
 }
 
 /// An existing key without its value. For a removal, the revisions can be 0.
@@ -51,10 +53,14 @@ pub(super) fn get(state: &StateView, key: &[u8]) -> io::Result<Option<KvEntry>> 
     state.get(&stored_key(key))?.map(|stored| decode(key, &stored)).transpose()
 }
 
-/// Returns the three numbers of a key, and the length of its value. Reads the value only if `head` lacks the numbers.
+/// Returns the three numbers of a key, and the length of its value. Reads the value only if `head`
+/// lacks the numbers.
 fn complete(state: &StateView, key: &[u8], head: Head) -> io::Result<Stored> {
-    let read =
-        || Ok::<_, io::Error>(state.get_once(&stored_key(key))?.and_then(|value| Head::of(&value).numbers));
+    let read = || {
+        Ok::<_, io::Error>(
+            state.get_once(&stored_key(key))?.and_then(|value| Head::of(&value).numbers),
+        )
+    };
     let numbers = head.numbers.map_or_else(read, |numbers| Ok(Some(numbers)))?;
     let [created, modified, lease] = numbers.ok_or_else(|| damaged("a value is too short"))?;
     Ok(Stored { created, modified, lease: Some(lease).filter(|lease| *lease != 0), len: head.len })
@@ -79,10 +85,15 @@ pub(super) fn range(
 /// Returns the keys in a range. Its cost does not grow with the size of their values.
 fn names(state: &StateView, keys: &KeyRange) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>> {
     if keys.is_one_key() {
-        let found = state.head(&stored_key(&keys.start)).map(|head| head.map(|_| keys.start.clone()));
+        let found =
+            state.head(&stored_key(&keys.start)).map(|head| head.map(|_| keys.start.clone()));
         return Box::new(found.transpose().into_iter());
     }
-    Box::new(state.keys(&stored_key(&keys.start), Some(&stored_end(keys))).map(|key| Ok(key?[1..].to_vec())))
+    Box::new(
+        state
+            .keys(&stored_key(&keys.start), Some(&stored_end(keys)))
+            .map(|key| Ok(key?[1..].to_vec())),
+    )
 }
 
 /// Returns the keys in a range with what their removal needs, and adds them to `total`.
@@ -101,11 +112,13 @@ pub(super) fn removable(
         found.push(key);
     }
     for key in &found {
-        let head = state.head(&stored_key(key))?.ok_or_else(|| damaged("a listed key is missing"))?;
+        let head =
+            state.head(&stored_key(key))?.ok_or_else(|| damaged("a listed key is missing"))?;
         unread += if head.numbers.is_none() { head.len } else { 0 };
         heads.push(head);
     }
-    // An earlier release has left the lease of a key only in its value, but each lease also lists its keys.
+    // An earlier release has left the lease of a key only in its value, but each lease also lists
+    // its keys.
     let leases = Lease::by_key(state, keys, unread)?;
     let describe = |(key, head): (Vec<u8>, Head)| {
         let stored = match leases.as_ref().filter(|_| head.numbers.is_none()) {
@@ -126,7 +139,9 @@ pub(super) fn page_end(state: &StateView, keys: &KeyRange) -> io::Result<Option<
     while bytes < PAGE
         && let Some(key) = names.next().transpose()?
     {
-        bytes += size_of::<KvEntry>() + key.len() + state.head(&stored_key(&key))?.map_or(0, |head| head.len);
+        bytes += size_of::<KvEntry>()
+            + key.len()
+            + state.head(&stored_key(&key))?.map_or(0, |head| head.len);
     }
     names.next().transpose()
 }
@@ -136,7 +151,9 @@ fn stored_end(keys: &KeyRange) -> Vec<u8> {
 }
 
 /// Returns the next entries, up to about [`PAGE`] bytes.
-pub(super) fn page(mut entries: impl Iterator<Item = io::Result<KvEntry>>) -> io::Result<Vec<KvEntry>> {
+pub(super) fn page(
+    mut entries: impl Iterator<Item = io::Result<KvEntry>>,
+) -> io::Result<Vec<KvEntry>> {
     let mut page = Vec::new();
     let mut bytes = 0;
     while bytes < PAGE
@@ -156,7 +173,9 @@ pub(super) fn all_hold(state: &StateView, conditions: &[Condition]) -> io::Resul
             Condition::Revision { key, revision } => {
                 find(state, key)?.map_or(0, |stored| stored.modified) == *revision
             }
-            Condition::Value { key, value } => get(state, key)?.is_some_and(|entry| entry.value == *value),
+            Condition::Value { key, value } => {
+                get(state, key)?.is_some_and(|entry| entry.value == *value)
+            }
         };
     }
     Ok(holds)
@@ -179,7 +198,8 @@ pub(super) fn replace(
     value: Option<&[u8]>,
 ) -> Result<Option<Vec<u8>>, MachineError> {
     let previous = state.get_once(&stored_key(key))?;
-    let stored = previous.as_ref().map(|value| complete(state, key, Head::of(value))).transpose()?;
+    let stored =
+        previous.as_ref().map(|value| complete(state, key, Head::of(value))).transpose()?;
     change(state, key, stored, value, None)?;
     Ok(previous.map(|previous| decode(key, &previous)).transpose()?.map(|entry| entry.value))
 }
@@ -203,7 +223,11 @@ pub(super) fn remove(
 }
 
 /// Removes a key that belongs to `lease`.
-pub(super) fn remove_leased(state: &mut StateWriter<'_>, key: &[u8], lease: u64) -> Result<(), MachineError> {
+pub(super) fn remove_leased(
+    state: &mut StateWriter<'_>,
+    key: &[u8],
+    lease: u64,
+) -> Result<(), MachineError> {
     let stored = |head: Head| Stored { lease: Some(lease), len: head.len, ..Stored::default() };
     change(state, key, state.head(&stored_key(key))?.map(stored), None, None)
 }
@@ -215,7 +239,8 @@ fn change(
     value: Option<&[u8]>,
     lease: Option<u64>,
 ) -> Result<(), MachineError> {
-    // Earlier versions have acknowledged keys of up to 64 KiB. A rejection would drop them silently.
+    // Earlier versions have acknowledged keys of up to 64 KiB. A rejection would drop them
+    // silently.
     if state.revision() == FIRST_REVISION && (KEY_LIMIT + 1..=64 << 10).contains(&key.len()) {
         return Err(damaged(format!(
             "the log of an earlier version has a key of more than {KEY_LIMIT} bytes"
@@ -254,7 +279,8 @@ pub(super) fn removed<'a>(state: &'a StateWriter<'_>) -> impl Iterator<Item = &'
 /// Returns the key of an event, and its new value.
 pub(crate) fn split_event(mut event: &[u8]) -> io::Result<(&[u8], Option<&[u8]>)> {
     let key_len = usize::from(event.try_get_u16_le()?);
-    let (key, rest) = event.split_at_checked(key_len).ok_or_else(|| damaged("an event is too short"))?;
+    let (key, rest) =
+        event.split_at_checked(key_len).ok_or_else(|| damaged("an event is too short"))?;
     Ok((key, rest.get(1..)))
 }
 

@@ -1,10 +1,10 @@
 //! Leases in the map of the key-value store.
 //!
-//! A lease is stored under `l` and its id. Each of its keys has an entry directly behind it: `l`, the id, `/` and
-//! the key.
+//! A lease is stored under `l` and its id. Each of its keys has an entry directly behind it: `l`,
+//! the id, `/` and the key.
 //!
-//! Only the leader reads a clock. It proposes the end of a lease as a command, which names the renewal that has
-//! expired.
+//! Only the leader reads a clock. It proposes the end of a lease as a command, which names the
+//! renewal that has expired.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +44,8 @@ impl Weight {
     }
 }
 
-/// A search of the leases costs about as much as reading this many bytes of values, at its start and for each entry.
+/// A search of the leases costs about as much as reading this many bytes of values, at its start
+/// and for each entry.
 const SEARCH_COST: usize = 64 << 10;
 const ENTRY_COST: usize = 1 << 10;
 
@@ -66,7 +67,9 @@ impl Lease {
 
     pub(super) fn check_ttl(ttl: Duration) -> Result<(), Rejected> {
         if !TTL.contains(&ttl) {
-            return Err(Rejected::new("the time to live of a lease must be between 100 ms and 24 h"));
+            return Err(Rejected::new(
+                "the time to live of a lease must be between 100 ms and 24 h",
+            ));
         }
         Ok(())
     }
@@ -83,17 +86,28 @@ impl Lease {
     pub(super) fn renew(mut self, state: &mut StateWriter<'_>) -> Result<(), Rejected> {
         state.cancel_timer(self.renewed);
         self.renewed = state.revision();
-        state.set_timer(self.ttl, &KvCommand::ExpireLease { lease: self.id, renewed: self.renewed }.encode());
+        state.set_timer(
+            self.ttl,
+            &KvCommand::ExpireLease { lease: self.id, renewed: self.renewed }.encode(),
+        );
         self.store(state)
     }
 
     /// Renews the lease with a time to live of at least `ttl`.
-    pub(super) fn prolong(self, state: &mut StateWriter<'_>, ttl: Duration) -> Result<(), Rejected> {
+    pub(super) fn prolong(
+        self,
+        state: &mut StateWriter<'_>,
+        ttl: Duration,
+    ) -> Result<(), Rejected> {
         Self::check_ttl(ttl)?;
         Self { ttl: self.ttl.max(ttl), ..self }.renew(state)
     }
 
-    pub(super) fn attach(mut self, state: &mut StateWriter<'_>, key: &[u8]) -> Result<(), Rejected> {
+    pub(super) fn attach(
+        mut self,
+        state: &mut StateWriter<'_>,
+        key: &[u8],
+    ) -> Result<(), Rejected> {
         self.weight += weight(key);
         if self.weight > MAX_WEIGHT {
             return Err(Rejected::new(format_args!(
@@ -105,7 +119,11 @@ impl Lease {
         self.store(state)
     }
 
-    pub(super) fn detach(mut self, state: &mut StateWriter<'_>, key: &[u8]) -> Result<(), Rejected> {
+    pub(super) fn detach(
+        mut self,
+        state: &mut StateWriter<'_>,
+        key: &[u8],
+    ) -> Result<(), Rejected> {
         self.weight -= weight(key);
         state.delete(&attachment(self.id, key));
         self.store(state)
@@ -123,7 +141,8 @@ impl Lease {
         entries.map(move |entry| Ok(entry?.0.slice(all.start.len()..)))
     }
 
-    /// Returns the lease of each key in a range that has one, unless that costs more than reading `bytes` of values.
+    /// Returns the lease of each key in a range that has one, unless that costs more than reading
+    /// `bytes` of values.
     pub(super) fn by_key(
         state: &StateView,
         within: &KeyRange,
@@ -136,7 +155,9 @@ impl Lease {
             let mut rest = entry?.slice(1..);
             let id = rest.try_get_u64()?;
             leases.extend(
-                rest.strip_prefix(b"/").filter(|key| within.contains(key)).map(|key| (key.to_vec(), id)),
+                rest.strip_prefix(b"/")
+                    .filter(|key| within.contains(key))
+                    .map(|key| (key.to_vec(), id)),
             );
         }
         Ok(entries.next().is_none().then_some(leases))

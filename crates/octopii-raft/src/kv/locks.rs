@@ -1,10 +1,11 @@
 //! Queues of locks.
 //!
-//! A lock is the key `locks/NAME` with a lease. A waiter is the key `lock-queue/NAME/REVISION` with a lease, so it
-//! leaves the queue when that ends. A command that removes the key of a lock also sets it for the first waiter.
+//! A lock is the key `locks/NAME` with a lease. A waiter is the key `lock-queue/NAME/REVISION` with
+//! a lease, so it leaves the queue when that ends. A command that removes the key of a lock also
+//! sets it for the first waiter.
 //!
-//! While a lock can have waiters, the map contains `q` and its name. The value is the revision at which the search for
-//! waiters begins, behind the removed ones.
+//! While a lock can have waiters, the map contains `q` and its name. The value is the revision at
+//! which the search for waiters begins, behind the removed ones.
 //!
 //! A waiter's lease lasts at most 10 s, and grows when it has the lock.
 
@@ -21,14 +22,18 @@ use crate::store::state::{StateView, StateWriter};
 
 const LOCKS: &[u8] = b"locks/";
 
-pub(super) fn apply(state: &mut StateWriter<'_>, command: LockCommand) -> Result<Bytes, MachineError> {
+pub(super) fn apply(
+    state: &mut StateWriter<'_>,
+    command: LockCommand,
+) -> Result<Bytes, MachineError> {
     let revision = state.revision();
     let (lease, outcome) = match command {
-        LockCommand::Acquire { name, lease: LockLease::Existing(id), waits } => match Lease::find(state, id)?
-        {
-            Some(_) => (id, acquire(state, name.as_bytes(), id, waits)?),
-            None => (id, LockState::LeaseEnded),
-        },
+        LockCommand::Acquire { name, lease: LockLease::Existing(id), waits } => {
+            match Lease::find(state, id)? {
+                Some(_) => (id, acquire(state, name.as_bytes(), id, waits)?),
+                None => (id, LockState::LeaseEnded),
+            }
+        }
         LockCommand::Acquire { name, lease: LockLease::New(ttl), waits } => {
             Lease::check_ttl(ttl)?;
             if waits || keys::get(state, &lock_key(name.as_bytes()))?.is_none() {
@@ -61,9 +66,11 @@ pub(super) fn hand_over(state: &mut StateWriter<'_>) -> Result<(), MachineError>
                 state.delete(&queue_key(&name));
                 continue;
             };
-            let place = String::from_utf8_lossy(&key[key.len() - DIGITS..]).parse().unwrap_or(0_u64);
+            let place =
+                String::from_utf8_lossy(&key[key.len() - DIGITS..]).parse().unwrap_or(0_u64);
             state.put(&queue_key(&name), place.to_le_bytes().to_vec())?;
-            // The waiter watches only its own key. The order keeps the weight of the lease within its limit.
+            // The waiter watches only its own key. The order keeps the weight of the lease within
+            // its limit.
             keys::set(state, &key, Some(LockState::GRANTED), None)?;
             keys::set(state, &key, None, None)?;
             keys::set(state, &lock_key(&name), Some(&[]), Some(lease))?;
@@ -84,7 +91,9 @@ fn acquire(
             keys::set(state, &lock_key(name), Some(&[]), Some(lease))?;
             return Ok(LockState::Held { token: revision });
         }
-        Some(lock) if lock.lease == Some(lease) => return Ok(LockState::Held { token: lock.modified }),
+        Some(lock) if lock.lease == Some(lease) => {
+            return Ok(LockState::Held { token: lock.modified });
+        }
         Some(_) if !waits => return Ok(LockState::Taken),
         Some(_) => {}
     }
@@ -107,7 +116,8 @@ fn leave(state: &mut StateWriter<'_>, name: &[u8], lease: u64) -> Result<LockSta
     Ok(held.map_or(LockState::Taken, |lock| LockState::Held { token: lock.modified }))
 }
 
-/// Returns the range of the waiters, if the lock has a queue. The waiters of other locks in it have longer keys.
+/// Returns the range of the waiters, if the lock has a queue. The waiters of other locks in it have
+/// longer keys.
 fn waiters(state: &StateView, name: &[u8]) -> io::Result<Option<KeyRange>> {
     let Some(mut first) = state.get(&queue_key(name))? else { return Ok(None) };
     let start = waiter_key(name, first.try_get_u64_le()?);

@@ -30,7 +30,8 @@ const FEW_KEYS: usize = 128;
 /// Start of the most frequent command: a transaction that has no conditions and runs one put.
 const ONE_PUT: [u8; 4] = [3, 0, 1, 0];
 
-/// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.
+/// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns
+/// [`KvReply`]s.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KvStore;
 
@@ -52,16 +53,21 @@ impl DiskStateMachine for KvStore {
     fn needs_space(&self, command: &[u8]) -> bool {
         let command = match StoreCommand::decode(command, version::LATEST) {
             Ok(StoreCommand::Public(command)) => command,
-            Ok(StoreCommand::Lock(command)) => return matches!(command, LockCommand::Acquire { .. }),
+            Ok(StoreCommand::Lock(command)) => {
+                return matches!(command, LockCommand::Acquire { .. });
+            }
             Ok(StoreCommand::Access(AccessCommand::ForToken { command, idempotency, .. })) => {
-                // The table of keys stores the reply. Without values, it is a few bytes, so deletions still pass.
+                // The table of keys stores the reply. Without values, it is a few bytes, so
+                // deletions still pass.
                 let stores_values = idempotency.is_some() && returns_values(&command);
                 return stores_values || self.is_reserved(&command) || self.needs_space(&command);
             }
             Ok(StoreCommand::Access(AccessCommand::Release(_, change))) => {
                 return matches!(change, Change::Begin { .. } | Change::Publish { .. });
             }
-            Ok(StoreCommand::Access(command)) => return matches!(command, AccessCommand::Create { .. }),
+            Ok(StoreCommand::Access(command)) => {
+                return matches!(command, AccessCommand::Create { .. });
+            }
             Ok(StoreCommand::ForNode(_, command)) => {
                 return self.is_reserved(command) || self.needs_space(command);
             }
@@ -134,13 +140,18 @@ impl DiskStateMachine for KvStore {
         answer(state, query).inspect_err(|error| record_damage(state, error))
     }
 
-    /// Reads the snapshot of the earlier store in memory: the number of keys, then each key and value.
+    /// Reads the snapshot of the earlier store in memory: the number of keys, then each key and
+    /// value.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let mut left = u64::from_le_bytes(read_array(snapshot)?);
         let mut next = move || {
             if left == 0 {
                 let is_end = snapshot.read(&mut [0])? == 0;
-                return if is_end { Ok(None) } else { Err(damaged("it belongs to another state machine")) };
+                return if is_end {
+                    Ok(None)
+                } else {
+                    Err(damaged("it belongs to another state machine"))
+                };
             }
             left -= 1;
             let key = read_bytes(snapshot)?;
@@ -164,7 +175,9 @@ fn record_damage(state: &StateView, error: &MachineError) {
 fn answer(state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
     if let Some(keys) = query.strip_prefix(PAGE_END) {
         let end = keys::page_end(state, &wire::decode(keys).map_err(Rejected::new)?)?;
-        return Ok(KvReply { revision: state.revision(), response: KvResponse::Value(end) }.encode());
+        return Ok(
+            KvReply { revision: state.revision(), response: KvResponse::Value(end) }.encode()
+        );
     }
     let response = match KvQuery::decode(query).map_err(Rejected::new)? {
         KvQuery::Get { key } => KvResponse::Value(keys::get(state, &key)?.map(|entry| entry.value)),
@@ -184,7 +197,9 @@ fn answer(state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
 fn public_command(command: &[u8]) -> Option<KvCommand> {
     match StoreCommand::decode(command, version::LATEST).ok()? {
         StoreCommand::Public(command) => Some(command),
-        StoreCommand::Access(AccessCommand::ForToken { command, .. }) => KvCommand::decode(&command).ok(),
+        StoreCommand::Access(AccessCommand::ForToken { command, .. }) => {
+            KvCommand::decode(&command).ok()
+        }
         StoreCommand::ForNode(_, command) => KvCommand::decode(command).ok(),
         _ => None,
     }
@@ -199,11 +214,15 @@ fn apply(state: &mut StateWriter<'_>, command: StoreCommand<'_>) -> Result<Bytes
     let command = match command {
         StoreCommand::Public(command) => command,
         StoreCommand::Access(command) => return guard::apply(state, command, apply),
-        StoreCommand::ForNode(owner, command) => return guard::apply_for_node(state, owner, command, apply),
+        StoreCommand::ForNode(owner, command) => {
+            return guard::apply_for_node(state, owner, command, apply);
+        }
         StoreCommand::Lock(command) => return locks::apply(state, command),
     };
     let response = match command {
-        KvCommand::Put { key, value } => KvResponse::Previous(keys::replace(state, &key, Some(&value))?),
+        KvCommand::Put { key, value } => {
+            KvResponse::Previous(keys::replace(state, &key, Some(&value))?)
+        }
         KvCommand::Delete { key } => KvResponse::Previous(keys::replace(state, &key, None)?),
         KvCommand::CompareAndSet { key, expected, value } => {
             let previous = keys::get(state, &key)?.map(|entry| entry.value);
@@ -215,7 +234,9 @@ fn apply(state: &mut StateWriter<'_>, command: StoreCommand<'_>) -> Result<Bytes
         }
         KvCommand::Transaction(transaction) => commit(state, transaction)?,
         KvCommand::GrantLease(ttl) => Lease::grant(state, ttl).map(|()| KvResponse::Done)?,
-        KvCommand::RenewLease(id) => Lease::require(state, id)?.renew(state).map(|()| KvResponse::Done)?,
+        KvCommand::RenewLease(id) => {
+            Lease::require(state, id)?.renew(state).map(|()| KvResponse::Done)?
+        }
         KvCommand::RevokeLease(id) => {
             releases::refuse_revocation(state, id)?;
             end_lease(Lease::find(state, id)?, state)?
@@ -228,7 +249,10 @@ fn apply(state: &mut StateWriter<'_>, command: StoreCommand<'_>) -> Result<Bytes
     Ok(KvReply { revision: state.revision(), response }.encode())
 }
 
-fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvResponse, MachineError> {
+fn commit(
+    state: &mut StateWriter<'_>,
+    transaction: KvTransaction,
+) -> Result<KvResponse, MachineError> {
     transaction.check_size()?;
     let KvTransaction { conditions, then, otherwise } = transaction;
     let succeeded = keys::all_hold(state, &conditions)?;
@@ -249,7 +273,10 @@ fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvR
     Ok(KvResponse::Committed { succeeded, deleted, entries })
 }
 
-fn end_lease(lease: Option<Lease>, state: &mut StateWriter<'_>) -> Result<KvResponse, MachineError> {
+fn end_lease(
+    lease: Option<Lease>,
+    state: &mut StateWriter<'_>,
+) -> Result<KvResponse, MachineError> {
     if let Some(lease) = lease {
         for key in Lease::keys(state, lease.id, &KeyRange::prefix("")) {
             keys::remove_leased(state, &key?, lease.id)?;
@@ -289,12 +316,15 @@ mod tests {
     /// The values can be gigabytes, and all other commands would wait for them.
     #[test]
     fn range_with_too_many_keys_is_rejected_without_reading_its_values() {
-        let key = |n: u32| Space::Application.key(&keys::stored_key(format!("{n:060000}").as_bytes()));
+        let key =
+            |n: u32| Space::Application.key(&keys::stored_key(format!("{n:060000}").as_bytes()));
         let stored = UnreadableValues((0..71).map(|n| (key(n), Some(Bytes::new()))).collect());
         let then = vec![Operation::Delete(KeyRange::prefix(""))];
-        let command = KvCommand::Transaction(KvTransaction { then, ..KvTransaction::default() }).encode();
+        let command =
+            KvCommand::Transaction(KvTransaction { then, ..KvTransaction::default() }).encode();
         let mut state = StateView::new(Arc::new(stored), 1);
-        let error = state.apply(&KvStore, 2, version::LATEST, &command, &mut Vec::new()).unwrap_err();
+        let error =
+            state.apply(&KvStore, 2, version::LATEST, &command, &mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains("at most 4 MiB"), "{error}");
     }
 
@@ -302,17 +332,23 @@ mod tests {
     fn commands_for_many_keys_are_slow() {
         let mut state = StateView::new(Arc::new(Changes::new()), 1);
         let puts = |count: u16, lease| {
-            let put = |n: u16| Operation::Put { key: n.to_be_bytes().into(), value: Vec::new(), lease };
+            let put =
+                |n: u16| Operation::Put { key: n.to_be_bytes().into(), value: Vec::new(), lease };
             KvCommand::Transaction(KvTransaction {
                 then: (0..count).map(put).collect(),
                 ..Default::default()
             })
         };
         let grant = KvCommand::GrantLease(std::time::Duration::from_secs(1));
-        for (revision, command) in (2..).zip([grant.clone(), grant, puts(200, Some(2)), puts(1, Some(3))]) {
-            state.apply(&KvStore, revision, version::LATEST, &command.encode(), &mut Vec::new()).unwrap();
+        for (revision, command) in
+            (2..).zip([grant.clone(), grant, puts(200, Some(2)), puts(1, Some(3))])
+        {
+            state
+                .apply(&KvStore, revision, version::LATEST, &command.encode(), &mut Vec::new())
+                .unwrap();
         }
-        let commands = [puts(200, None), puts(1, None), KvCommand::RevokeLease(2), KvCommand::RevokeLease(3)];
+        let commands =
+            [puts(200, None), puts(1, None), KvCommand::RevokeLease(2), KvCommand::RevokeLease(3)];
         assert_eq!(
             commands.map(|command| KvStore.is_slow(&state, &command.encode())),
             [true, false, true, false]
@@ -324,7 +360,11 @@ mod tests {
     struct Careless;
 
     impl DiskStateMachine for Careless {
-        fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        fn apply(
+            &self,
+            state: &mut StateWriter<'_>,
+            command: &[u8],
+        ) -> Result<Bytes, MachineError> {
             self.query(state, command)
         }
 
@@ -350,9 +390,11 @@ mod tests {
             assert!(state.has_failed());
             assert!(apply(&mut state, &Careless, b"nothing").is_ok());
         }
-        let truncated = Changes::unit(Space::Application.key(&keys::stored_key(b"k")), Some("x".into()));
+        let truncated =
+            Changes::unit(Space::Application.key(&keys::stored_key(b"k")), Some("x".into()));
         let mut state = StateView::new(Arc::new(truncated), 1);
-        let (delete, get) = (KvCommand::Delete { key: "k".into() }, KvQuery::Get { key: "k".into() });
+        let (delete, get) =
+            (KvCommand::Delete { key: "k".into() }, KvQuery::Get { key: "k".into() });
         assert!(matches!(state.query(&KvStore, &get.encode()), Err(MachineError::Io(_))));
         assert!(matches!(apply(&mut state, &KvStore, &delete.encode()), Err(MachineError::Io(_))));
     }

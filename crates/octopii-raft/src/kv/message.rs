@@ -1,5 +1,5 @@
-//! Commands, queries and responses of the key-value store. The log contains the commands, so their variants and
-//! fields keep their order.
+//! Commands, queries and responses of the key-value store. The log contains the commands, so their
+//! variants and fields keep their order.
 
 use std::time::Duration;
 
@@ -42,7 +42,8 @@ pub enum KvCommand {
     },
     /// Runs a transaction. Returns [`KvResponse::Committed`].
     Transaction(KvTransaction),
-    /// Creates a lease with this time to live, from 100 ms to 24 h. Its id is the revision of the reply.
+    /// Creates a lease with this time to live, from 100 ms to 24 h. Its id is the revision of the
+    /// reply.
     GrantLease(Duration),
     /// Starts the time to live of a lease again. Rejected if the lease has ended.
     RenewLease(u64),
@@ -68,17 +69,21 @@ pub struct KvTransaction {
     pub otherwise: Vec<Operation>,
 }
 
-/// Maximum number of conditions and operations in a transaction. Each can read the disk while all writes wait.
+/// Maximum number of conditions and operations in a transaction. Each can read the disk while all
+/// writes wait.
 const MAX_STEPS: usize = 4096;
 
-/// Maximum number of removed ranges in a transaction. Each search also passes the keys that were removed before.
+/// Maximum number of removed ranges in a transaction. Each search also passes the keys that were
+/// removed before.
 const MAX_RANGES: usize = 16;
 
 impl KvTransaction {
     pub(super) fn check_size(&self) -> Result<(), Rejected> {
         let Self { conditions, then, otherwise } = self;
         if conditions.len() + then.len().max(otherwise.len()) > MAX_STEPS {
-            return Err(Rejected::new(format_args!("a transaction has at most {MAX_STEPS} steps: split it")));
+            return Err(Rejected::new(format_args!(
+                "a transaction has at most {MAX_STEPS} steps: split it"
+            )));
         }
         if then.iter().chain(otherwise).filter(|step| step.removes_range()).count() > MAX_RANGES {
             return Err(Rejected::new(format_args!(
@@ -137,7 +142,8 @@ impl Operation {
     }
 }
 
-/// Start of [`KeyRange::page_end_query`]. [`KvQuery`] cannot get variants, and does not use this tag.
+/// Start of [`KeyRange::page_end_query`]. [`KvQuery`] cannot get variants, and does not use this
+/// tag.
 pub(super) const PAGE_END: &[u8] = &[128];
 
 /// A range of keys. A text converts to all keys with this prefix.
@@ -167,8 +173,8 @@ impl KeyRange {
         Self { start, end }
     }
 
-    /// Returns a query for the first key behind about 1 MiB of keys and values, as a [`KvResponse::Value`]. It reads no
-    /// values. Earlier releases reject it.
+    /// Returns a query for the first key behind about 1 MiB of keys and values, as a
+    /// [`KvResponse::Value`]. It reads no values. Earlier releases reject it.
     #[doc(hidden)]
     pub fn page_end_query(&self) -> Bytes {
         [PAGE_END, &wire::encode(self)].concat().into()
@@ -282,8 +288,8 @@ pub enum KvResponse {
     Entries {
         /// Keys and values.
         entries: Vec<(Vec<u8>, Vec<u8>)>,
-        /// Whether the range contains more entries. To read them, start a new range directly after the last
-        /// key.
+        /// Whether the range contains more entries. To read them, start a new range directly after
+        /// the last key.
         more: bool,
     },
     /// The request has no result except its revision.

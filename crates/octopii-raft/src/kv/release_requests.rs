@@ -20,7 +20,10 @@ use crate::state_machine::{Rejected, kind};
 use crate::store::state::StateView;
 
 /// Returns the records that a stopped member will have after a recovery. Blocks.
-pub fn surviving_releases(wal: &WriteAheadLog, state_dir: &Path) -> Result<Vec<Record>, StartError> {
+pub fn surviving_releases(
+    wal: &WriteAheadLog,
+    state_dir: &Path,
+) -> Result<Vec<Record>, StartError> {
     // The data of 0.1.1 records no kind, and opening its store would update it.
     if machine_record::read_intact(&RealVfs, state_dir)? != Some(kind::STORE) {
         return Ok(Vec::new());
@@ -36,19 +39,21 @@ impl Consensus {
         self.machine().is_reserved(ACCESS)
     }
 
-    /// Returns whether the cluster has rollouts, origins and the figures of leftovers, as far as this node knows.
+    /// Returns whether the cluster has rollouts, origins and the figures of leftovers, as far as
+    /// this node knows.
     pub fn has_rollouts(&self) -> bool {
         self.machine().version().number >= version::FIFTH
     }
 
-    /// Applies a change to the release `name`, and returns its revision. Beside members of 0.1.2, the change takes the form that
-    /// they know, if it has one.
+    /// Applies a change to the release `name`, and returns its revision. Beside members of 0.1.2,
+    /// the change takes the form that they know, if it has one.
     pub async fn change_release(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
         self.require_releases()?;
         self.require_version(version::FOURTH, "releases need 0.1.2").await?;
         let earlier = if self.has_rollouts() { None } else { change.for_fourth_version() };
         let Some(earlier) = earlier else {
-            self.require_version(change.since(), "batches, notes and --interrupt need 0.1.3").await?;
+            self.require_version(change.since(), "batches, notes and --interrupt need 0.1.3")
+                .await?;
             return self.propose_change(name, change).await;
         };
         let mut revision = 0;
@@ -58,17 +63,23 @@ impl Consensus {
         Ok(revision)
     }
 
-    /// Returns the revision of this node with its record for `name`, or with all records. They can be outdated.
-    pub async fn stored_releases(&self, name: Option<&str>) -> Result<(u64, Vec<Record>), ConsensusError> {
+    /// Returns the revision of this node with its record for `name`, or with all records. They can
+    /// be outdated.
+    pub async fn stored_releases(
+        &self,
+        name: Option<&str>,
+    ) -> Result<(u64, Vec<Record>), ConsensusError> {
         let name = name.map(str::to_owned);
-        let read =
-            move |state: &StateView| Ok((state.revision(), releases::records(state, name.as_deref())?));
+        let read = move |state: &StateView| {
+            Ok((state.revision(), releases::records(state, name.as_deref())?))
+        };
         let (revision, records) = self.read_releases(read).await?;
         let members = self.incarnations();
         Ok((revision, records.into_iter().map(|record| record.among(&members)).collect()))
     }
 
-    /// Returns the release `name` or all releases from one state of this node, which can be outdated.
+    /// Returns the release `name` or all releases from one state of this node, which can be
+    /// outdated.
     pub async fn stored_details(
         &self,
         name: Option<&str>,
@@ -88,7 +99,8 @@ impl Consensus {
         Ok(stored)
     }
 
-    /// Returns the free space beyond the reserve of the store, in bytes. Unlike [`stats`](Self::stats), it measures now. Blocks.
+    /// Returns the free space beyond the reserve of the store, in bytes. Unlike
+    /// [`stats`](Self::stats), it measures now. Blocks.
     pub fn measure_store_room(&self) -> io::Result<u64> {
         self.machine().measure_room()?;
         Ok(self.stats().store_room.unwrap_or(u64::MAX))
@@ -118,8 +130,13 @@ impl Consensus {
         }
     }
 
-    /// Renews the lease of a follower without the log, if the change is a report that the store has already.
-    async fn renew_follower(&self, name: &str, change: &Change) -> Result<Option<u64>, ConsensusError> {
+    /// Renews the lease of a follower without the log, if the change is a report that the store has
+    /// already.
+    async fn renew_follower(
+        &self,
+        name: &str,
+        change: &Change,
+    ) -> Result<Option<u64>, ConsensusError> {
         let (report, progress) = match change {
             Change::Report(report) => (report, None),
             Change::Follow { report, progress, replaces: None } => (report, Some(*progress)),
@@ -127,7 +144,8 @@ impl Consensus {
         };
         let revision = self.current_revision().await?;
         let key = releases::follower_key(name, report.key());
-        let Some(stored) = self.read_releases(move |state| releases::follower(state, &key)).await? else {
+        let Some(stored) = self.read_releases(move |state| releases::follower(state, &key)).await?
+        else {
             return Ok(None);
         };
         if stored.report != *report || (self.has_rollouts() && stored.progress != progress) {

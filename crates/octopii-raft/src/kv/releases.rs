@@ -12,7 +12,8 @@
 //!
 //! The log and the store contain these types, so their variants and fields keep their order.
 //!
-//! Records are outside the keys of users. Otherwise, every writer could choose the code that followers run.
+//! Records are outside the keys of users. Otherwise, every writer could choose the code that
+//! followers run.
 
 mod apply;
 mod ledger;
@@ -84,7 +85,8 @@ pub struct Version {
     pub created: u64,
     /// Whether a majority has held it. Until then, it ends with the lease that has its number.
     pub is_committed: bool,
-    /// Members with a verified and durable copy, with their incarnations, in the order of their copies.
+    /// Members with a verified and durable copy, with their incarnations, in the order of their
+    /// copies.
     pub holders: Vec<(NodeId, u64)>,
     /// Members that cannot get a copy, with the reason.
     pub troubles: BTreeMap<NodeId, String>,
@@ -96,7 +98,8 @@ impl Version {
         self.holders.iter().any(|(holder, _)| *holder == node)
     }
 
-    /// Returns whether `node` lacks this version, and nothing is known to keep it from getting a copy.
+    /// Returns whether `node` lacks this version, and nothing is known to keep it from getting a
+    /// copy.
     pub fn is_available_to(&self, node: NodeId) -> bool {
         !self.is_held_by(node) && !self.holders.is_empty() && !self.troubles.contains_key(&node)
     }
@@ -139,7 +142,8 @@ pub struct Report {
     pub refused: Vec<u64>,
     /// Why it has not reached a version.
     pub error: Option<String>,
-    /// Whether it has stopped. Until its lease ends, it only keeps its version, as it must during a restart.
+    /// Whether it has stopped. Until its lease ends, it only keeps its version, as it must during a
+    /// restart.
     pub has_stopped: bool,
 }
 
@@ -167,7 +171,8 @@ impl Follower {
         if has_progress { wire::encode(self) } else { wire::encode(&(self.lease, &self.report)) }
     }
 
-    /// An entry of cluster version 4 does not say whether its follower takes turns. A rollout must wait for its next report.
+    /// An entry of cluster version 4 does not say whether its follower takes turns. A rollout must
+    /// wait for its next report.
     fn decode(bytes: &[u8]) -> io::Result<Self> {
         wire::decode(bytes).or_else(|_| {
             let (lease, report) = wire::decode(bytes)?;
@@ -181,7 +186,8 @@ impl Follower {
 pub struct Order {
     /// The order commits this version if necessary.
     pub version: u64,
-    /// The [`Record::ordered`] that the caller has read, so neither a rival nor a late copy can pass unnoticed.
+    /// The [`Record::ordered`] that the caller has read, so neither a rival nor a late copy can
+    /// pass unnoticed.
     pub ordered: u64,
     /// What happens to the version.
     pub action: Action,
@@ -237,11 +243,14 @@ pub enum Change {
     End(u64),
     /// Keeps all versions of all releases until its lease ends. The name is empty.
     Pin,
-    /// Lets this member leave during one lease, even if that loses versions that exist now. The name is empty.
+    /// Lets this member leave during one lease, even if that loses versions that exist now. The
+    /// name is empty.
     Waive(NodeId),
-    /// Like `Begin`, with the origin of the version. If the command `needs_ledger`, an older cluster refuses it before the upload.
+    /// Like `Begin`, with the origin of the version. If the command `needs_ledger`, an older
+    /// cluster refuses it before the upload.
     Publish { content: Content, created: u64, origin: Origin, needs_ledger: bool },
-    /// Like `Report`, for a follower that takes turns. Also removes the follower with this id and the same certificate.
+    /// Like `Report`, for a follower that takes turns. Also removes the follower with this id and
+    /// the same certificate.
     Follow { report: Report, progress: Progress, replaces: Option<u64> },
     /// Gives an order.
     Order(Order),
@@ -264,8 +273,9 @@ impl Change {
         }
     }
 
-    /// Returns the changes that have the same effect in a cluster of version 4, as far as its users can see. The revision of
-    /// the last one is the result. Returns `None` if that would drop something that the user has asked for.
+    /// Returns the changes that have the same effect in a cluster of version 4, as far as its users
+    /// can see. The revision of the last one is the result. Returns `None` if that would drop
+    /// something that the user has asked for.
     pub fn for_fourth_version(&self) -> Option<Vec<Self>> {
         Some(match self.clone() {
             Self::Publish { needs_ledger: true, .. } => return None,
@@ -274,7 +284,9 @@ impl Change {
                 let stopped = replaces.map(|id| Report { id, has_stopped: true, ..report.clone() });
                 [report].into_iter().chain(stopped).map(Self::Report).collect()
             }
-            Self::Order(Order { action: Action::RollOut(_), .. } | Order { interrupts: true, .. }) => {
+            Self::Order(
+                Order { action: Action::RollOut(_), .. } | Order { interrupts: true, .. },
+            ) => {
                 return None;
             }
             Self::Order(Order { version, ordered, action, keep, .. }) => {
@@ -305,8 +317,15 @@ fn get<T: DeserializeOwned>(state: &StateView, key: &[u8]) -> io::Result<Option<
     state.get(key)?.map(|bytes| wire::decode(&bytes)).transpose()
 }
 
-fn list<T>(state: &StateView, prefix: &[u8], decode: fn(&[u8]) -> io::Result<T>) -> io::Result<Vec<T>> {
-    state.range(prefix, KeyRange::prefix(prefix).end.as_deref()).map(|entry| decode(&entry?.1)).collect()
+fn list<T>(
+    state: &StateView,
+    prefix: &[u8],
+    decode: fn(&[u8]) -> io::Result<T>,
+) -> io::Result<Vec<T>> {
+    state
+        .range(prefix, KeyRange::prefix(prefix).end.as_deref())
+        .map(|entry| decode(&entry?.1))
+        .collect()
 }
 
 fn record_key(name: &str) -> Vec<u8> {
@@ -354,16 +373,23 @@ fn ledger(state: &StateView, name: &str) -> io::Result<Ledger> {
     Ok(get(state, &ledger_key(name))?.unwrap_or_default())
 }
 
-/// Returns one release or all. Only with its followers does a release have the origins of all versions. Otherwise, it has those of
-/// the head and of the rollout, so that all releases fit into one response.
-pub(super) fn stored(state: &StateView, name: Option<&str>, has_followers: bool) -> io::Result<Stored> {
+/// Returns one release or all. Only with its followers does a release have the origins of all
+/// versions. Otherwise, it has those of the head and of the rollout, so that all releases fit into
+/// one response.
+pub(super) fn stored(
+    state: &StateView,
+    name: Option<&str>,
+    has_followers: bool,
+) -> io::Result<Stored> {
     let mut stored = Stored { records: records(state, name)?, ..Stored::default() };
     let followed = name.filter(|_| has_followers);
     for Record { name, head, versions, .. } in &stored.records {
         let ledger = ledger(state, name)?;
         let named = [*head, ledger.rollout.as_ref().map(|rollout| rollout.version)];
         let mut origins = BTreeMap::new();
-        for &version in versions.keys().filter(|it| followed.is_some() || named.contains(&Some(**it))) {
+        for &version in
+            versions.keys().filter(|it| followed.is_some() || named.contains(&Some(**it)))
+        {
             origins.extend(get(state, &origin_key(name, version))?.map(|origin| (version, origin)));
         }
         stored.origins.insert(name.clone(), origins);
@@ -378,17 +404,21 @@ pub(super) fn stored(state: &StateView, name: Option<&str>, has_followers: bool)
 
 /// Returns the reason why the cluster must not have these `voters` yet.
 ///
-/// A version counts from its first holder on, because its commit can precede the change. A version without holders is lost
-/// already, and must not prevent the repair of the cluster.
+/// A version counts from its first holder on, because its commit can precede the change. A version
+/// without holders is lost already, and must not prevent the repair of the cluster.
 pub(super) fn check_voters(
     state: &StateView,
     members: &BTreeMap<NodeId, u64>,
     voters: &BTreeSet<NodeId>,
     removed: Option<NodeId>,
 ) -> io::Result<Option<String>> {
-    let waived = removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
-    for Record { name, versions, .. } in records(state, None)?.into_iter().map(|it| it.among(members)) {
-        let mut held = versions.range(waived.unwrap_or(0)..).filter(|(_, it)| !it.holders.is_empty());
+    let waived =
+        removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
+    for Record { name, versions, .. } in
+        records(state, None)?.into_iter().map(|it| it.among(members))
+    {
+        let mut held =
+            versions.range(waived.unwrap_or(0)..).filter(|(_, it)| !it.holders.is_empty());
         if let Some((number, version)) = held.find(|(_, version)| !version.has_majority(voters)) {
             if let [(only, _)] = version.holders[..]
                 && removed == Some(only)

@@ -1,8 +1,9 @@
 //! Renewals of leases without log entries.
 //!
-//! Renewals pass a long command. They read a copy of the state that follows only timers, tokens and checkpoints
-//! (`apply/state.rs`), and the store announces slow commands, so that these run on a blocking thread. The leader
-//! looks into its unapplied entries, and leaves the renewal of a lease that one of them ends to the log.
+//! Renewals pass a long command. They read a copy of the state that follows only timers, tokens and
+//! checkpoints (`apply/state.rs`), and the store announces slow commands, so that these run on a
+//! blocking thread. The leader looks into its unapplied entries, and leaves the renewal of a lease
+//! that one of them ends to the log.
 
 use std::io;
 
@@ -17,11 +18,12 @@ impl Consensus {
     /// Maximum number of leases in one call of [`renew_leases`](Self::renew_leases).
     pub const MAX_RENEWALS: usize = 4096;
 
-    /// Starts the time to live of leases of a [`KvStore`](crate::KvStore) again, in the memory of the leader. Works on
-    /// every node, and fails like [`query`](Self::query).
+    /// Starts the time to live of leases of a [`KvStore`](crate::KvStore) again, in the memory of
+    /// the leader. Works on every node, and fails like [`query`](Self::query).
     ///
-    /// Returns whether each lease is renewed. If it is not, propose [`RenewLease`](crate::KvCommand::RenewLease). The
-    /// lease may have ended, this node may lag, or a member may run an older release.
+    /// Returns whether each lease is renewed. If it is not, propose
+    /// [`RenewLease`](crate::KvCommand::RenewLease). The lease may have ended, this node may lag,
+    /// or a member may run an older release.
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
         self.renew_leases_of(None, leases).await
     }
@@ -34,7 +36,10 @@ impl Consensus {
     ) -> Result<Vec<bool>, ConsensusError> {
         if leases.len() > Self::MAX_RENEWALS {
             let limit = Self::MAX_RENEWALS;
-            return Err(Rejected::new(format_args!("a call renews at most {limit} leases: split it")).into());
+            return Err(Rejected::new(format_args!(
+                "a call renews at most {limit} leases: split it"
+            ))
+            .into());
         }
         self.check_store().await?;
         // An older leader can pass an expiry on to its successor.

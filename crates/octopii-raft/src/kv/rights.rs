@@ -1,4 +1,5 @@
-//! Applies the [`Rights`] of a certificate to its requests. [`guard`] has the rules that depend on the state.
+//! Applies the [`Rights`] of a certificate to its requests. [`guard`] has the rules that depend on
+//! the state.
 
 pub(super) mod guard;
 
@@ -20,7 +21,8 @@ use crate::protocol::proposal::Command;
 use crate::protocol::{version, wire};
 use crate::state_machine::kind::STORE;
 
-/// The replicated state, with the certificate of a caller. Without limits, the methods check and change nothing.
+/// The replicated state, with the certificate of a caller. Without limits, the methods check and
+/// change nothing.
 #[derive(Debug, Clone)]
 pub struct StoreCaller {
     /// For requests that have passed a check.
@@ -60,7 +62,8 @@ impl StoreCaller {
         })
     }
 
-    /// Checks a command, and returns what to propose for it. Pass the reply to [`reply`](Self::reply).
+    /// Checks a command, and returns what to propose for it. Pass the reply to
+    /// [`reply`](Self::reply).
     pub async fn command(&self, command: Bytes) -> Result<Bytes, Status> {
         self.rights.check(Right::Write)?;
         if !self.has_prefixes()? && !self.owns_leases() {
@@ -76,7 +79,9 @@ impl StoreCaller {
                 };
                 Status::new(
                     code,
-                    format!("a limited certificate can write when every member runs 0.1.2: {error}"),
+                    format!(
+                        "a limited certificate can write when every member runs 0.1.2: {error}"
+                    ),
                 )
             })?;
         }
@@ -89,7 +94,8 @@ impl StoreCaller {
             return Ok(numbered);
         }
         let Command { mut id, payload, .. } = Command::decode(numbered).map_err(invalid)?;
-        // A client chooses its session. With that of another one, it could read its replies, or suppress its commands.
+        // A client chooses its session. With that of another one, it could read its replies, or
+        // suppress its commands.
         let mut session = self.rights.to_string().into_bytes();
         session.put_u64_le(self.node);
         session.put_u128_le(id.client);
@@ -105,19 +111,26 @@ impl StoreCaller {
             return Ok(reply);
         }
         let denied = |message| Err(Status::new(Code::PermissionDenied, message));
-        match wire::decode::<Guarded>(&reply).map_err(|e| Status::new(Code::Unknown, e.to_string()))? {
+        match wire::decode::<Guarded>(&reply)
+            .map_err(|e| Status::new(Code::Unknown, e.to_string()))?
+        {
             Ok(reply) => Ok(reply.into_vec().into()),
-            Err(TokenRefusal::ForeignKey) => denied("a key has a lease of another holder: wait for its end"),
+            Err(TokenRefusal::ForeignKey) => {
+                denied("a key has a lease of another holder: wait for its end")
+            }
             Err(_) => denied("the lease belongs to another holder: request one of your own"),
         }
     }
 
     /// Like [`Consensus::renew_leases`], but a limited certificate renews only its own leases.
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
-        self.consensus.renew_leases_of(self.owns_leases().then(|| Owner::Node(self.owner())), leases).await
+        self.consensus
+            .renew_leases_of(self.owns_leases().then(|| Owner::Node(self.owner())), leases)
+            .await
     }
 
-    /// Returns the owner of the caller's leases. Their end removes keys, so only equal prefixes share them.
+    /// Returns the owner of the caller's leases. Their end removes keys, so only equal prefixes
+    /// share them.
     fn owner(&self) -> u64 {
         let mut owner = self.node.to_le_bytes().to_vec();
         for prefix in BTreeSet::from_iter(self.rights.prefixes()) {
@@ -131,7 +144,8 @@ impl StoreCaller {
         self.rights.is_limited() && self.consensus.machine().kind == STORE
     }
 
-    /// Fails for prefixes beside another state machine, because only the requests of the store name their keys.
+    /// Fails for prefixes beside another state machine, because only the requests of the store name
+    /// their keys.
     fn has_prefixes(&self) -> Result<bool, Status> {
         let has_prefixes = !self.rights.has_all_keys();
         if has_prefixes && self.consensus.machine().kind != STORE {
@@ -153,7 +167,9 @@ impl StoreCaller {
                 Kv::Put { key, .. } | Kv::Delete { key } | Kv::CompareAndSet { key, .. },
             ) => check_key(&key),
             StoreCommand::Public(Kv::Transaction(steps)) => {
-                for Condition::Revision { key, .. } | Condition::Value { key, .. } in &steps.conditions {
+                for Condition::Revision { key, .. } | Condition::Value { key, .. } in
+                    &steps.conditions
+                {
                     check_key(key)?;
                 }
                 steps.then.iter().chain(&steps.otherwise).try_for_each(|step| match step {
@@ -161,7 +177,9 @@ impl StoreCaller {
                     Operation::Delete(keys) => self.check_keys(keys),
                 })
             }
-            StoreCommand::Public(Kv::GrantLease(_) | Kv::RenewLease(_) | Kv::RevokeLease(_)) => Ok(()),
+            StoreCommand::Public(Kv::GrantLease(_) | Kv::RenewLease(_) | Kv::RevokeLease(_)) => {
+                Ok(())
+            }
             StoreCommand::Lock(
                 Lock::Acquire { name, .. } | Lock::Leave { name, .. } | Lock::Prolong { name, .. },
             ) => check_key(&locks::lock_key(name.as_bytes())),

@@ -19,26 +19,33 @@ use crate::state_machine::kind::STORE;
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl Consensus {
-    /// Fails with a rejection unless the state machine is the key-value store, or passes its requests on to the store.
+    /// Fails with a rejection unless the state machine is the key-value store, or passes its
+    /// requests on to the store.
     ///
-    /// To find out, the first call asks a state machine of the application for the revision of the store, and for a key.
+    /// To find out, the first call asks a state machine of the application for the revision of the
+    /// store, and for a key.
     #[doc(hidden)]
     pub async fn check_store(&self) -> Result<(), ConsensusError> {
         let machine = self.machine();
         let mut cause = String::new();
         if machine.kind != STORE && machine.serves_store.get().is_none() {
             let shared = Arc::clone(machine);
-            let probes = [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
+            let probes =
+                [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
             let asking = move || shared.query(probes.iter().map(|probe| &probe[..]));
-            let answers = machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?;
+            let answers =
+                machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?;
             let answer = |n: usize| KvResponse::decode(answers[n].as_ref().ok()?).ok();
             let serves = matches!(
                 (answer(0), answer(1)),
                 (Some(KvResponse::Done), _) | (_, Some(KvResponse::Value(_)))
             );
             // An I/O error can pass, so the next call asks again.
-            match answers.iter().find(|answer| matches!(answer, Err(ConsensusError::Unreadable(_)))) {
-                Some(Err(error)) if !serves => cause = format!(", but this query has failed: {error}"),
+            match answers.iter().find(|answer| matches!(answer, Err(ConsensusError::Unreadable(_))))
+            {
+                Some(Err(error)) if !serves => {
+                    cause = format!(", but this query has failed: {error}")
+                }
                 _ => _ = machine.serves_store.set(serves),
             }
         }
@@ -52,8 +59,9 @@ impl Consensus {
         Ok(())
     }
 
-    /// Lists keys of a [`KvStore`](crate::KvStore) at one revision, linearizably. Returns the revision and pages
-    /// of about 1 MiB. Each is an encoded [`KvReply`] with [`KvResponse::Found`].
+    /// Lists keys of a [`KvStore`](crate::KvStore) at one revision, linearizably. Returns the
+    /// revision and pages of about 1 MiB. Each is an encoded [`KvReply`] with
+    /// [`KvResponse::Found`].
     pub async fn list_keys(
         &self,
         keys: KeyRange,
@@ -70,20 +78,25 @@ impl Consensus {
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
         self.check_store().await?;
         self.current_revision().await?;
-        let opening =
-            self.machine().read(move |state| Ok((state.revision(), keys::range(state, &keys).take(limit))));
+        let opening = self
+            .machine()
+            .read(move |state| Ok((state.revision(), keys::range(state, &keys).take(limit))));
         let (revision, mut entries) = opening.await?;
         let pages = std::iter::from_fn(move || match keys::page(&mut entries) {
             Ok(page) if page.is_empty() => None,
-            page => Some(page.map(|page| KvReply { revision, response: KvResponse::Found(page) }.encode())),
+            page => Some(
+                page.map(|page| KvReply { revision, response: KvResponse::Found(page) }.encode()),
+            ),
         });
         Ok((revision, to_stream(self.machine().executor.clone(), Box::new(pages))))
     }
 
-    /// Returns changes of a [`KvStore`](crate::KvStore) from the revision `from` on: [`KvResponse::Changes`] or
-    /// [`KvResponse::Compacted`]. Waits up to `wait` for the first change.
+    /// Returns changes of a [`KvStore`](crate::KvStore) from the revision `from` on:
+    /// [`KvResponse::Changes`] or [`KvResponse::Compacted`]. Waits up to `wait` for the first
+    /// change.
     ///
-    /// The node keeps nothing for a watcher between two calls, so a slow one costs the others nothing.
+    /// The node keeps nothing for a watcher between two calls, so a slow one costs the others
+    /// nothing.
     pub async fn watch_keys(
         &self,
         keys: &KeyRange,
@@ -96,8 +109,13 @@ impl Consensus {
         let executor = &machine.executor;
         let end = machine.executor.deadline(wait);
         loop {
-            let reached = async { applied.wait_for(|applied| applied.revision >= from).await.is_ok() };
-            if executor.timeout(end.saturating_duration_since(executor.now()), reached).await.is_none() {
+            let reached =
+                async { applied.wait_for(|applied| applied.revision >= from).await.is_ok() };
+            if executor
+                .timeout(end.saturating_duration_since(executor.now()), reached)
+                .await
+                .is_none()
+            {
                 // A node that is cut off must not look like a store without changes.
                 let revision = self.current_revision().await?;
                 return Ok(KvReply {
@@ -114,7 +132,9 @@ impl Consensus {
             });
             let reply = reading.await?;
             match &reply.response {
-                KvResponse::Changes { changes, next } if changes.is_empty() && executor.now() < end => {
+                KvResponse::Changes { changes, next }
+                    if changes.is_empty() && executor.now() < end =>
+                {
                     from = *next;
                 }
                 _ => return Ok(reply),

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use octopii_vfs::Vfs;
 use serde::de::DeserializeOwned;
 
-use super::access::message::{ACCESS, AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal, id_of};
+use super::access::message::{
+    ACCESS, AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal, id_of,
+};
 use super::access::owners::Owner;
 use super::access::{idempotency, owners, tokens};
 use crate::consensus::Consensus;
@@ -17,29 +19,40 @@ use crate::snapshot::{file, restore, stream};
 use crate::state_machine::Rejected;
 use crate::store::state::{Space, StateView};
 
-/// Returns the tokens in the backup that [`stage_backup`](crate::stage_backup) has put into `state_dir`. Blocks.
-pub fn staged_http_tokens(vfs: &dyn Vfs, state_dir: &Path) -> Result<Vec<HttpToken>, SnapshotError> {
+/// Returns the tokens in the backup that [`stage_backup`](crate::stage_backup) has put into
+/// `state_dir`. Blocks.
+pub fn staged_http_tokens(
+    vfs: &dyn Vfs,
+    state_dir: &Path,
+) -> Result<Vec<HttpToken>, SnapshotError> {
     let mut backup = file::open(vfs, &restore::staged(state_dir))?;
     let mut found = Vec::new();
     let key_of = |id| Space::Application.key(&tokens::stored_key(id));
     let first = key_of(0);
     let last = key_of(u64::MAX);
     while backup.header.is_store
-        && let Some((key, value)) = stream::read_entry(&mut backup.payload).map_err(SnapshotError::Input)?
+        && let Some((key, value)) =
+            stream::read_entry(&mut backup.payload).map_err(SnapshotError::Input)?
         && key[..] <= last[..]
     {
         // Another state machine can use these keys for anything.
-        let token = (key[..] >= first[..]).then(|| wire::decode::<HttpToken>(&value).ok()).flatten();
+        let token =
+            (key[..] >= first[..]).then(|| wire::decode::<HttpToken>(&value).ok()).flatten();
         found.extend(token.filter(|token| key[..] == key_of(token.id())[..]));
     }
     Ok(found)
 }
 
 impl Consensus {
-    /// Stores a token in a [`KvStore`](crate::KvStore). `now` is the time in seconds since 1970. Safe to repeat.
+    /// Stores a token in a [`KvStore`](crate::KvStore). `now` is the time in seconds since 1970.
+    /// Safe to repeat.
     ///
     /// Fails with [`ConsensusError::Refused`] if a member runs 0.1.0.
-    pub async fn create_http_token(&self, token: HttpToken, now: u64) -> Result<(), ConsensusError> {
+    pub async fn create_http_token(
+        &self,
+        token: HttpToken,
+        now: u64,
+    ) -> Result<(), ConsensusError> {
         self.require_store()?;
         let has_tokens = || self.machine().version().number >= version::THIRD;
         if !has_tokens() {
@@ -66,24 +79,32 @@ impl Consensus {
         self.read_access(tokens::list).await
     }
 
-    /// Returns the token with this hash from the state of this node, which can be outdated. The token may have expired.
-    pub async fn find_http_token(&self, hash: [u8; 32]) -> Result<Option<HttpToken>, ConsensusError> {
+    /// Returns the token with this hash from the state of this node, which can be outdated. The
+    /// token may have expired.
+    pub async fn find_http_token(
+        &self,
+        hash: [u8; 32],
+    ) -> Result<Option<HttpToken>, ConsensusError> {
         self.require_store()?;
-        let found = self.machine().read_for_renewal(move |state| tokens::find(state, id_of(&hash))).await?;
+        let found =
+            self.machine().read_for_renewal(move |state| tokens::find(state, id_of(&hash))).await?;
         Ok(found.filter(|token| token.hash == hash))
     }
 
-    /// Returns the id of the token that owns a lease, from the state of this node. The owner never changes.
+    /// Returns the id of the token that owns a lease, from the state of this node. The owner never
+    /// changes.
     pub async fn lease_owner(&self, lease: u64) -> Result<Option<u64>, ConsensusError> {
         self.require_store()?;
-        let owner = self.machine().read_for_renewal(move |state| owners::find(state, lease)).await?;
+        let owner =
+            self.machine().read_for_renewal(move |state| owners::find(state, lease)).await?;
         Ok(if let Some(Owner::Token(id)) = owner { Some(id) } else { None })
     }
 
-    /// Proposes a transaction, or a command for a lease or a lock, for the token with this id. The caller must check
-    /// the expiry and the limits of the token.
+    /// Proposes a transaction, or a command for a lease or a lock, for the token with this id. The
+    /// caller must check the expiry and the limits of the token.
     ///
-    /// For at least five minutes, a command with the same `idempotency` returns the same reply and changes nothing.
+    /// For at least five minutes, a command with the same `idempotency` returns the same reply and
+    /// changes nothing.
     pub async fn propose_for_token(
         &self,
         token: u64,
@@ -92,10 +113,12 @@ impl Consensus {
     ) -> Result<Result<Bytes, TokenRefusal>, ConsensusError> {
         let command = AccessCommand::ForToken { token, idempotency, command: command.into() };
         match (self.propose_access::<Guarded>(&command).await, idempotency) {
-            // The leader rejects a command for lack of space before the store can see that it is a copy.
+            // The leader rejects a command for lack of space before the store can see that it is a
+            // copy.
             (Err(rejected @ ConsensusError::Rejected(_)), Some(mark)) => {
                 self.current_revision().await?;
-                let earlier = self.read_access(move |state| idempotency::find(state, token, mark)).await?;
+                let earlier =
+                    self.read_access(move |state| idempotency::find(state, token, mark)).await?;
                 earlier.filter(|earlier| *earlier != Err(TokenRefusal::TableFull)).ok_or(rejected)
             }
             (reply, _) => Ok(reply?.map(|reply| reply.into_vec().into())),

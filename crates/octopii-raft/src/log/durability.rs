@@ -1,5 +1,5 @@
-//! Tests that the log acknowledges votes and entries only after their sync. The tests delay the syncs of the
-//! disk.
+//! Tests that the log acknowledges votes and entries only after their sync. The tests delay the
+//! syncs of the disk.
 
 use std::io;
 use std::path::Path;
@@ -33,8 +33,8 @@ impl SyncGate {
     }
 }
 
-/// Opens the gate at the end of a test, even after a panic. Otherwise dropping the log would wait forever for
-/// its sync.
+/// Opens the gate at the end of a test, even after a panic. Otherwise dropping the log would wait
+/// forever for its sync.
 struct OpenAtEnd(SyncGate);
 
 impl Drop for OpenAtEnd {
@@ -103,18 +103,22 @@ async fn votes_and_entries_are_acknowledged_after_their_sync() {
     gate.set_closed(true);
     let (flushed, mut wait) = TypeConfig::oneshot();
     let mut appending = log.clone();
-    let append =
-        executor.spawn(async move { appending.append([entry(0, b"x")], IOFlushed::signal(flushed)).await });
+    let append = executor
+        .spawn(async move { appending.append([entry(0, b"x")], IOFlushed::signal(flushed)).await });
     tokio::time::sleep(DELAY).await;
-    assert_eq!(log.try_get_log_entries(0..1).await.unwrap().len(), 1, "entries must be readable immediately");
+    assert_eq!(
+        log.try_get_log_entries(0..1).await.unwrap().len(),
+        1,
+        "entries must be readable immediately"
+    );
     assert!(wait.try_recv().is_err(), "the entry was acknowledged before its sync");
     gate.set_closed(false);
     append.await.unwrap().unwrap();
     wait.await.unwrap().unwrap();
 }
 
-/// The log makes writers wait while too many bytes are queued for the disk. In a single-threaded runtime, a
-/// writer that blocks its thread stops all other tasks.
+/// The log makes writers wait while too many bytes are queued for the disk. In a single-threaded
+/// runtime, a writer that blocks its thread stops all other tasks.
 #[tokio::test(flavor = "current_thread")]
 async fn slow_disk_delays_only_appends() {
     let dir = tempfile::tempdir().unwrap();
@@ -142,7 +146,10 @@ async fn slow_disk_delays_only_appends() {
     let mut appending = log.clone();
     let append = executor.spawn(async move {
         for index in 0..32 {
-            appending.append([entry(index, &[index as u8; 100 << 10])], IOFlushed::noop()).await.unwrap();
+            appending
+                .append([entry(index, &[index as u8; 100 << 10])], IOFlushed::noop())
+                .await
+                .unwrap();
         }
     });
     tokio::time::sleep(DELAY).await;
@@ -154,5 +161,8 @@ async fn slow_disk_delays_only_appends() {
     assert!(is_waiting, "3 MiB are pending, but the limit is 1 MiB");
     append.await.unwrap();
     let entries = log.try_get_log_entries(0..32).await.unwrap();
-    assert!(entries.iter().map(|entry| entry.log_id.index).eq(0..32), "the entries are not in order");
+    assert!(
+        entries.iter().map(|entry| entry.log_id.index).eq(0..32),
+        "the entries are not in order"
+    );
 }

@@ -8,8 +8,8 @@
 //! | 8 | node id of that leader |
 //! | rest | content; see `docs/formats/raft.md` |
 //!
-//! Integers are little-endian. The encoding has no checksum, because the write-ahead log and the transport
-//! detect damage.
+//! Integers are little-endian. The encoding has no checksum, because the write-ahead log and the
+//! transport detect damage.
 
 use std::io;
 
@@ -27,8 +27,8 @@ const BATCH: u8 = 3;
 const SKIP: u8 = 4;
 const UPGRADE: u8 = 5;
 const MARKED: u8 = 6;
-/// Batches with [`seen`](crate::protocol::proposal::ProposalId::seen). Under the earlier kinds, an older program would
-/// take them for damage.
+/// Batches with [`seen`](crate::protocol::proposal::ProposalId::seen). Under the earlier kinds, an
+/// older program would take them for damage.
 const SEEN_BATCH: u8 = 7;
 const SEEN_MARKED: u8 = 8;
 
@@ -38,7 +38,9 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
     let has_seen = |commands: &[Command]| commands.iter().any(|command| command.id.seen.is_some());
     let kind = match &entry.payload {
         EntryPayload::Normal(Commands::Batch(commands)) if has_seen(commands) => SEEN_BATCH,
-        EntryPayload::Normal(Commands::Marked { commands, .. }) if has_seen(commands) => SEEN_MARKED,
+        EntryPayload::Normal(Commands::Marked { commands, .. }) if has_seen(commands) => {
+            SEEN_MARKED
+        }
         EntryPayload::Blank => BLANK,
         EntryPayload::Normal(Commands::Legacy(_)) => COMMAND,
         EntryPayload::Normal(Commands::Batch(_)) => BATCH,
@@ -84,7 +86,9 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
         COMMAND => EntryPayload::Normal(Commands::Legacy(Command::decode(bytes)?)),
         BATCH | SEEN_BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
         SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions(None)),
-        SKIP if bytes.len() == 8 => EntryPayload::Normal(Commands::SkipRevisions(Some(bytes.get_u64_le()))),
+        SKIP if bytes.len() == 8 => {
+            EntryPayload::Normal(Commands::SkipRevisions(Some(bytes.get_u64_le())))
+        }
         MEMBERSHIP => EntryPayload::Membership(wire::decode::<WireMembership>(&bytes)?.try_into()?),
         UPGRADE => EntryPayload::Normal(Commands::Upgrade(wire::decode(&bytes)?)),
         MARKED | SEEN_MARKED => {
@@ -112,8 +116,10 @@ mod tests {
     use crate::protocol::version::Upgrade;
 
     fn round_trip(payload: EntryPayload<Commands, u64, Member>) {
-        let entry =
-            Entry { log_id: LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 77 }, payload };
+        let entry = Entry {
+            log_id: LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 77 },
+            payload,
+        };
         assert_eq!(decode(encode(&entry)).unwrap(), entry);
     }
 
@@ -129,7 +135,9 @@ mod tests {
             ..command
         });
         let seen = Command::new(ProposalId { seen: Some(70), ..id }, "put".into());
-        round_trip(EntryPayload::Normal(Commands::Batch([commands[0].clone(), seen.clone()].into())));
+        round_trip(EntryPayload::Normal(Commands::Batch(
+            [commands[0].clone(), seen.clone()].into(),
+        )));
         round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: [seen].into() }));
         round_trip(EntryPayload::Normal(Commands::Batch(commands.into())));
         round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: typed.into() }));
@@ -141,7 +149,11 @@ mod tests {
         round_trip(EntryPayload::Normal(Commands::Newer { kind: 200, content: "later".into() }));
         round_trip(EntryPayload::Normal(Commands::SkipRevisions(None)));
         round_trip(EntryPayload::Normal(Commands::SkipRevisions(Some(7))));
-        let nodes = BTreeMap::from([(1, Member::default()), (2, Member::default()), (3, Member::default())]);
+        let nodes = BTreeMap::from([
+            (1, Member::default()),
+            (2, Member::default()),
+            (3, Member::default()),
+        ]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap();
         round_trip(EntryPayload::Membership(membership));
     }
@@ -151,11 +163,13 @@ mod tests {
         let entry = |addr: &str| {
             let member = |addr: &str| Member { addr: addr.parse().unwrap(), incarnation: 5 };
             let membership =
-                Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, member(addr))])).unwrap();
+                Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, member(addr))]))
+                    .unwrap();
             let log_id = LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 77 };
             Entry { log_id, payload: EntryPayload::Membership(membership) }
         };
-        for addr in ["10.0.0.1:4701", "[2001:db8::1]:4701", "node-1.octopii.svc:4400", "Node_1.:1"] {
+        for addr in ["10.0.0.1:4701", "[2001:db8::1]:4701", "node-1.octopii.svc:4400", "Node_1.:1"]
+        {
             let bytes = encode(&entry(addr));
             assert_eq!(decode(bytes.clone()).unwrap(), entry(addr));
             assert!(
@@ -166,9 +180,14 @@ mod tests {
         // The replacements have the same length, so that only the address is invalid.
         let good = encode(&entry("node:4400"));
         let at = good.windows(9).position(|part| part == b"node:4400").unwrap();
-        for wrong in
-            [b"n\x1bde:4400", b"n de:4400", b"node:0000", b"node-4400", b"n\xffde:4400", b"n\0de:4400"]
-        {
+        for wrong in [
+            b"n\x1bde:4400",
+            b"n de:4400",
+            b"node:0000",
+            b"node-4400",
+            b"n\xffde:4400",
+            b"n\0de:4400",
+        ] {
             let mut bytes = good.to_vec();
             bytes[at..at + 9].copy_from_slice(wrong);
             assert!(decode(bytes.into()).is_err(), "{}", wrong.escape_ascii());
@@ -180,9 +199,13 @@ mod tests {
         let id = ProposalId { client: 1, sequence: 2, settled: 3, seen: None };
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 5, node_id: 6 }, index: 4 },
-            payload: EntryPayload::Normal(Commands::Legacy(Command::new(id, Bytes::from_static(b"x")))),
+            payload: EntryPayload::Normal(Commands::Legacy(Command::new(
+                id,
+                Bytes::from_static(b"x"),
+            ))),
         };
-        let mut expected = vec![1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0];
+        let mut expected =
+            vec![1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0];
         expected.extend([1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, b'x']);
         assert_eq!(encode(&entry), expected);

@@ -1,5 +1,5 @@
-//! Cache of the newest log entries. Consensus reads each entry soon after its append, to send and to apply
-//! it.
+//! Cache of the newest log entries. Consensus reads each entry soon after its append, to send and
+//! to apply it.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,8 @@ pub(crate) struct EntryCache {
 
 impl EntryCache {
     pub(crate) fn push(&mut self, entry: Entry, bytes: usize) {
-        if self.entries.back().is_some_and(|(last, _)| last.log_id.index + 1 != entry.log_id.index) {
+        if self.entries.back().is_some_and(|(last, _)| last.log_id.index + 1 != entry.log_id.index)
+        {
             self.clear();
         }
         self.entries.push_back((entry, bytes));
@@ -27,8 +28,8 @@ impl EntryCache {
         }
     }
 
-    /// Returns the entries of `start..end`: at least one, and at most about `max_bytes`. Returns `None` if
-    /// the cache does not contain the whole range.
+    /// Returns the entries of `start..end`: at least one, and at most about `max_bytes`. Returns
+    /// `None` if the cache does not contain the whole range.
     pub(crate) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.0.log_id.index;
         let skip = usize::try_from(start.checked_sub(first)?).ok()?;

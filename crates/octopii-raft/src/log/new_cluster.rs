@@ -1,7 +1,7 @@
 //! Turns the state of one node into a new cluster with this node as its only member.
 //!
-//! A request in the log's metadata stays until a start has carried it out. After a crash, the next start
-//! repeats the steps.
+//! A request in the log's metadata stays until a start has carried it out. After a crash, the next
+//! start repeats the steps.
 
 use std::io;
 use std::time::UNIX_EPOCH;
@@ -19,11 +19,16 @@ use crate::protocol::proposal::Commands;
 use crate::protocol::types::{Entry, LeaderId, LogId, Membership, Vote};
 use crate::protocol::wire;
 
-/// Key of the request. Its value is the address of the node, or `None` after the cluster has formed.
+/// Key of the request. Its value is the address of the node, or `None` after the cluster has
+/// formed.
 const REQUEST: &str = "new-cluster";
 
 /// Stores the request, and with it a new incarnation if there is one. Blocks.
-pub(crate) fn request(wal: &WriteAheadLog, addr: &Address, incarnation: Option<u64>) -> io::Result<()> {
+pub(crate) fn request(
+    wal: &WriteAheadLog,
+    addr: &Address,
+    incarnation: Option<u64>,
+) -> io::Result<()> {
     let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
     let mut batch = wal.batch();
     batch.set_metadata(&topic, REQUEST, wire::encode(&Some(addr)));
@@ -34,7 +39,8 @@ pub(crate) fn request(wal: &WriteAheadLog, addr: &Address, incarnation: Option<u
     wal.commit(batch).and_then(Ticket::wait).map_err(io::Error::other)
 }
 
-/// If there is a request, appends the new membership and commits the whole log. Returns its last entry.
+/// If there is a request, appends the new membership and commits the whole log. Returns its last
+/// entry.
 pub(crate) async fn begin(
     wal: &WriteAheadLog,
     log: &mut LogStore,
@@ -42,10 +48,13 @@ pub(crate) async fn begin(
     incarnation: u64,
 ) -> io::Result<Option<u64>> {
     let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
-    let Some(addr) = metadata::<Option<Address>>(&topic, REQUEST)?.flatten() else { return Ok(None) };
+    let Some(addr) = metadata::<Option<Address>>(&topic, REQUEST)?.flatten() else {
+        return Ok(None);
+    };
     let last = log.get_log_state().await?.last_log_id;
     let vote = log.read_vote().await?;
-    let term = last.map(|id| id.leader_id.term).max(vote.map(|vote| vote.leader_id.term)).unwrap_or(0) + 1;
+    let term =
+        last.map(|id| id.leader_id.term).max(vote.map(|vote| vote.leader_id.term)).unwrap_or(0) + 1;
     let leader_id = LeaderId { term, node_id };
     let index = last.map_or(0, |id| id.index + 1);
     let nodes = std::collections::BTreeMap::from([(node_id, Member { addr, incarnation })]);
@@ -66,8 +75,17 @@ pub(crate) async fn begin(
 /// Removes the request.
 pub(crate) async fn end(wal: &WriteAheadLog) -> io::Result<()> {
     let mut batch = wal.batch();
-    batch.set_metadata(&wal.topic(TOPIC).map_err(io::Error::other)?, REQUEST, wire::encode(&None::<Address>));
-    wal.commit_async(batch).await.map_err(io::Error::other)?.durable().await.map_err(io::Error::other)
+    batch.set_metadata(
+        &wal.topic(TOPIC).map_err(io::Error::other)?,
+        REQUEST,
+        wire::encode(&None::<Address>),
+    );
+    wal.commit_async(batch)
+        .await
+        .map_err(io::Error::other)?
+        .durable()
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Returns the member of an earlier cluster that has called this node.
@@ -87,7 +105,8 @@ pub(crate) fn read_end(wal: &WriteAheadLog) -> io::Result<(Option<u64>, Option<M
     Ok((last, latest))
 }
 
-/// Visits the entries from `first` on, or all of them, and returns the index of the last one. Blocks.
+/// Visits the entries from `first` on, or all of them, and returns the index of the last one.
+/// Blocks.
 pub(crate) fn read_from(
     wal: &WriteAheadLog,
     first: Option<u64>,

@@ -1,15 +1,15 @@
 //! Stores the consensus log and the vote in one topic of the write-ahead log.
 //!
-//! The index in the topic is the Raft index. The vote, the commit position and the purge position are
-//! metadata of the topic. They share the order of the log: when a write is durable, all earlier writes are
-//! durable too.
+//! The index in the topic is the Raft index. The vote, the commit position and the purge position
+//! are metadata of the topic. They share the order of the log: when a write is durable, all earlier
+//! writes are durable too.
 //!
-//! Entries are readable immediately after the append. openraft counts entries as flushed, and a vote as
-//! saved, only after the log's ticket has confirmed their durability.
+//! Entries are readable immediately after the append. openraft counts entries as flushed, and a
+//! vote as saved, only after the log's ticket has confirmed their durability.
 //!
-//! The log makes writers wait while too many bytes are queued for the disk. This wait is asynchronous and
-//! does not hold the lock of [`LogContent`], because a blocked worker thread would stop other tasks of the
-//! node.
+//! The log makes writers wait while too many bytes are queued for the disk. This wait is
+//! asynchronous and does not hold the lock of [`LogContent`], because a blocked worker thread would
+//! stop other tasks of the node.
 
 use std::fmt::Debug;
 use std::io;
@@ -84,10 +84,13 @@ impl LogStore {
     /// Returns whether this node has never voted or stored an entry.
     pub(crate) fn is_blank(&self) -> bool {
         let topic = &self.shared.topic;
-        topic.metadata(VOTE).is_none() && topic.metadata(PURGED).is_none() && topic.next_index() == 0
+        topic.metadata(VOTE).is_none()
+            && topic.metadata(PURGED).is_none()
+            && topic.next_index() == 0
     }
 
-    /// Stores the member of an earlier cluster that has called this node; see `earlier_cluster`. Durable on return.
+    /// Stores the member of an earlier cluster that has called this node; see `earlier_cluster`.
+    /// Durable on return.
     pub(crate) async fn save_earlier_member(&self, member: NodeId) -> io::Result<()> {
         let mut batch = self.shared.wal.batch();
         batch.set_metadata(&self.shared.topic, EARLIER_MEMBER, wire::encode(&Some(member)));
@@ -109,7 +112,8 @@ impl LogStore {
         self.shared.state.lock().purged
     }
 
-    /// Returns whether the log contains every entry after `after`, up to and including `last`. Blocks.
+    /// Returns whether the log contains every entry after `after`, up to and including `last`.
+    /// Blocks.
     pub(crate) fn holds(&self, after: Option<LogId>, last: LogId) -> io::Result<bool> {
         let begins_there = self.shared.topic.first_index() <= after.map_or(0, |id| id.index + 1);
         Ok(begins_there && self.has_entry(last)?)
@@ -124,12 +128,13 @@ impl LogStore {
         Ok(found.first().is_some_and(|entry| entry.log_id == id))
     }
 
-    /// Completes the installation of a snapshot after a power cut. `last` is the last entry in the snapshot.
-    /// Blocks.
+    /// Completes the installation of a snapshot after a power cut. `last` is the last entry in the
+    /// snapshot. Blocks.
     ///
-    /// openraft removes the entries that an installed snapshot replaces, but the snapshot can become durable
-    /// first. If the log lacks entry `last`, none of its entries is needed: the snapshot contains the earlier
-    /// ones. Any later ones follow a conflicting entry and were never committed.
+    /// openraft removes the entries that an installed snapshot replaces, but the snapshot can
+    /// become durable first. If the log lacks entry `last`, none of its entries is needed: the
+    /// snapshot contains the earlier ones. Any later ones follow a conflicting entry and were never
+    /// committed.
     pub(crate) fn finish_install(&self, last: LogId) -> io::Result<()> {
         let wal = &self.shared.wal;
         let topic = &self.shared.topic;
@@ -150,8 +155,8 @@ impl LogStore {
         let mut batch = self.shared.wal.batch();
         self.shared.add_committed(&mut batch);
         if !batch.is_empty() {
-            // The write is not awaited, because the position is only a hint. Closing the log completes the
-            // write.
+            // The write is not awaited, because the position is only a hint. Closing the log
+            // completes the write.
             let _unawaited = self.shared.wal.commit_async(batch).await;
         }
     }
@@ -169,7 +174,12 @@ impl SharedLog {
 
     /// Returns the stored entries of `start..end`: at least one if there are any, and at most about
     /// `max_bytes`.
-    async fn read(self: &Arc<Self>, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    async fn read(
+        self: &Arc<Self>,
+        start: u64,
+        end: u64,
+        max_bytes: usize,
+    ) -> io::Result<Vec<Entry>> {
         let start = start.max(self.topic.first_index());
         let end = end.min(self.topic.next_index());
         if start >= end {
@@ -187,7 +197,10 @@ impl SharedLog {
         let mut next = start;
         let mut budget = max_bytes;
         while next < end {
-            let part = self.topic.read_range(next..end, budget.min(BATCH_BYTES)).map_err(io::Error::other)?;
+            let part = self
+                .topic
+                .read_range(next..end, budget.min(BATCH_BYTES))
+                .map_err(io::Error::other)?;
             if part.is_empty() {
                 // A concurrent purge has removed these entries.
                 break;
@@ -205,7 +218,10 @@ impl SharedLog {
     }
 }
 
-pub(super) fn metadata<T: serde::de::DeserializeOwned>(topic: &Topic, key: &str) -> io::Result<Option<T>> {
+pub(super) fn metadata<T: serde::de::DeserializeOwned>(
+    topic: &Topic,
+    key: &str,
+) -> io::Result<Option<T>> {
     topic.metadata(key).map(|bytes| wire::decode(&bytes)).transpose()
 }
 
@@ -245,7 +261,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Reads in steps, because a member that catches up can have gigabytes to apply.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -297,9 +316,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Keeps the position in memory and writes it with the next entries. A separate write would double the
-    /// number of syncs. After a restart, the node may have an older position until the leader sends the
-    /// current one.
+    /// Keeps the position in memory and writes it with the next entries. A separate write would
+    /// double the number of syncs. After a restart, the node may have an older position until the
+    /// leader sends the current one.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.shared.state.lock();
         state.committed_unsaved |= state.committed != committed;
@@ -323,7 +342,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         for entry in entries {
             let index = entry.log_id.index;
             if index != next {
-                // A log without entries can start at any index: its first entry determines the index.
+                // A log without entries can start at any index: its first entry determines the
+                // index.
                 if !appended.is_empty() || shared.topic.first_index() < next || index < next {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidInput,
@@ -339,7 +359,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             appended.push((entry, len));
         }
         shared.add_committed(&mut batch);
-        let ticket = if batch.is_empty() { shared.wal.sync() } else { shared.wal.commit_async(batch).await };
+        let ticket =
+            if batch.is_empty() { shared.wal.sync() } else { shared.wal.commit_async(batch).await };
         let ticket = ticket.map_err(io::Error::other)?;
         {
             let mut state = shared.state.lock();

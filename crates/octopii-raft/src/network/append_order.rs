@@ -1,9 +1,9 @@
 //! Restores the order of concurrent append requests.
 //!
-//! A leader sends several append requests before it receives the first response. Each request is a separate
-//! RPC, so they can arrive in any order. Out of order, all but the first would conflict with the log.
-//! Therefore the leader numbers the requests of a sequence, and the receiver passes them to consensus in this
-//! order.
+//! A leader sends several append requests before it receives the first response. Each request is a
+//! separate RPC, so they can arrive in any order. Out of order, all but the first would conflict
+//! with the log. Therefore the leader numbers the requests of a sequence, and the receiver passes
+//! them to consensus in this order.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::network::message::AppendPosition;
 /// Maximum number of requests per sequence that wait for an earlier one.
 const MAX_WAITING: usize = 128;
 
-/// The current sequence of each leader. A new sequence replaces the previous one of the same leader.
+/// The current sequence of each leader. A new sequence replaces the previous one of the same
+/// leader.
 #[derive(Debug, Default)]
 pub(crate) struct AppendOrder {
     sequences: Mutex<BTreeMap<NodeId, AppendSequence>>,
@@ -29,8 +30,8 @@ struct AppendSequence {
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// The request cannot be processed: a new sequence has replaced its sequence, its number is outdated, or too
-/// many requests wait.
+/// The request cannot be processed: a new sequence has replaced its sequence, its number is
+/// outdated, or too many requests wait.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
 
@@ -45,8 +46,8 @@ pub(crate) struct AppendPermit<'a> {
 impl AppendOrder {
     /// Waits until all earlier requests of the sequence have been passed to consensus.
     ///
-    /// Cancel-safe. However, the sequence ends with a cancelled request: its later requests never get a
-    /// permit.
+    /// Cancel-safe. However, the sequence ends with a cancelled request: its later requests never
+    /// get a permit.
     pub(crate) async fn wait_for_turn(
         &self,
         from: NodeId,
@@ -58,7 +59,8 @@ impl AppendOrder {
             if sequences.get(&from).is_none_or(|current| current.id < id) {
                 sequences.insert(from, AppendSequence { id, next: 0, waiting: BTreeMap::new() });
             }
-            let current = sequences.get_mut(&from).filter(|current| current.id == id).ok_or(Closed)?;
+            let current =
+                sequences.get_mut(&from).filter(|current| current.id == id).ok_or(Closed)?;
             if position.number < current.next || current.waiting.len() >= MAX_WAITING {
                 return Err(Closed);
             }
@@ -78,11 +80,13 @@ impl AppendOrder {
 impl Drop for AppendPermit<'_> {
     fn drop(&mut self) {
         let mut sequences = self.order.sequences.lock();
-        let current = sequences.get_mut(&self.from).filter(|current| current.id == self.position.sequence);
+        let current =
+            sequences.get_mut(&self.from).filter(|current| current.id == self.position.sequence);
         if let Some(current) = current {
             current.next = self.position.number + 1;
             if let Some(wake) = current.waiting.remove(&current.next) {
-                // The send fails if the waiting request was cancelled. The leader then starts a new sequence.
+                // The send fails if the waiting request was cancelled. The leader then starts a new
+                // sequence.
                 let _ = wake.send(());
             }
         }
@@ -105,7 +109,9 @@ mod tests {
         let first = order.wait_for_turn(1, position(7, 0)).now_or_never().unwrap().unwrap();
         let mut third = Box::pin(order.wait_for_turn(1, position(7, 2)));
         let mut second = Box::pin(order.wait_for_turn(1, position(7, 1)));
-        assert!(third.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        assert!(
+            third.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none()
+        );
         drop(first);
         assert!(third.as_mut().now_or_never().is_none());
         drop(second.as_mut().now_or_never().unwrap().unwrap());

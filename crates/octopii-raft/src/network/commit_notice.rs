@@ -1,7 +1,8 @@
 //! Merges commit notices into the next entries.
 //!
-//! After each commit, openraft sends every member a request without entries: a *commit notice*. This doubles the
-//! messages of a write. The next entries also carry the commit position, so a notice waits briefly for them.
+//! After each commit, openraft sends every member a request without entries: a *commit notice*.
+//! This doubles the messages of a write. The next entries also carry the commit position, so a
+//! notice waits briefly for them.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -51,7 +52,8 @@ mod tests {
 
     fn request(entries: usize) -> Request {
         let leader_id = LeaderId { term: 1, node_id: 1 };
-        let entry = Entry { log_id: LogId { leader_id, index: 0 }, payload: openraft::EntryPayload::Blank };
+        let entry =
+            Entry { log_id: LogId { leader_id, index: 0 }, payload: openraft::EntryPayload::Blank };
         let vote = Vote { leader_id, committed: true };
         Request { vote, prev_log_id: None, leader_commit: None, entries: vec![entry; entries] }
     }
@@ -60,9 +62,13 @@ mod tests {
     async fn only_the_last_notice_is_sent() {
         let (flush, begun) = (Notify::new(), Instant::now());
         let requests = stream::iter([0, 1, 2, 0, 0, 3, 0, 0].map(request)).chain(stream::pending());
-        let sent = merge_notices(requests, &flush).map(|request| (request.entries.len(), begun.elapsed()));
+        let sent =
+            merge_notices(requests, &flush).map(|request| (request.entries.len(), begun.elapsed()));
         let sent: Vec<_> = sent.take_until(sleep(10 * MAX_DELAY)).collect().await;
-        assert_eq!(sent, [(1, Duration::ZERO), (2, Duration::ZERO), (3, Duration::ZERO), (0, MAX_DELAY)]);
+        assert_eq!(
+            sent,
+            [(1, Duration::ZERO), (2, Duration::ZERO), (3, Duration::ZERO), (0, MAX_DELAY)]
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,7 +22,8 @@ pub(crate) struct LocalNode {
     pub(crate) raft: Raft,
     /// A member of an earlier cluster that has called this node; see `earlier_cluster`.
     pub(crate) earlier_member: watch::Sender<Option<NodeId>>,
-    /// Reason why this node has stopped its own consensus. The core knows only that it was shut down.
+    /// Reason why this node has stopped its own consensus. The core knows only that it was shut
+    /// down.
     pub(crate) stop_reason: Arc<OnceLock<String>>,
 }
 
@@ -37,8 +38,8 @@ impl LocalNode {
         self.raft.server_metrics().borrow_watched().committed_membership_config.clone()
     }
 
-    /// Returns whether this node leads. Use this after a change of the server metrics: `Raft::is_leader` reads other
-    /// metrics, which openraft publishes later.
+    /// Returns whether this node leads. Use this after a change of the server metrics:
+    /// `Raft::is_leader` reads other metrics, which openraft publishes later.
     pub(crate) fn is_leader(&self) -> bool {
         self.raft.server_metrics().borrow_watched().state.is_leader()
     }
@@ -68,21 +69,26 @@ impl LocalNode {
         self.membership().nodes().next().is_some()
     }
 
-    /// Returns whether this node has formed its cluster from a blank log, and the membership is still the first one.
+    /// Returns whether this node has formed its cluster from a blank log, and the membership is
+    /// still the first one.
     fn has_first_membership(&self) -> bool {
         self.membership().log_id().is_some_and(|id| id.index == 0)
-            && self.member(self.node_id).is_some_and(|member| member.incarnation == self.incarnation)
+            && self
+                .member(self.node_id)
+                .is_some_and(|member| member.incarnation == self.incarnation)
     }
 
     /// Returns whether an earlier cluster forbids this node to form one.
     pub(crate) fn has_lost_its_log(&self) -> bool {
-        self.earlier_member.borrow().is_some() && (!self.has_membership() || self.has_first_membership())
+        self.earlier_member.borrow().is_some()
+            && (!self.has_membership() || self.has_first_membership())
     }
 
     /// Returns an error if this node has formed a cluster beside an earlier one.
     pub(crate) fn second_cluster(&self) -> Option<StartError> {
         let member = (*self.earlier_member.borrow())?;
-        self.has_first_membership().then_some(StartError::SecondCluster { node: self.node_id, member })
+        self.has_first_membership()
+            .then_some(StartError::SecondCluster { node: self.node_id, member })
     }
 
     /// Waits until a member of an earlier cluster has called, and returns its id. Cancel-safe.
@@ -94,14 +100,15 @@ impl LocalNode {
 
     /// Records that node `from` knows this node with another incarnation.
     fn record_earlier_member(&self, from: NodeId) {
-        // If the id of the caller is in use here, the operator has replaced the caller's cluster on purpose.
+        // If the id of the caller is in use here, the operator has replaced the caller's cluster on
+        // purpose.
         if !self.has_membership() || (self.has_first_membership() && self.member(from).is_none()) {
             self.earlier_member.send_if_modified(|member| member.replace(from).is_none());
         }
     }
 
-    /// Refuses a request for another node or another incarnation of this node. Also refuses a sender with
-    /// another incarnation than the membership contains.
+    /// Refuses a request for another node or another incarnation of this node. Also refuses a
+    /// sender with another incarnation than the membership contains.
     pub(crate) fn check(&self, context: &Context, header: RequestHeader) -> Result<(), Status> {
         if header.to != self.node_id || header.to_incarnation != self.incarnation {
             if header.to == self.node_id {
@@ -131,7 +138,8 @@ impl LocalNode {
         }
     }
 
-    /// Refuses a request with the vote of another node. The certificate determines the id of the sender.
+    /// Refuses a request with the vote of another node. The certificate determines the id of the
+    /// sender.
     pub(crate) fn check_vote(&self, context: &Context, vote: &WireVote) -> Result<(), Status> {
         let from = context.peer.node_id;
         if vote.leader.node != from {

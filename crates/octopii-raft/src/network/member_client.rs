@@ -13,11 +13,13 @@ use octopii_rpc::{Client, Code, Status};
 use octopii_transfer::Transfer;
 use octopii_transport::{Connection, Endpoint, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::errors::{
+    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use tokio::sync::{Notify, watch};
@@ -48,7 +50,8 @@ pub(crate) struct Network {
     pub(crate) endpoint: Endpoint,
     /// For heartbeats, elections and reads.
     pub(crate) client: Client,
-    /// For commands and entries. Small requests of a client share a stream, and heartbeats must not wait for these.
+    /// For commands and entries. Small requests of a client share a stream, and heartbeats must not
+    /// wait for these.
     pub(crate) write_client: Client,
     pub(crate) transfer: Transfer,
     pub(crate) config: Arc<RaftConfig>,
@@ -64,7 +67,8 @@ pub(crate) struct Network {
     pub(crate) metrics: Arc<OnceLock<ServerMetrics>>,
     /// Source of the times at which the members have answered the leader.
     pub(crate) data_metrics: Arc<OnceLock<DataMetrics>>,
-    /// Has one receiver for each snapshot in transit. The value is the time at which the latest one was installed.
+    /// Has one receiver for each snapshot in transit. The value is the time at which the latest one
+    /// was installed.
     pub(crate) snapshots_in_transit: watch::Sender<Option<Instant>>,
     /// The latest time at which damage has kept this node from sending a snapshot.
     pub(crate) snapshot_damaged_at: Arc<parking_lot::Mutex<Option<Instant>>>,
@@ -75,7 +79,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> MemberClient {
         let pause = SnapshotPause::default();
-        MemberClient { network: self.clone(), target, member: member.clone(), is_ordered: true, pause }
+        MemberClient {
+            network: self.clone(),
+            target,
+            member: member.clone(),
+            is_ordered: true,
+            pause,
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> MemberClient {
@@ -88,8 +98,8 @@ pub(crate) struct MemberClient {
     network: Network,
     target: NodeId,
     member: Member,
-    /// Whether the append requests are numbered to keep their order. Heartbeats are not, because they must not
-    /// wait for entries.
+    /// Whether the append requests are numbered to keep their order. Heartbeats are not, because
+    /// they must not wait for entries.
     is_ordered: bool,
     pause: SnapshotPause,
 }
@@ -104,18 +114,21 @@ impl MemberClient {
             return Err(no_room());
         }
         let header = self.network.header(self.target, &self.member);
-        let body = Append { header, position: position.map(|(position, _)| position), request }.encode();
+        let body =
+            Append { header, position: position.map(|(position, _)| position), request }.encode();
         // With a fixed limit, large requests would never arrive over a slow link.
-        let deadline =
-            self.network.config.append_timeout + Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
+        let deadline = self.network.config.append_timeout
+            + Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
         let end = Instant::now() + deadline;
         let failed = |status: Status| self.to_rpc_error(RPCTypes::AppendEntries, &status, deadline);
-        let connection = self.network.connect(self.target, &self.member, end).await.map_err(failed)?;
+        let connection =
+            self.network.connect(self.target, &self.member, end).await.map_err(failed)?;
         if let Some((_, instance)) = position {
             instance.check(&connection).map_err(failed)?;
         }
         let left = end.saturating_duration_since(Instant::now());
-        let client = if self.is_ordered { &self.network.write_client } else { &self.network.client };
+        let client =
+            if self.is_ordered { &self.network.write_client } else { &self.network.client };
         let reply = client.call_on(&connection, message::APPEND, body, left).await;
         let reply = reply.map_err(failed)?;
         let reply: AppendReply =
@@ -151,13 +164,21 @@ impl MemberClient {
         })
     }
 
-    fn to_rpc_error(&self, action: RPCTypes, status: &Status, timeout: Duration) -> RPCError<TypeConfig> {
+    fn to_rpc_error(
+        &self,
+        action: RPCTypes,
+        status: &Status,
+        timeout: Duration,
+    ) -> RPCError<TypeConfig> {
         match status.code {
-            Code::DeadlineExceeded => {
-                RPCError::Timeout(Timeout { action, id: self.network.node_id, target: self.target, timeout })
-            }
-            // `Unreachable` makes openraft pause before the next attempt. The member is not running, or it
-            // refuses this node.
+            Code::DeadlineExceeded => RPCError::Timeout(Timeout {
+                action,
+                id: self.network.node_id,
+                target: self.target,
+                timeout,
+            }),
+            // `Unreachable` makes openraft pause before the next attempt. The member is not
+            // running, or it refuses this node.
             Code::Unavailable | Code::PermissionDenied | Code::FailedPrecondition => {
                 tracing::debug!(target = self.target, addr = %self.member.addr, %action, %status, "a member does not answer");
                 RPCError::Unreachable(Unreachable::new(status))
@@ -188,12 +209,15 @@ impl Network {
         let request = wire::encode(&Request { header: self.header(to, member), body });
         let reply = self.call_raw(to, member, method, request.into(), deadline).await?;
         wire::decode(&reply).map_err(|e| {
-            Status::new(Code::DataLoss, format!("node {to} sent a malformed response to {method}: {e}"))
+            Status::new(
+                Code::DataLoss,
+                format!("node {to} sent a malformed response to {method}: {e}"),
+            )
         })
     }
 
-    /// Sends a request to a member at its address in the membership. Fails if another node answers there, for
-    /// example because a host name now resolves to that node.
+    /// Sends a request to a member at its address in the membership. Fails if another node answers
+    /// there, for example because a host name now resolves to that node.
     pub(crate) async fn call_raw(
         &self,
         to: NodeId,
@@ -222,7 +246,9 @@ impl Network {
         let addr = self.metrics.get().and_then(current).unwrap_or_else(|| member.addr.clone());
         match timeout_at(end, self.endpoint.connect_to(to, &addr)).await {
             Ok(connected) => connected.map_err(|e| unavailable(e.to_string())),
-            Err(_) => Err(unavailable(format!("no connection to node {to} at {addr} before the deadline"))),
+            Err(_) => Err(unavailable(format!(
+                "no connection to node {to} at {addr} before the deadline"
+            ))),
         }
     }
 }
@@ -278,10 +304,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                     let whole = match &answer {
                         AppendEntriesResponse::Success => true,
                         AppendEntriesResponse::PartialSuccess(accepted) => *accepted == last,
-                        AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => false,
+                        AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {
+                            false
+                        }
                     };
-                    // After an incomplete response, the later requests do not match the member's log. The end
-                    // of the stream makes the leader start again.
+                    // After an incomplete response, the later requests do not match the member's
+                    // log. The end of the stream makes the leader start again.
                     (stream_result(answer, previous, last), whole.then_some(answers))
                 }
             })
@@ -317,7 +345,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         if !self.pause.is_over(room) {
             return Err(no_room().into());
         }
-        let sending = self.network.install_snapshot(self.target, &self.member, vote.into(), snapshot);
+        let sending =
+            self.network.install_snapshot(self.target, &self.member, vote.into(), snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -352,7 +381,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         Ok(match reply {
             message::TransferReply::Accepted => Ok(()),
             message::TransferReply::VoteChanged { expected, actual } => {
-                Err(TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() })
+                Err(TransferLeaderError::VoteChanged {
+                    expected: expected.into(),
+                    actual: actual.into(),
+                })
             }
             message::TransferReply::LogNotFlushed { expected, actual } => {
                 Err(TransferLeaderError::LogNotFlushed {
@@ -364,9 +396,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     }
 }
 
-/// The instance of the member that received the first request of an append sequence. The member keeps its
-/// position in the sequence in memory only. After a restart, it would wait for requests that it answered
-/// before.
+/// The instance of the member that received the first request of an append sequence. The member
+/// keeps its position in the sequence in memory only. After a restart, it would wait for requests
+/// that it answered before.
 #[derive(Debug, Default)]
 struct MemberInstance(OnceLock<Option<u64>>);
 
@@ -387,8 +419,8 @@ fn no_room() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the member has no room"))
 }
 
-/// Converts a response for openraft. A conflict before the first entry is an error of the member and must not
-/// stop this node.
+/// Converts a response for openraft. A conflict before the first entry is an error of the member
+/// and must not stop this node.
 fn stream_result(
     answer: AppendEntriesResponse<TypeConfig>,
     previous: Option<LogId>,

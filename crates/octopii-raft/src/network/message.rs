@@ -1,8 +1,8 @@
 //! Messages between the members of a group.
 //!
 //! Every request except [`HELLO`] contains its receiver and the incarnations of both sides; see
-//! [`RequestHeader`]. Requests with the application's bytes have a format of their own, which avoids copying
-//! those bytes field by field. All other messages use bincode.
+//! [`RequestHeader`]. Requests with the application's bytes have a format of their own, which
+//! avoids copying those bytes field by field. All other messages use bincode.
 
 use std::io;
 use std::sync::Arc;
@@ -28,13 +28,15 @@ pub(crate) const VOTE: &str = "raft.vote";
 pub(crate) const PRE_VOTE: &str = "raft.pre_vote";
 /// Announces the next leader to a member: [`TransferRequest`] → [`TransferReply`].
 pub(crate) const TRANSFER: &str = "raft.transfer_leader";
-/// Installs a snapshot, or stages a segment of it, after its transfer: [`InstallRequest`] → [`WireVote`].
+/// Installs a snapshot, or stages a segment of it, after its transfer: [`InstallRequest`] →
+/// [`WireVote`].
 pub(crate) const INSTALL: &str = "raft.install_snapshot";
 /// Requests a snapshot: [`SnapshotRequest`] → [`SnapshotReply`], after the transfer of the file.
 pub(crate) const SNAPSHOT: &str = "raft.snapshot";
 /// Forwards commands to the leader; see [`encode_propose`].
 pub(crate) const PROPOSE: &str = "raft.propose_batch";
-/// Asks the leader for the log position that a query must wait for: the vote of the sender → [`LeaderReply`].
+/// Asks the leader for the log position that a query must wait for: the vote of the sender →
+/// [`LeaderReply`].
 pub(crate) const READ_INDEX: &str = "raft.read_position";
 /// Asks for the durable vote of the receiver: `()` → an optional [`WireVote`].
 pub(crate) const CURRENT_VOTE: &str = "raft.current_vote";
@@ -49,15 +51,18 @@ pub(crate) const HELLO: &str = "raft.hello";
 pub(crate) const VERSION: &str = "raft.version";
 /// Asks a node for its kind of state machine: `()` → the name of the kind.
 pub(crate) const MACHINE: &str = "raft.machine";
-/// Asks the leader to raise the cluster version now: the newest types of the sender → [`LeaderReply`].
+/// Asks the leader to raise the cluster version now: the newest types of the sender →
+/// [`LeaderReply`].
 pub(crate) const UPGRADE: &str = "raft.upgrade";
-/// Asks a member whether it can read typed commands: their payloads → the reason for each one that it cannot.
+/// Asks a member whether it can read typed commands: their payloads → the reason for each one that
+/// it cannot.
 pub(crate) const CHECK: &str = "raft.check_commands";
 /// Reports that the sender is short of disk space, or behind: its room in bytes → `()`.
 pub(crate) const ROOM: &str = "raft.room";
 /// Asks the leader to restart timers: the vote of the sender and their revisions → [`LeaderReply`].
 pub(crate) const RESTART_TIMERS: &str = "raft.restart_timers";
-/// Asks a voter whether the process of the leader has ended: the vote of that leader → [`LeaderGoneReply`].
+/// Asks a voter whether the process of the leader has ended: the vote of that leader →
+/// [`LeaderGoneReply`].
 pub(crate) const LEADER_GONE: &str = "raft.leader_gone";
 /// Asks a member to probe the others: `()` → its `MemberView`.
 pub(crate) const VIEW: &str = "raft.view";
@@ -68,8 +73,8 @@ pub(crate) type LeaderGoneReply = Option<WireLogId>;
 /// Time limit for the answer to a [`HELLO`] or [`MEMBERSHIP`] request.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Receiver of a request, with the incarnations of both sides. The certificate of the connection identifies
-/// the sender.
+/// Receiver of a request, with the incarnations of both sides. The certificate of the connection
+/// identifies the sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestHeader {
     pub(crate) to: NodeId,
@@ -148,8 +153,8 @@ pub(crate) struct Hello {
     pub(crate) is_blank: bool,
     /// Whether this node has a membership.
     pub(crate) has_membership: bool,
-    /// Whether the sender has the incarnation that the membership contains. `None` if the membership lacks the
-    /// sender.
+    /// Whether the sender has the incarnation that the membership contains. `None` if the
+    /// membership lacks the sender.
     pub(crate) is_same_sender: Option<bool>,
 }
 
@@ -222,8 +227,8 @@ pub(crate) struct AppendPosition {
     pub(crate) number: u64,
 }
 
-/// Entries of the leader's log. The encoding begins with the length of the head (4 bytes) and the head in
-/// bincode. The entries follow, each after its length (4 bytes).
+/// Entries of the leader's log. The encoding begins with the length of the head (4 bytes) and the
+/// head in bincode. The entries follow, each after its length (4 bytes).
 pub(crate) struct Append {
     pub(crate) header: RequestHeader,
     pub(crate) position: Option<AppendPosition>,
@@ -299,7 +304,8 @@ pub(crate) fn decode_propose(mut bytes: Bytes) -> io::Result<(RequestHeader, Arc
 /// Response of a node to commands for the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Proposed {
-    /// Outcomes of the first commands. The sender proposes the others again, and then gets their stored outcomes.
+    /// Outcomes of the first commands. The sender proposes the others again, and then gets their
+    /// stored outcomes.
     Applied(Vec<Outcome>),
     NotLeader,
     Failed(String),
@@ -311,7 +317,8 @@ const MAX_OUTCOME_BYTES: usize = 4 << 20;
 const MAX_REPLY_BYTES: usize = (16 << 20) - 6;
 
 impl Proposed {
-    /// Encodes the kind in one byte. The reason follows, or kind, length and content of each outcome.
+    /// Encodes the kind in one byte. The reason follows, or kind, length and content of each
+    /// outcome.
     pub(crate) fn encode(&self) -> Bytes {
         let outcomes = match self {
             Self::Applied(outcomes) => outcomes,
@@ -322,7 +329,9 @@ impl Proposed {
         for outcome in outcomes {
             let (kind, content) = match outcome {
                 // The proposer would refuse the response, and ask again until its deadline.
-                Outcome::Reply(reply) if reply.len() > MAX_REPLY_BYTES => Outcome::AlreadyApplied.parts(),
+                Outcome::Reply(reply) if reply.len() > MAX_REPLY_BYTES => {
+                    Outcome::AlreadyApplied.parts()
+                }
                 outcome => outcome.parts(),
             };
             if out.len() > 1 && out.len() + content.len() > MAX_OUTCOME_BYTES {

@@ -32,7 +32,8 @@ impl Network {
 
     /// Returns how long to wait for an answer of a member, or `None` if it is down.
     ///
-    /// After a failover, the old leader is unknown. All requests together wait for it only for the [`patience`](Self::patience).
+    /// After a failover, the old leader is unknown. All requests together wait for it only for the
+    /// [`patience`](Self::patience).
     pub(crate) fn time_to_answer(&self, member: NodeId, limit: Duration) -> Option<Duration> {
         match self.presence(member, limit) {
             Presence::Running => Some(limit),
@@ -49,7 +50,8 @@ impl Network {
     }
 
     fn time_since_election(&self) -> Duration {
-        let term = self.metrics.get().map_or(0, |metrics| metrics.borrow_watched().vote.leader_id.term);
+        let term =
+            self.metrics.get().map_or(0, |metrics| metrics.borrow_watched().vote.leader_id.term);
         self.counters.time_since_election(term)
     }
 }

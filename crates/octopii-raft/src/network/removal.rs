@@ -1,7 +1,8 @@
 //! Detects that this node has been removed from its cluster.
 //!
-//! The leader stops sending to a removed member, so the log of that member may not contain the removal.
-//! Therefore a member without a leader asks the other members whether it still belongs to the cluster.
+//! The leader stops sending to a removed member, so the log of that member may not contain the
+//! removal. Therefore a member without a leader asks the other members whether it still belongs to
+//! the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +36,11 @@ enum Verdict {
 }
 
 impl Verdict {
-    /// Returns whether the request of a leader that has committed up to `commit` shows that this node was added again.
+    /// Returns whether the request of a leader that has committed up to `commit` shows that this
+    /// node was added again.
     ///
-    /// Leaders send only to members. But a request from before the removal can arrive long after it, for example if it
-    /// has waited for this node to start.
+    /// Leaders send only to members. But a request from before the removal can arrive long after
+    /// it, for example if it has waited for this node to start.
     fn is_refuted_by(self, commit: u64) -> bool {
         matches!(self, Self::Removed { as_of } if commit > as_of)
     }
@@ -94,11 +96,12 @@ impl Removal {
         }
     }
 
-    /// Returns whether this node has been removed. If no leader has sent a request recently, asks the other
-    /// members, which takes up to a second.
+    /// Returns whether this node has been removed. If no leader has sent a request recently, asks
+    /// the other members, which takes up to a second.
     pub(crate) async fn check(&self) -> bool {
         let mut request = self.last_leader_request.subscribe();
-        let has_leader = request.borrow_and_update().is_some_and(|at| at.elapsed() < self.leader_timeout());
+        let has_leader =
+            request.borrow_and_update().is_some_and(|at| at.elapsed() < self.leader_timeout());
         if has_leader || self.is_removed() || self.local.raft.is_leader() {
             return self.is_removed();
         }
@@ -118,13 +121,19 @@ impl Removal {
         self.is_removed()
     }
 
-    /// Asks the other members whether this node has been removed. The answer with the newest membership
-    /// decides, unless this node has a newer one.
+    /// Asks the other members whether this node has been removed. The answer with the newest
+    /// membership decides, unless this node has a newer one.
     async fn ask_members(&self) -> Verdict {
         let membership = self.local.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id);
         let answers = join_all(others.map(|(id, member)| {
-            self.network.call::<_, MembershipReply>(*id, member, message::MEMBERSHIP, (), HELLO_TIMEOUT)
+            self.network.call::<_, MembershipReply>(
+                *id,
+                member,
+                message::MEMBERSHIP,
+                (),
+                HELLO_TIMEOUT,
+            )
         }));
         let answers = answers.await.into_iter().flatten();
         let newest = answers.max_by_key(|reply| reply.as_of.map(LogId::from));
@@ -138,8 +147,8 @@ impl Removal {
         }
     }
 
-    /// Time without a leader after which this node asks the other members. It is also the shortest time after
-    /// which a follower starts an election.
+    /// Time without a leader after which this node asks the other members. It is also the shortest
+    /// time after which a follower starts an election.
     fn leader_timeout(&self) -> Duration {
         self.network.config.election_timeout_max + self.network.config.election_timeout_min
     }

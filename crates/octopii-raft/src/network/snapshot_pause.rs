@@ -35,13 +35,24 @@ impl SnapshotPause {
             self.room = self.room.or(room);
         }
         waited >= self.length
-            || self.room.zip(room).is_some_and(|(before, now)| now > before.saturating_add(MORE_ROOM))
+            || self
+                .room
+                .zip(room)
+                .is_some_and(|(before, now)| now > before.saturating_add(MORE_ROOM))
     }
 
-    /// Begins a pause if an attempt has failed for lack of space. It has `begun` when the member had this `room`.
-    pub(super) fn record(&mut self, member: NodeId, begun: Instant, room: Option<i64>, error: &Status) {
+    /// Begins a pause if an attempt has failed for lack of space. It has `begun` when the member
+    /// had this `room`.
+    pub(super) fn record(
+        &mut self,
+        member: NodeId,
+        begun: Instant,
+        room: Option<i64>,
+        error: &Status,
+    ) {
         if lacks_space(error) {
-            // The first shortage may have been brief. After that, even a large store is in transit only a tenth of the time.
+            // The first shortage may have been brief. After that, even a large store is in transit
+            // only a tenth of the time.
             let least = self.since.map_or(FIRST_PAUSE, |_| 10 * begun.elapsed());
             self.length = (3 * self.length).min(LONGEST_PAUSE).max(least);
             self.since = Some(Instant::now());
@@ -70,8 +81,12 @@ mod tests {
             pause.since.is_some()
         };
         // The words are those of the system.
-        let of_system = |kind| (1..200).map(Error::from_raw_os_error).find(|e| e.kind() == kind).unwrap();
-        assert!(pauses(of_system(ErrorKind::StorageFull)) && pauses(of_system(ErrorKind::QuotaExceeded)));
+        let of_system =
+            |kind| (1..200).map(Error::from_raw_os_error).find(|e| e.kind() == kind).unwrap();
+        assert!(
+            pauses(of_system(ErrorKind::StorageFull))
+                && pauses(of_system(ErrorKind::QuotaExceeded))
+        );
         assert!(!pauses(of_system(ErrorKind::ConnectionReset)));
     }
 }

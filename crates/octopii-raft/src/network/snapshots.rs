@@ -28,7 +28,8 @@ use crate::snapshot::stream::{Parts, to_stream};
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
 const MAX_SEGMENT: u64 = 64 << 20;
 
-/// The same for a member that is short of space. It needs room for about four segments beside the store.
+/// The same for a member that is short of space. It needs room for about four segments beside the
+/// store.
 const SHORT_SEGMENT: u64 = 2 << 20;
 
 impl Network {
@@ -50,12 +51,14 @@ impl Network {
         };
         let answer = if let SnapshotData::Checkpoint(checkpoint) = snapshot {
             let is_short = self.machine.room.reports().get(&to).is_some_and(|room| *room < SHORT);
-            let split =
-                move || if is_short { checkpoint.into_lean_segments() } else { checkpoint.into_segments() };
+            let split = move || {
+                if is_short { checkpoint.into_lean_segments() } else { checkpoint.into_segments() }
+            };
             let mut segments = self.machine.executor.blocking(split).await;
             let send = |parts| self.send_parts(to, addr, parts).map_err(unavailable);
             let attempt = (vote.leader, self.sequences.fetch_add(1, Ordering::Relaxed));
-            let bytes = self.config.snapshot_rate.min(if is_short { SHORT_SEGMENT } else { MAX_SEGMENT });
+            let bytes =
+                self.config.snapshot_rate.min(if is_short { SHORT_SEGMENT } else { MAX_SEGMENT });
             let mut digest = send(segments.next(bytes)).await?;
             let mut number = 0;
             while !segments.is_complete() {
@@ -69,14 +72,18 @@ impl Network {
             }
             install(digest, Segment { attempt, number, is_last: true }).await?
         } else {
-            install(self.send_snapshot(to, addr, snapshot).await.map_err(unavailable)?, Segment::WHOLE)
-                .await?
+            install(
+                self.send_snapshot(to, addr, snapshot).await.map_err(unavailable)?,
+                Segment::WHOLE,
+            )
+            .await?
         };
         self.snapshots_in_transit.send_replace(Some(Instant::now()));
         Ok(answer)
     }
 
-    /// Sends a snapshot to node `to` as one file. Returns its SHA-256, which identifies the file at the receiver.
+    /// Sends a snapshot to node `to` as one file. Returns its SHA-256, which identifies the file at
+    /// the receiver.
     pub(crate) async fn send_snapshot(
         &self,
         to: NodeId,
@@ -116,8 +123,9 @@ impl Network {
             ack: Some(AckLevel::Verified),
             ..SendOptions::new(SNAPSHOT_PURPOSE)
         };
-        let sending =
-            async { self.transfer.send_stream(addr, reader, options).await.map_err(io::Error::other) };
+        let sending = async {
+            self.transfer.send_stream(addr, reader, options).await.map_err(io::Error::other)
+        };
         let ((), receipt) = tokio::try_join!(reading, sending)?;
         Ok(receipt.digest.0)
     }

@@ -1,7 +1,8 @@
 //! Decides what the leader sends to a member without room.
 //!
-//! While the other voters form a majority, such a member gets nothing that makes its store larger, and keeps its reserve.
-//! When commits depend on it, the leader refuses growth instead, and the member uses its reserve for the entries that it lacks.
+//! While the other voters form a majority, such a member gets nothing that makes its store larger,
+//! and keeps its reserve. When commits depend on it, the leader refuses growth instead, and the
+//! member uses its reserve for the entries that it lacks.
 //!
 //! Only the leader knows whether commits need the member.
 
@@ -23,20 +24,23 @@ impl Network {
         self.machine.room.admit(self.node_id, bytes, |member, full| self.is_needed(member, full))
     }
 
-    /// Returns whether the cluster may soon take growth that [`admit`](Self::admit) refuses now: a new leader still
-    /// waits for a voter that would make a full member dispensable, or a full leader is about to hand over.
+    /// Returns whether the cluster may soon take growth that [`admit`](Self::admit) refuses now: a
+    /// new leader still waits for a voter that would make a full member dispensable, or a full
+    /// leader is about to hand over.
     pub(crate) fn may_admit_soon(&self) -> bool {
         let Some(metrics) = self.metrics.get() else { return false };
         let membership = metrics.borrow_watched().membership_config.clone();
-        let awaits_voter = membership.voter_ids().any(|id| self.voter_presence(id) == Presence::Unknown);
-        // Deletions wait with the growth in their batch, so nothing waits for a hand-over that has failed before.
+        let awaits_voter =
+            membership.voter_ids().any(|id| self.voter_presence(id) == Presence::Unknown);
+        // Deletions wait with the growth in their batch, so nothing waits for a hand-over that has
+        // failed before.
         let hands_over = !self.counters.has_failed_hand_over.load(Ordering::Relaxed)
             && !self.successors_with_room().is_empty();
         awaits_voter || hands_over
     }
 
-    /// Returns the voters to which this leader should hand over. There are none unless it is almost full, and they are
-    /// a majority with plenty of room.
+    /// Returns the voters to which this leader should hand over. There are none unless it is almost
+    /// full, and they are a majority with plenty of room.
     pub(crate) fn successors_with_room(&self) -> BTreeSet<NodeId> {
         let room = &self.machine.room;
         // A leader refuses large commands before it is full, so they never make it full.
@@ -50,18 +54,26 @@ impl Network {
 
     /// Returns whether the leader keeps these entries from a member.
     pub(super) fn holds_back(&self, member: NodeId, entries: &[Entry]) -> bool {
-        let full: BTreeSet<_> =
-            self.machine.room.reports().into_iter().filter(|(_, room)| *room < 0).map(|(id, _)| id).collect();
+        let full: BTreeSet<_> = self
+            .machine
+            .room
+            .reports()
+            .into_iter()
+            .filter(|(_, room)| *room < 0)
+            .map(|(id, _)| id)
+            .collect();
         full.contains(&member) && !self.is_needed(member, &full) && self.machine.grows_by(entries)
     }
 
-    /// Returns the running voters except `others`, if they form a majority. Before version 4, none may be left out,
-    /// because a member of an earlier release stops when its disk is full.
+    /// Returns the running voters except `others`, if they form a majority. Before version 4, none
+    /// may be left out, because a member of an earlier release stops when its disk is full.
     fn majority_without(&self, others: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let membership = self.metrics.get()?.borrow_watched().membership_config.clone();
-        let running = membership.voter_ids().filter(|id| self.voter_presence(*id) == Presence::Running);
+        let running =
+            membership.voter_ids().filter(|id| self.voter_presence(*id) == Presence::Running);
         let rest = running.filter(|id| !others.contains(id)).collect();
-        (self.machine.version().number >= version::FOURTH && is_majority(&membership, &rest)).then_some(rest)
+        (self.machine.version().number >= version::FOURTH && is_majority(&membership, &rest))
+            .then_some(rest)
     }
 
     fn voter_presence(&self, voter: NodeId) -> Presence {
@@ -76,8 +88,15 @@ impl Network {
         is_voter && self.majority_without(full).is_none()
     }
 
-    /// Returns the room that a member would have beside the store of this node, if the member reports it.
+    /// Returns the room that a member would have beside the store of this node, if the member
+    /// reports it.
     pub(super) fn room_beside_store(&self, member: NodeId) -> Option<i64> {
-        Some(self.machine.room.reports().get(&member)?.saturating_sub_unsigned(self.machine.stored_bytes()))
+        Some(
+            self.machine
+                .room
+                .reports()
+                .get(&member)?
+                .saturating_sub_unsigned(self.machine.stored_bytes()),
+        )
     }
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Member {
     /// Address of the endpoint. A host name stays as written, and every new connection resolves it.
     pub(crate) addr: Address,
-    /// Incarnation of the member's log. A node that lost its log has another one. The members refuse such a
-    /// node, because it has lost its votes and its acknowledged entries.
+    /// Incarnation of the member's log. A node that lost its log has another one. The members
+    /// refuse such a node, because it has lost its votes and its acknowledged entries.
     pub(crate) incarnation: u64,
 }
 

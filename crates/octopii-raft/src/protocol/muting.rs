@@ -1,7 +1,8 @@
 //! Keeps the log lines of openraft out of the application's log.
 //!
-//! openraft logs its internals at the level `info`, and the closed channels of an orderly stop as errors. A library cannot
-//! add a filter to the subscriber, so openraft runs without one. Octopii reports elections and failures itself.
+//! openraft logs its internals at the level `info`, and the closed channels of an orderly stop as
+//! errors. A library cannot add a filter to the subscriber, so openraft runs without one. Octopii
+//! reports elections and failures itself.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -18,8 +19,8 @@ use tracing::dispatcher::{DefaultGuard, Dispatch, set_default};
 use tracing::metadata::{Kind, LevelFilter, Metadata};
 use tracing::subscriber::NoSubscriber;
 
-/// Returns whether a subscriber may want such lines. `enabled!` would leave its answer in the filters of single layers,
-/// which then drop the next line of this thread.
+/// Returns whether a subscriber may want such lines. `enabled!` would leave its answer in the
+/// filters of single layers, which then drop the next line of this thread.
 macro_rules! is_wanted {
     ($target:expr, $level:expr) => {{
         static SITE: DefaultCallsite = DefaultCallsite::new(&LINE);
@@ -38,7 +39,8 @@ thread_local! {
 /// Restores whether this thread was muted when it is dropped. Never hold it across an `.await`.
 pub(crate) struct Muting(bool);
 
-/// For a call into openraft. Has no effect if the subscriber asks for the level `debug` of consensus.
+/// For a call into openraft. Has no effect if the subscriber asks for the level `debug` of
+/// consensus.
 pub(crate) fn mute() -> Muting {
     Muting(set_muted(true))
 }
@@ -57,14 +59,15 @@ impl Drop for Muting {
 /// Returns whether the thread was muted before.
 fn set_muted(is_muted: bool) -> bool {
     let was_muted = MUTED.take().is_some();
-    // Without a subscriber for these lines, nothing is set: that would end tracing's fallback to the crate `log`.
+    // Without a subscriber for these lines, nothing is set: that would end tracing's fallback to
+    // the crate `log`.
     if is_muted
         && is_wanted!("openraft", Level::ERROR)
         && !is_wanted!("openraft", Level::DEBUG)
         && !is_wanted!(module_path!(), Level::DEBUG)
     {
-        // Until tracing has seen a second subscriber, it asks only the current thread about a new callsite. A muted thread
-        // would disable that callsite for the whole process.
+        // Until tracing has seen a second subscriber, it asks only the current thread about a new
+        // callsite. A muted thread would disable that callsite for the whole process.
         static SECOND_SUBSCRIBER: Once = Once::new();
         SECOND_SUBSCRIBER.call_once(|| {
             drop(Dispatch::new(NoSubscriber::default()));
@@ -103,7 +106,9 @@ impl AsyncRuntime for MutedRuntime {
     type Oneshot = openraft_rt_tokio::TokioOneshot;
     type Mutex<T: Send + 'static> = openraft_rt_tokio::TokioMutex<T>;
 
-    fn spawn<T: Future<Output: Send + 'static> + Send + 'static>(future: T) -> Self::JoinHandle<T::Output> {
+    fn spawn<T: Future<Output: Send + 'static> + Send + 'static>(
+        future: T,
+    ) -> Self::JoinHandle<T::Output> {
         // Boxed, so that tokio's task is compiled once for each type of output.
         let future: BoxFuture<'static, _> = Box::pin(future);
         TokioRuntime::spawn(polled_with(mute, future))
@@ -117,11 +122,17 @@ impl AsyncRuntime for MutedRuntime {
         TokioRuntime::sleep_until(deadline)
     }
 
-    fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+    fn timeout<R, F: Future<Output = R> + Send>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + Send>(at: Self::Instant, future: F) -> Self::Timeout<R, F> {
+    fn timeout_at<R, F: Future<Output = R> + Send>(
+        at: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout_at(at, future)
     }
 

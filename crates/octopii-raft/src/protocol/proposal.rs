@@ -1,10 +1,12 @@
 //! Proposals: commands with the number that identifies their copies.
 //!
-//! Every [`Consensus`](crate::Consensus) is a client with a random id, and numbers its proposals. The
-//! replicated state machine recognizes a retry by its number and applies the command once; see `session`.
+//! Every [`Consensus`](crate::Consensus) is a client with a random id, and numbers its proposals.
+//! The replicated state machine recognizes a retry by its number and applies the command once; see
+//! `session`.
 //!
-//! A proposal is *abandoned* if its caller has left without knowing the outcome. Copies of it can still be on their way.
-//! Later proposals of the client wait until they can settle it, so the members apply it before them or never.
+//! A proposal is *abandoned* if its caller has left without knowing the outcome. Copies of it can
+//! still be on their way. Later proposals of the client wait until they can settle it, so the
+//! members apply it before them or never.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,23 +29,24 @@ pub(crate) struct ProposalId {
     pub(crate) sequence: u64,
     /// The client has received an answer for all smaller sequence numbers, or has given them up.
     pub(crate) settled: u64,
-    /// Index of an entry that was committed before the proposer sent this copy and all earlier ones that may be applied.
-    /// Only a batch contains it, from cluster version 4 on.
+    /// Index of an entry that was committed before the proposer sent this copy and all earlier ones
+    /// that may be applied. Only a batch contains it, from cluster version 4 on.
     pub(crate) seen: Option<u64>,
 }
 
 /// A command in the log: the application's bytes, with an id that identifies retries.
 ///
-/// The encoding is the client (16 bytes), the sequence number (8), `settled` (8) and the application's bytes.
+/// The encoding is the client (16 bytes), the sequence number (8), `settled` (8) and the
+/// application's bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Command {
     pub(crate) id: ProposalId,
     pub(crate) payload: Bytes,
-    /// Whether a [`TypedMachine`](crate::internal::TypedMachine) has encoded the payload. Clients cannot set this, because only
-    /// a batch contains it.
+    /// Whether a [`TypedMachine`](crate::internal::TypedMachine) has encoded the payload. Clients
+    /// cannot set this, because only a batch contains it.
     pub(crate) is_typed: bool,
-    /// Whether the leader has replaced the payload by the reason why it refuses the command. The sessions then reject
-    /// every later copy too.
+    /// Whether the leader has replaced the payload by the reason why it refuses the command. The
+    /// sessions then reject every later copy too.
     pub(crate) is_refused: bool,
 }
 
@@ -68,7 +71,10 @@ impl Command {
     /// Decodes a command. The application's bytes share the memory of `bytes`.
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Self> {
         if bytes.len() < Self::HEADER {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the command is shorter than its header"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the command is shorter than its header",
+            ));
         }
         let client = bytes.get_u128_le();
         let sequence = bytes.get_u64_le();
@@ -77,7 +83,8 @@ impl Command {
     }
 }
 
-/// Bits in the length of a command that stand for [`Command::is_typed`], [`Command::is_refused`] and [`ProposalId::seen`].
+/// Bits in the length of a command that stand for [`Command::is_typed`], [`Command::is_refused`]
+/// and [`ProposalId::seen`].
 const TYPED: u32 = 1 << 31;
 const REFUSED: u32 = 1 << 30;
 const SEEN: u32 = 1 << 29;
@@ -86,7 +93,8 @@ const SEEN: u32 = 1 << 29;
 pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
     out.reserve(commands.iter().map(|command| 4 + 8 + command.encoded_len()).sum());
     for command in commands {
-        let flags = (u32::from(command.is_typed) * TYPED) | (u32::from(command.is_refused) * REFUSED);
+        let flags =
+            (u32::from(command.is_typed) * TYPED) | (u32::from(command.is_refused) * REFUSED);
         out.put_u32_le(command.encoded_len() as u32 | flags | command.id.seen.map_or(0, |_| SEEN));
         command.id.seen.into_iter().for_each(|seen| out.put_u64_le(seen));
         command.encode_to(out);
@@ -112,7 +120,11 @@ pub(crate) fn take_part(bytes: &mut Bytes) -> io::Result<Bytes> {
 
 fn take(bytes: &mut Bytes, len: u32) -> io::Result<Bytes> {
     let len = len as usize;
-    if len > bytes.len() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes.split_to(len)) }
+    if len > bytes.len() {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    } else {
+        Ok(bytes.split_to(len))
+    }
 }
 
 /// Content of a log entry for the state machine.
@@ -120,11 +132,11 @@ fn take(bytes: &mut Bytes, len: u32) -> io::Result<Bytes> {
 pub(crate) enum Commands {
     /// Each applied command gets the next revision.
     Batch(Arc<[Command]>),
-    /// A command of a version without revisions. It gets none, because the members have replaced different
-    /// numbers of these commands by snapshots.
+    /// A command of a version without revisions. It gets none, because the members have replaced
+    /// different numbers of these commands by snapshots.
     Legacy(Command),
-    /// Skips the revisions that a lost part of the log may have used. Contains the Unix time of the restore or the
-    /// recovery in microseconds, except in entries of 0.1.0.
+    /// Skips the revisions that a lost part of the log may have used. Contains the Unix time of the
+    /// restore or the recovery in microseconds, except in entries of 0.1.0.
     SkipRevisions(Option<u64>),
     /// Raises the cluster version.
     Upgrade(Upgrade),
@@ -157,7 +169,8 @@ pub(crate) enum Outcome {
     Rejected(Rejected),
     /// The command was applied before, and its reply is no longer stored. It was not applied again.
     AlreadyApplied,
-    /// This copy was not applied, because an earlier one may be among the evicted sessions. Never stored.
+    /// This copy was not applied, because an earlier one may be among the evicted sessions. Never
+    /// stored.
     TooLate,
 }
 
@@ -185,8 +198,8 @@ impl Outcome {
 
 /// Numbers the proposals of one client, so that the replicated state machine recognizes copies.
 ///
-/// Every member has its own `Proposer`. A client outside the cluster uses one to send a command to several
-/// members. It passes the result of [`OpenProposal::numbered`] to
+/// Every member has its own `Proposer`. A client outside the cluster uses one to send a command to
+/// several members. It passes the result of [`OpenProposal::numbered`] to
 /// [`Consensus::propose_numbered`](crate::Consensus::propose_numbered).
 #[derive(Debug)]
 pub struct Proposer {
@@ -204,8 +217,8 @@ struct OpenProposals {
     abandoned_end: u64,
 }
 
-/// A proposal in progress. Keep it until the answer arrives: after the drop, the members ignore further
-/// copies of the command.
+/// A proposal in progress. Keep it until the answer arrives: after the drop, the members ignore
+/// further copies of the command.
 #[derive(Debug)]
 pub struct OpenProposal {
     proposer: Arc<Proposer>,
@@ -215,16 +228,17 @@ pub struct OpenProposal {
 }
 
 impl Proposer {
-    /// Creates a proposer for the client `client`. The id must be random, because it distinguishes the
-    /// clients.
+    /// Creates a proposer for the client `client`. The id must be random, because it distinguishes
+    /// the clients.
     pub fn new(client: u128) -> Arc<Self> {
         Arc::new(Self { client, state: Mutex::default(), ended: Notify::new() })
     }
 
-    /// Waits until a new proposal settles all that were abandoned before this call. That takes until the proposals before
-    /// them have ended.
+    /// Waits until a new proposal settles all that were abandoned before this call. That takes
+    /// until the proposals before them have ended.
     ///
-    /// After `patience`, [overtakes](OpenProposal::is_overtaken) those and returns false. Their callers may never poll them.
+    /// After `patience`, [overtakes](OpenProposal::is_overtaken) those and returns false. Their
+    /// callers may never poll them.
     #[doc(hidden)]
     pub async fn wait_for_turn(&self, executor: &Executor, patience: Duration) -> bool {
         let end = self.state.lock().abandoned_end;
@@ -269,18 +283,21 @@ impl OpenProposal {
         self.is_awaited = is_awaited;
     }
 
-    /// Returns whether later proposals have settled this one. The members then take it for a copy, even if it is the first.
+    /// Returns whether later proposals have settled this one. The members then take it for a copy,
+    /// even if it is the first.
     #[doc(hidden)]
     pub fn is_overtaken(&self) -> bool {
         !self.proposer.state.lock().open.contains(&self.sequence)
     }
 
-    /// Returns a handle for the caller, beside the task that sends the proposal. The first drop of either ends it.
+    /// Returns a handle for the caller, beside the task that sends the proposal. The first drop of
+    /// either ends it.
     pub(crate) fn awaited(&self) -> Self {
         Self { proposer: Arc::clone(&self.proposer), sequence: self.sequence, is_awaited: true }
     }
 
-    /// Returns the id for the next attempt. Its `settled` can be higher than in the previous attempt.
+    /// Returns the id for the next attempt. Its `settled` can be higher than in the previous
+    /// attempt.
     pub(crate) fn id(&self) -> ProposalId {
         let state = self.proposer.state.lock();
         let settled = state.open.first().copied().unwrap_or(self.sequence);
@@ -326,7 +343,11 @@ mod tests {
         let executor = Executor::new(tokio::runtime::Handle::current());
         let turn = || Box::pin(proposer.wait_for_turn(&executor, patience));
         let (earlier, sent, later) = (proposer.open(), proposer.open(), proposer.open());
-        assert_eq!(turn().now_or_never(), Some(true), "concurrent proposals do not wait for each other");
+        assert_eq!(
+            turn().now_or_never(),
+            Some(true),
+            "concurrent proposals do not wait for each other"
+        );
         drop(sent.awaited());
         let mut waiting = turn();
         assert_eq!((&mut waiting).now_or_never(), None);

@@ -1,10 +1,11 @@
 //! Applies every proposal exactly once, even if several copies of it reach the log.
 //!
-//! The replicated state machine stores the outcome of each proposal until the client reports it as settled. A
-//! copy receives the stored outcome. Copies of settled proposals are dropped.
+//! The replicated state machine stores the outcome of each proposal until the client reports it as
+//! settled. A copy receives the stored outcome. Copies of settled proposals are dropped.
 //!
-//! The table is limited, so it evicts sessions. A proposal therefore names an entry that precedes all its copies. If a
-//! session with a later command was evicted, it may have been that of this client, and the proposal is refused.
+//! The table is limited, so it evicts sessions. A proposal therefore names an entry that precedes
+//! all its copies. If a session with a later command was evicted, it may have been that of this
+//! client, and the proposal is refused.
 
 use std::io;
 use std::io::{Read, Write};
@@ -18,9 +19,9 @@ use crate::state_machine::Rejected;
 /// Maximum number of stored clients. The client with the oldest last command is evicted first.
 pub(crate) const MAX_CLIENTS: usize = 4096;
 
-/// Maximum size of all stored replies in bytes. Beyond it, the replies of the clients with the oldest
-/// commands are dropped. The commands remain marked as applied. Clients that propose once and disconnect
-/// never settle their proposals.
+/// Maximum size of all stored replies in bytes. Beyond it, the replies of the clients with the
+/// oldest commands are dropped. The commands remain marked as applied. Clients that propose once
+/// and disconnect never settle their proposals.
 ///
 /// A reply only answers copies, so members with different replies still apply the same commands.
 pub(crate) const MAX_REPLY_BYTES: usize = 64 << 20;
@@ -50,7 +51,8 @@ struct Session {
     last_used: u64,
     /// Index of the entry with the last command.
     last_index: u64,
-    /// [`Sessions::evicted`] when this session began. It lacks the outcomes of an earlier session of its client.
+    /// [`Sessions::evicted`] when this session began. It lacks the outcomes of an earlier session
+    /// of its client.
     complete_after: u64,
     settled: u64,
     outcomes: OrdMap<u64, Outcome>,
@@ -67,8 +69,8 @@ impl Sessions {
         self.evicted
     }
 
-    /// Gives all members the same positions, at the upgrade to version 4. Earlier snapshots have none, so each session
-    /// counts as used now, and a full table as having evicted one now.
+    /// Gives all members the same positions, at the upgrade to version 4. Earlier snapshots have
+    /// none, so each session counts as used now, and a full table as having evicted one now.
     pub(crate) fn reset_positions(&mut self) {
         self.evicted = if self.clients.len() < MAX_CLIENTS { 0 } else { self.index };
         for client in self.clients_by_use.values() {
@@ -78,8 +80,8 @@ impl Sessions {
         }
     }
 
-    /// Starts a command. Returns the outcome if the command was or may have been applied before. Returns `None` if it must be
-    /// applied now; call [`finish`] afterwards.
+    /// Starts a command. Returns the outcome if the command was or may have been applied before.
+    /// Returns `None` if it must be applied now; call [`finish`] afterwards.
     ///
     /// Must be called for every command, in log order.
     ///
@@ -92,7 +94,8 @@ impl Sessions {
         while let Some(&(sequence, _)) = session.outcomes.get_min()
             && sequence < session.settled
         {
-            self.reply_bytes -= session.outcomes.remove(&sequence).map_or(0, |outcome| size(&outcome));
+            self.reply_bytes -=
+                session.outcomes.remove(&sequence).map_or(0, |outcome| size(&outcome));
         }
         if id.sequence < session.settled {
             return Some(Outcome::AlreadyApplied);
@@ -116,12 +119,14 @@ impl Sessions {
         }
     }
 
-    /// Drops large replies until about `bytes` are left. Each checkpoint writes the remaining ones again.
+    /// Drops large replies until about `bytes` are left. Each checkpoint writes the remaining ones
+    /// again.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         self.drop_replies(bytes, SMALL_REPLY);
     }
 
-    /// Drops replies above the size `small` until `left` bytes are left, beginning with the clients with the oldest commands.
+    /// Drops replies above the size `small` until `left` bytes are left, beginning with the clients
+    /// with the oldest commands.
     fn drop_replies(&mut self, left: usize, small: usize) {
         for client in self.clients_by_use.values() {
             let Some(session) = self.clients.get_mut(client) else { continue };
@@ -153,8 +158,11 @@ impl Sessions {
                 session.last_used = index;
             }
             None => {
-                let session =
-                    Session { last_used: index, complete_after: self.evicted, ..Session::default() };
+                let session = Session {
+                    last_used: index,
+                    complete_after: self.evicted,
+                    ..Session::default()
+                };
                 self.clients.insert(client, session);
             }
         }
@@ -204,14 +212,17 @@ impl Sessions {
                 outcomes.insert(sequence, outcome);
             }
             sessions.clients_by_use.insert(last_used, client);
-            sessions.clients.insert(client, Session { last_used, settled, outcomes, ..Session::default() });
+            sessions
+                .clients
+                .insert(client, Session { last_used, settled, outcomes, ..Session::default() });
         }
         Ok(sessions)
     }
 
     /// Writes the positions, which follow the sessions from version 4 on.
     pub(crate) fn write_positions(&self, out: &mut Vec<u8>) {
-        let sessions = self.clients.values().flat_map(|session| [session.last_index, session.complete_after]);
+        let sessions =
+            self.clients.values().flat_map(|session| [session.last_index, session.complete_after]);
         out.extend(sessions.chain([self.evicted]).flat_map(u64::to_le_bytes));
     }
 
@@ -219,7 +230,10 @@ impl Sessions {
     pub(crate) fn read_positions(&mut self, from: &mut dyn Read) -> io::Result<()> {
         let mut next = || read_array(from).map(u64::from_le_bytes);
         for (client, session) in self.clients.clone() {
-            self.clients.insert(client, Session { last_index: next()?, complete_after: next()?, ..session });
+            self.clients.insert(
+                client,
+                Session { last_index: next()?, complete_after: next()?, ..session },
+            );
         }
         self.evicted = next()?;
         Ok(())
@@ -334,10 +348,14 @@ mod tests {
     #[test]
     fn sessions_survive_a_snapshot() {
         let mut sessions = Sessions::default();
-        for (sequence, outcome) in
-            [reply("done"), reply(""), Outcome::Rejected(Rejected::new("no")), Outcome::AlreadyApplied]
-                .into_iter()
-                .enumerate()
+        for (sequence, outcome) in [
+            reply("done"),
+            reply(""),
+            Outcome::Rejected(Rejected::new("no")),
+            Outcome::AlreadyApplied,
+        ]
+        .into_iter()
+        .enumerate()
         {
             sessions.begin(id(7, sequence as u64, 0));
             sessions.finish(id(7, sequence as u64, 0), outcome);
@@ -365,7 +383,10 @@ mod tests {
 
     fn evict_all(sessions: &mut Sessions, index: u64) {
         for client in 0..MAX_CLIENTS as u128 {
-            assert_eq!(apply(sessions, index, after(index - 1, u128::from(index) << 64 | client, 0)), None);
+            assert_eq!(
+                apply(sessions, index, after(index - 1, u128::from(index) << 64 | client, 0)),
+                None
+            );
         }
     }
 
@@ -374,10 +395,22 @@ mod tests {
         let mut sessions = Sessions::default();
         assert_eq!(apply(&mut sessions, 10, after(9, 1, 0)), None);
         evict_all(&mut sessions, 11);
-        assert_eq!(apply(&mut sessions, 12, after(11, 1, 1)), None, "the client begins a new session");
+        assert_eq!(
+            apply(&mut sessions, 12, after(11, 1, 1)),
+            None,
+            "the client begins a new session"
+        );
         assert_eq!(apply(&mut sessions, 13, after(9, 1, 0)), Some(Outcome::TooLate));
-        assert_eq!(apply(&mut sessions, 14, after(9, 2, 0)), Some(Outcome::TooLate), "it may be a copy too");
-        assert_eq!(apply(&mut sessions, 15, after(9, 1, 1)), Some(reply("done")), "this outcome is known");
+        assert_eq!(
+            apply(&mut sessions, 14, after(9, 2, 0)),
+            Some(Outcome::TooLate),
+            "it may be a copy too"
+        );
+        assert_eq!(
+            apply(&mut sessions, 15, after(9, 1, 1)),
+            Some(reply("done")),
+            "this outcome is known"
+        );
         assert_eq!(apply(&mut sessions, 16, id(3, 0, 0)), None, "older proposals name no entry");
     }
 
@@ -394,15 +427,21 @@ mod tests {
     #[test]
     fn checkpoint_keeps_small_replies_and_rejections() {
         let (mut sessions, large) = (Sessions::default(), "x".repeat(1000));
-        let outcomes =
-            [reply("small"), Outcome::Reply(large.clone().into()), Outcome::Rejected(Rejected::new(large))];
+        let outcomes = [
+            reply("small"),
+            Outcome::Reply(large.clone().into()),
+            Outcome::Rejected(Rejected::new(large)),
+        ];
         for (client, outcome) in (0..).zip(outcomes) {
             sessions.begin(id(client, 0, 0));
             sessions.finish(id(client, 0, 0), outcome);
         }
         sessions.shrink(0);
-        let expected =
-            [reply("small"), Outcome::AlreadyApplied, Outcome::Rejected(Rejected::new(DROPPED_REASON))];
+        let expected = [
+            reply("small"),
+            Outcome::AlreadyApplied,
+            Outcome::Rejected(Rejected::new(DROPPED_REASON)),
+        ];
         assert_eq!([0, 1, 2].map(|client| sessions.begin(id(client, 0, 0))), expected.map(Some));
         assert_eq!(sessions.reply_bytes, "small".len() + DROPPED_REASON.len());
     }

@@ -19,7 +19,8 @@ openraft::declare_raft_types!(
 
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 pub(crate) type Entry = alias::EntryOf<TypeConfig>;
-// A `From` for an associated type of `TypeConfig` would conflict with every `impl<T: Trait> From<T>` of the application.
+// A `From` for an associated type of `TypeConfig` would conflict with every
+// `impl<T: Trait> From<T>` of the application.
 pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
 pub(crate) type Membership = openraft::Membership<u64, Member>;
@@ -32,5 +33,8 @@ pub(crate) type DataMetrics =
 
 /// During a change of voters, both the old and the new voters need a majority.
 pub(crate) fn is_majority(membership: &StoredMembership, nodes: &BTreeSet<NodeId>) -> bool {
-    membership.get_joint_config().iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+    membership
+        .get_joint_config()
+        .iter()
+        .all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }

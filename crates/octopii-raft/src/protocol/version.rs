@@ -1,12 +1,14 @@
 //! The cluster version: the formats and types that every member supports.
 //!
-//! It is part of the replicated state, and a log entry raises it. A member that lacks the new version stops at that
-//! entry. All members that apply later entries therefore understand them in the same way.
+//! It is part of the replicated state, and a log entry raises it. A member that lacks the new
+//! version stops at that entry. All members that apply later entries therefore understand them in
+//! the same way.
 
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Version of a cluster that has never raised it. A member without the version query supports only this one.
+/// Version of a cluster that has never raised it. A member without the version query supports only
+/// this one.
 pub(crate) const FIRST: u32 = 2;
 
 /// Version of Octopii 0.1.1.
@@ -21,17 +23,20 @@ pub(crate) const FIFTH: u32 = 5;
 /// Newest version that this program supports.
 pub(crate) const LATEST: u32 = FIFTH;
 
-/// The version that a cluster uses. Its encoding is frozen, so that every program can name a version that it lacks.
+/// The version that a cluster uses. Its encoding is frozen, so that every program can name a
+/// version that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterVersion {
     pub(crate) number: u32,
-    /// Description of the types of a [`TypedMachine`](crate::internal::TypedMachine). Empty before the first agreement, and for
-    /// other state machines.
+    /// Description of the types of a [`TypedMachine`](crate::internal::TypedMachine). Empty before
+    /// the first agreement, and for other state machines.
     #[serde(with = "serde_bytes")]
     pub(crate) types: Vec<u8>,
-    /// Index of the entry that has set this version, or 0. It marks the commands that are encoded for `types`.
+    /// Index of the entry that has set this version, or 0. It marks the commands that are encoded
+    /// for `types`.
     pub(crate) since: u64,
-    /// Whether the log before that entry can contain data of other types. A snapshot must then replace it.
+    /// Whether the log before that entry can contain data of other types. A snapshot must then
+    /// replace it.
     pub(crate) follows_other_types: bool,
 }
 
@@ -44,7 +49,8 @@ impl Default for ClusterVersion {
 /// Content of the entry that raises the version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Upgrade {
-    /// [`ClusterVersion::since`] of the version to replace. If the cluster has another one, the entry has no effect.
+    /// [`ClusterVersion::since`] of the version to replace. If the cluster has another one, the
+    /// entry has no effect.
     pub(crate) replaces: u64,
     pub(crate) number: u32,
     #[serde(with = "serde_bytes")]

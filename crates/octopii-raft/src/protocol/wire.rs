@@ -1,5 +1,5 @@
-//! Octopii's own encodings of consensus data, on disk and on the wire. Only this module converts openraft's
-//! types, so that a release of openraft cannot change these bytes.
+//! Octopii's own encodings of consensus data, on disk and on the wire. Only this module converts
+//! openraft's types, so that a release of openraft cannot change these bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -29,7 +29,8 @@ pub(crate) fn read_array<const N: usize>(from: &mut dyn Read) -> io::Result<[u8;
 /// Reads a length (8 bytes) and this number of bytes.
 pub(crate) fn read_bytes(from: &mut dyn Read) -> io::Result<Bytes> {
     let len = u64::from_le_bytes(read_array(from)?);
-    // Beyond this capacity, the buffer grows only with bytes that arrive. A false length cannot exhaust the memory.
+    // Beyond this capacity, the buffer grows only with bytes that arrive. A false length cannot
+    // exhaust the memory.
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
     if from.take(len).read_to_end(&mut bytes)? as u64 != len {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -58,8 +59,8 @@ pub(crate) struct WireVote {
     pub(crate) committed: bool,
 }
 
-/// A membership: the voters, and the address and incarnation of every node. It has two sets of voters during
-/// a change.
+/// A membership: the voters, and the address and incarnation of every node. It has two sets of
+/// voters during a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireMembership {
     pub(crate) voters: Vec<BTreeSet<u64>>,

@@ -1,7 +1,8 @@
 //! Checkpoints: the snapshots of a state machine on disk.
 //!
-//! The store contains the latest checkpoint. After each one, the file `checkpoint` records its position and
-//! membership. With this record, a node detects a store that has lost content, and finds members that can replace it.
+//! The store contains the latest checkpoint. After each one, the file `checkpoint` records its
+//! position and membership. With this record, a node detects a store that has lost content, and
+//! finds members that can replace it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,7 +46,8 @@ impl Checkpoint {
         Segments::new(self.header, entries)
     }
 
-    /// Like [`into_segments`](Self::into_segments), without what a node drops when it is short of space.
+    /// Like [`into_segments`](Self::into_segments), without what a node drops when it is short of
+    /// space.
     pub(crate) fn into_lean_segments(mut self) -> Segments {
         let entries = self.state().content_without_history();
         self.header.sessions.shrink(0);
@@ -100,9 +102,16 @@ impl CheckpointStore {
     }
 
     /// Writes the changes since the latest checkpoint and their header in one atomic step.
-    pub(crate) fn write(&mut self, header: Header, changes: &mut Changes) -> io::Result<Checkpoint> {
+    pub(crate) fn write(
+        &mut self,
+        header: Header,
+        changes: &mut Changes,
+    ) -> io::Result<Checkpoint> {
         // The log of another leader can overtake an interrupted transfer.
-        if self.staged.as_ref().is_none_or(|staged| staged.header.meta.last_log_id <= header.meta.last_log_id)
+        if self
+            .staged
+            .as_ref()
+            .is_none_or(|staged| staged.header.meta.last_log_id <= header.meta.last_log_id)
         {
             self.discard_staged()?;
         }
@@ -125,8 +134,8 @@ impl CheckpointStore {
         self.commit_staged()
     }
 
-    /// Adds a segment to the staged snapshot. A first segment begins a new one, unless the guard of the previous one
-    /// still exists. Fails as soon as `is_closed` is true.
+    /// Adds a segment to the staged snapshot. A first segment begins a new one, unless the guard of
+    /// the previous one still exists. Fails as soon as `is_closed` is true.
     pub(crate) fn stage(
         &mut self,
         machine: &dyn DiskStateMachine,
@@ -140,7 +149,8 @@ impl CheckpointStore {
                 return Err(io::Error::other("another snapshot is being installed"));
             }
             // An imported state no longer has the types of its snapshot.
-            let version = ClusterVersion { types: Vec::new(), follows_other_types: false, ..*header.version };
+            let version =
+                ClusterVersion { types: Vec::new(), follows_other_types: false, ..*header.version };
             Staged {
                 header: Header { is_store: true, version: Arc::new(version), ..header },
                 last: segment,
@@ -148,13 +158,17 @@ impl CheckpointStore {
             }
         } else {
             let staged = self.staged.take_if(|staged| segment.follows(staged.last));
-            staged.ok_or_else(|| io::Error::other("the previous segment of the snapshot is missing"))?
+            staged.ok_or_else(|| {
+                io::Error::other("the previous segment of the snapshot is missing")
+            })?
         };
         let entries: Entries<'_> = if header.is_store {
             Box::new(std::iter::from_fn(|| stream::read_entry(&mut payload).transpose()))
         } else {
             Box::new(machine.import(&mut payload)?.map(|entry| match entry? {
-                (key, _) if key.len() > StateView::MAX_KEY => Err(damaged("a key is too long for the store")),
+                (key, _) if key.len() > StateView::MAX_KEY => {
+                    Err(damaged("a key is too long for the store"))
+                }
                 (key, value) => Ok((Bytes::from_owner(Space::Application.key(&key)), value)),
             }))
         };
@@ -169,7 +183,8 @@ impl CheckpointStore {
     /// Replaces the content of the store by the staged snapshot, in one atomic step.
     pub(crate) fn commit_staged(&mut self) -> io::Result<Checkpoint> {
         let complete = self.staged.take_if(|staged| staged.last.is_last);
-        let Staged { header, .. } = complete.ok_or_else(|| io::Error::other("the snapshot is incomplete"))?;
+        let Staged { header, .. } =
+            complete.ok_or_else(|| io::Error::other("the snapshot is incomplete"))?;
         self.store.commit_staged(header.encode().into())?;
         self.record(&header)?;
         self.latest()
@@ -181,12 +196,15 @@ impl CheckpointStore {
         if self.staged.is_none() { self.store.discard_staged() } else { Ok(()) }
     }
 
-    /// Writes the record, as a snapshot file without sessions and state. Its version keeps an older program from
-    /// taking a newer store for a damaged one.
+    /// Writes the record, as a snapshot file without sessions and state. Its version keeps an older
+    /// program from taking a newer store for a damaged one.
     pub(crate) fn record(&self, header: &Header) -> io::Result<()> {
-        let mut bytes =
-            Header { meta: header.meta.clone(), version: Arc::clone(&header.version), ..Header::default() }
-                .encode();
+        let mut bytes = Header {
+            meta: header.meta.clone(),
+            version: Arc::clone(&header.version),
+            ..Header::default()
+        }
+        .encode();
         bytes.extend(trailer(bytes.len() as u64, crc32c::crc32c(&bytes)));
         write_file_durable(&*self.vfs, &self.record, &bytes)
     }
@@ -201,7 +219,8 @@ mod tests {
     use crate::store::lsm::LsmStore;
     use crate::store::simulated::SimulatedStore;
 
-    /// With the changes of a checkpoint but the earlier position, a node would apply their commands twice.
+    /// With the changes of a checkpoint but the earlier position, a node would apply their commands
+    /// twice.
     #[test]
     fn kill_at_any_call_keeps_changes_and_position_together() {
         let open = |disk: &SimDisk| {
@@ -236,7 +255,9 @@ mod tests {
             CheckpointStore::new(Box::new(store), RealVfs::shared(), dir.path())
         };
         let write = |store: &mut CheckpointStore, value| {
-            store.write(Header::default(), &mut Changes::unit(Space::Application.key(b"key"), value)).unwrap()
+            store
+                .write(Header::default(), &mut Changes::unit(Space::Application.key(b"key"), value))
+                .unwrap()
         };
         let mut store = open();
         let reader = write(&mut store, value.clone()).state().content();

@@ -1,6 +1,8 @@
-//! File format of a snapshot: a [`Header`], the state, then the length (8 bytes) and the CRC32C (4) of both.
+//! File format of a snapshot: a [`Header`], the state, then the length (8 bytes) and the CRC32C (4)
+//! of both.
 //!
-//! `docs/formats/raft.md` has the details. A file gets its final name only when it is complete and synced.
+//! `docs/formats/raft.md` has the details. A file gets its final name only when it is complete and
+//! synced.
 
 use std::io;
 use std::io::{BufReader, Read, Write};
@@ -20,8 +22,8 @@ pub(super) const TRAILER: u64 = 12;
 const MIN_HEADER: u64 = 16;
 const BUFFER: usize = 256 << 10;
 
-/// Free space that a snapshot must leave on the disk, in bytes. The log grows while a snapshot is written or
-/// received, and a node without space for its log stops.
+/// Free space that a snapshot must leave on the disk, in bytes. The log grows while a snapshot is
+/// written or received, and a node without space for its log stops.
 pub(crate) const RESERVED_FOR_LOG: u64 = 16 << 20;
 
 /// Writes a snapshot to `path` and replaces an existing file.
@@ -47,7 +49,8 @@ pub(crate) fn write(
             .write_snapshot(header, source)
     };
     let written = catch_unwind(AssertUnwindSafe(writing));
-    if let Err(e) = written.unwrap_or_else(|_| Err(io::Error::other("the state machine panicked"))) {
+    if let Err(e) = written.unwrap_or_else(|_| Err(io::Error::other("the state machine panicked")))
+    {
         // The first error is the cause. If the removal fails, the next start removes the file.
         let _ = vfs.remove_file(&temporary);
         return Err(e);
@@ -81,12 +84,17 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedSnapshot, Snaps
 
 /// Returns the metadata of the snapshot at `path`. Verifies nothing: the caller only needs
 /// candidates to ask for another snapshot.
-pub(crate) fn read_unverified(vfs: &dyn Vfs, path: &Path) -> Result<WireSnapshotMeta, SnapshotError> {
+pub(crate) fn read_unverified(
+    vfs: &dyn Vfs,
+    path: &Path,
+) -> Result<WireSnapshotMeta, SnapshotError> {
     let io = |source| SnapshotError::Io { path: path.to_owned(), source };
     let file = vfs.open(path, OpenMode::Read).map_err(io)?;
     let end = file.len().map_err(io)?;
-    let (_, meta) =
-        read_meta(path, &mut BufReader::with_capacity(BUFFER, SnapshotReader { file, at: 0, end }))?;
+    let (_, meta) = read_meta(
+        path,
+        &mut BufReader::with_capacity(BUFFER, SnapshotReader { file, at: 0, end }),
+    )?;
     Ok(meta)
 }
 
@@ -130,7 +138,11 @@ struct SnapshotWriter<'a> {
 }
 
 impl SnapshotWriter<'_> {
-    fn write_snapshot(mut self, header: &Header, source: Box<dyn SnapshotSource>) -> io::Result<()> {
+    fn write_snapshot(
+        mut self,
+        header: &Header,
+        source: Box<dyn SnapshotSource>,
+    ) -> io::Result<()> {
         self.write_all(&header.encode())?;
         source.write_to(&mut self)?;
         self.flush()?;
@@ -216,7 +228,8 @@ mod tests {
 
     fn header() -> Header {
         let mut header = Header { revision: 7, ..Header::default() };
-        header.meta.last_log_id = Some(LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index: 9 });
+        header.meta.last_log_id =
+            Some(LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index: 9 });
         header
     }
 
@@ -243,9 +256,15 @@ mod tests {
             let mut damaged = whole.clone();
             damaged[at] ^= 0x40;
             octopii_vfs::write_file_durable(&RealVfs, &path, &damaged).unwrap();
-            assert!(matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })), "byte {at}");
+            assert!(
+                matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })),
+                "byte {at}"
+            );
             octopii_vfs::write_file_durable(&RealVfs, &path, &whole[..at]).unwrap();
-            assert!(matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })), "cut at {at}");
+            assert!(
+                matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })),
+                "cut at {at}"
+            );
         }
     }
 
@@ -253,8 +272,10 @@ mod tests {
     fn snapshot_of_a_newer_version_is_not_called_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let (path, number) = (dir.path().join("s.snap"), LATEST + 1);
-        let newer =
-            Header { version: ClusterVersion { number, ..ClusterVersion::default() }.into(), ..header() };
+        let newer = Header {
+            version: ClusterVersion { number, ..ClusterVersion::default() }.into(),
+            ..header()
+        };
         write(&RealVfs, &path, &newer, Box::new(Bytes(Vec::new())), &OPEN).unwrap();
         assert!(
             matches!(open(&RealVfs, &path), Err(SnapshotError::Version { found, .. }) if found == number)

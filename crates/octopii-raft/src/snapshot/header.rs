@@ -25,7 +25,8 @@ pub(crate) struct Header {
     /// Its number is also the format version of the snapshot, so every member can read it.
     pub(crate) version: Arc<ClusterVersion>,
     pub(crate) revision: u64,
-    /// Whether the state consists of the entries of a store. Otherwise, the state machine defines its format.
+    /// Whether the state consists of the entries of a store. Otherwise, the state machine defines
+    /// its format.
     pub(crate) is_store: bool,
     pub(crate) sessions: Sessions,
     /// Distinguishes this cluster from others of the same authority. 0 before cluster version 4.
@@ -48,9 +49,13 @@ impl Default for Header {
 impl Header {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let meta = wire::encode(&WireSnapshotMeta::from(&self.meta));
-        let mut out =
-            [&MAGIC[..], &self.version.number.to_le_bytes(), &(meta.len() as u32).to_le_bytes(), &meta]
-                .concat();
+        let mut out = [
+            &MAGIC[..],
+            &self.version.number.to_le_bytes(),
+            &(meta.len() as u32).to_le_bytes(),
+            &meta,
+        ]
+        .concat();
         out.extend(self.revision.to_le_bytes());
         out.push(self.is_store.into());
         if self.version.number > version::FIRST {
@@ -70,14 +75,16 @@ impl Header {
     pub(crate) fn read(path: &Path, from: &mut dyn Read) -> Result<Self, SnapshotError> {
         let io = |source| SnapshotError::Io { path: path.to_owned(), source };
         let (version, meta) = read_meta(path, from)?;
-        let invalid = |_| SnapshotError::Damaged { path: path.to_owned(), what: "its membership is invalid" };
+        let invalid =
+            |_| SnapshotError::Damaged { path: path.to_owned(), what: "its membership is invalid" };
         let mut header = Self { meta: meta.try_into().map_err(invalid)?, ..Self::default() };
         if version >= 2 {
             header.revision = u64::from_le_bytes(read_array(from).map_err(io)?);
             header.is_store = read_array(from).map_err(io)? == [1];
         }
         if version > version::FIRST {
-            header.version = Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
+            header.version =
+                Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
         }
         header.sessions = Sessions::read_from(from).map_err(io)?;
         if version >= version::FOURTH {
@@ -89,7 +96,10 @@ impl Header {
 }
 
 /// Reads the start of a header: the version and the metadata.
-pub(super) fn read_meta(path: &Path, from: &mut dyn Read) -> Result<(u32, WireSnapshotMeta), SnapshotError> {
+pub(super) fn read_meta(
+    path: &Path,
+    from: &mut dyn Read,
+) -> Result<(u32, WireSnapshotMeta), SnapshotError> {
     let damaged = |what| SnapshotError::Damaged { path: path.to_owned(), what };
     let io = |source: std::io::Error| match source.kind() {
         std::io::ErrorKind::UnexpectedEof => damaged("it is too short"),

@@ -39,7 +39,8 @@ impl ReceivedSnapshots {
         Arc::new(Self { vfs, dir, admission, received: Mutex::default() })
     }
 
-    /// Removes the snapshot with the SHA-256 `digest` that `from` sent, and returns its path. Deletes older ones.
+    /// Removes the snapshot with the SHA-256 `digest` that `from` sent, and returns its path.
+    /// Deletes older ones.
     pub(crate) fn take(&self, from: NodeId, digest: &[u8; 32]) -> Option<PathBuf> {
         let mut received = self.received.lock();
         let files = received.get_mut(&from)?;
@@ -55,7 +56,8 @@ impl ReceivedSnapshots {
     }
 }
 
-/// Syncs a received file that this node keeps. Its transfer does not, because a segment is deleted after its import.
+/// Syncs a received file that this node keeps. Its transfer does not, because a segment is deleted
+/// after its import.
 pub(crate) fn sync(vfs: &dyn Vfs, path: &Path) -> Result<(), SnapshotError> {
     let synced = vfs.open(path, OpenMode::Read).and_then(|file| file.sync_data());
     synced.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })
@@ -81,8 +83,8 @@ impl ReceivePolicy for SnapshotReceivePolicy {
     }
 
     fn min_free_space(&self) -> Option<u64> {
-        // Other received files must leave more space. The difference is reserved for the log and its
-        // snapshots.
+        // Other received files must leave more space. The difference is reserved for the log and
+        // its snapshots.
         Some(RESERVED_FOR_LOG)
     }
 

@@ -1,5 +1,5 @@
-//! Starts a new cluster from a backup, or from the survivor of a lost majority. All functions block the thread,
-//! and consensus must not run on their directory.
+//! Starts a new cluster from a backup, or from the survivor of a lost majority. All functions block
+//! the thread, and consensus must not run on their directory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -20,9 +20,14 @@ pub(crate) fn staged(state_dir: &Path) -> PathBuf {
     state_dir.join("backup")
 }
 
-/// Copies a [backup](crate::Consensus::backup) into the empty `state_dir` of a new node, verifies it, and returns
-/// its revision. Refuses any other file after its first bytes. Call [`adopt_backup`] before consensus starts.
-pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> Result<u64, SnapshotError> {
+/// Copies a [backup](crate::Consensus::backup) into the empty `state_dir` of a new node, verifies
+/// it, and returns its revision. Refuses any other file after its first bytes. Call
+/// [`adopt_backup`] before consensus starts.
+pub fn stage_backup(
+    vfs: &dyn Vfs,
+    state_dir: &Path,
+    backup: &mut dyn Read,
+) -> Result<u64, SnapshotError> {
     let temporary = state_dir.join("backup.tmp");
     let io = |source| SnapshotError::Io { path: temporary.clone(), source };
     let mut read = |len| {
@@ -30,7 +35,8 @@ pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> R
         backup.take(len).read_to_end(&mut part).map(|_| part).map_err(SnapshotError::Input)
     };
     create_dir_all_durable(vfs, state_dir).map_err(io)?;
-    // An interrupted attempt leaves this file, and a new node refuses to start with it. If it cannot be removed, creating it fails.
+    // An interrupted attempt leaves this file, and a new node refuses to start with it. If it
+    // cannot be removed, creating it fails.
     let _ = vfs.remove_file(&temporary);
     let mut copy = || {
         let file = vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?;
@@ -47,7 +53,9 @@ pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> R
     let verified = copy().and_then(|()| file::open(vfs, &temporary));
     // The first error is the cause.
     let revision = verified.inspect_err(|_| drop(vfs.remove_file(&temporary)))?.header.revision;
-    vfs.rename(&temporary, &staged(state_dir)).and_then(|()| vfs.sync_dir(state_dir)).map_err(io)?;
+    vfs.rename(&temporary, &staged(state_dir))
+        .and_then(|()| vfs.sync_dir(state_dir))
+        .map_err(io)?;
     Ok(revision)
 }
 
@@ -79,13 +87,15 @@ pub fn adopt_backup(
 ) -> Result<(), StartError> {
     let path = staged(state_dir);
     let meta = match read_meta(vfs, &path) {
-        Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            return Ok(());
+        }
         meta => meta?,
     };
-    let message =
-        "a restored node must start as the only member (--member ID=ADDRESS); the others join later";
+    let message = "a restored node must start as the only member (--member ID=ADDRESS); the others join later";
     new_cluster::request(wal, addr.ok_or_else(|| StartError::Config(message.to_owned()))?, None)?;
-    let moved = vfs.rename(&path, &path_of(state_dir, &meta)).and_then(|()| vfs.sync_dir(state_dir));
+    let moved =
+        vfs.rename(&path, &path_of(state_dir, &meta)).and_then(|()| vfs.sync_dir(state_dir));
     Ok(moved.map_err(|source| SnapshotError::Io { path, source })?)
 }
 
@@ -106,9 +116,12 @@ impl Survivor {
     pub fn read(wal: &WriteAheadLog, vfs: &dyn Vfs, state_dir: &Path) -> Result<Self, StartError> {
         let (last_log, mut membership) = new_cluster::read_end(wal)?;
         if membership.is_none() && last_log.is_some() {
-            let paths = vfs.read_dir(state_dir)?.into_iter().map(|entry| state_dir.join(entry.name));
-            let newest =
-                paths.filter(|path| position(path).is_some()).max().unwrap_or_else(|| record_path(state_dir));
+            let paths =
+                vfs.read_dir(state_dir)?.into_iter().map(|entry| state_dir.join(entry.name));
+            let newest = paths
+                .filter(|path| position(path).is_some())
+                .max()
+                .unwrap_or_else(|| record_path(state_dir));
             membership = Some(read_meta(vfs, &newest)?.last_membership.membership().clone());
         }
         let members = membership.iter().flat_map(|membership| membership.nodes());
@@ -118,7 +131,8 @@ impl Survivor {
 
     /// Makes the node the only member of a new cluster at its next start, with the address `addr`.
     ///
-    /// The log gets a new incarnation. If old members return, they and this node therefore refuse each other.
+    /// The log gets a new incarnation. If old members return, they and this node therefore refuse
+    /// each other.
     pub fn form_new_cluster(wal: &WriteAheadLog, addr: &Address) -> Result<(), StartError> {
         Ok(new_cluster::request(wal, addr, Some(rand::random()))?)
     }

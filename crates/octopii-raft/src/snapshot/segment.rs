@@ -1,6 +1,7 @@
 //! Splits a checkpoint into *segments*: snapshot files with consecutive ranges of its keys.
 //!
-//! A member imports one segment while it receives the next. It never holds the whole snapshot twice.
+//! A member imports one segment while it receives the next. It never holds the whole snapshot
+//! twice.
 //!
 //! It switches to the new content in one atomic step.
 
@@ -17,7 +18,8 @@ use crate::store::Entries;
 /// Position of a file in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Segment {
-    /// The sender and a number that it uses only once. Each attempt can split a checkpoint differently.
+    /// The sender and a number that it uses only once. Each attempt can split a checkpoint
+    /// differently.
     pub(crate) attempt: (WireLeader, u64),
     pub(crate) number: u64,
     pub(crate) is_last: bool,
@@ -52,7 +54,9 @@ impl Segments {
             let mut rest = rest.lock();
             let entry = rest.as_mut().filter(|_| bytes > 0)?.next();
             match &entry {
-                Some(Ok((key, value))) => bytes = bytes.saturating_sub((key.len() + value.len()) as u64),
+                Some(Ok((key, value))) => {
+                    bytes = bytes.saturating_sub((key.len() + value.len()) as u64)
+                }
                 Some(Err(_)) => {}
                 None => *rest = None,
             }
@@ -91,7 +95,8 @@ mod tests {
     impl Receiver {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let content: Changes = (0..5).map(|n| (Key::new(&[1, n]), Some(Bytes::new()))).collect();
+            let content: Changes =
+                (0..5).map(|n| (Key::new(&[1, n]), Some(Bytes::new()))).collect();
             let header = Header { revision: 7, is_store: true, ..Header::default() };
             let mut segments =
                 Checkpoint { header, stored: Arc::new(content), header_bytes: 0 }.into_segments();
@@ -106,8 +111,11 @@ mod tests {
 
         fn stage(&mut self, attempt: u64, number: u64) -> io::Result<StagingGuard> {
             let file = file::open(&RealVfs, &self.dir.path().join(number.to_string())).unwrap();
-            let segment =
-                Segment { attempt: (WireLeader { term: 1, node: 1 }, attempt), number, is_last: number == 2 };
+            let segment = Segment {
+                attempt: (WireLeader { term: 1, node: 1 }, attempt),
+                number,
+                is_last: number == 2,
+            };
             self.store.stage(&KvStore, segment, file, || false)
         }
 

@@ -34,8 +34,8 @@ pub(crate) struct SnapshotStore {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     files: Mutex<Files>,
-    /// Held while a snapshot is written. Two snapshots of the same position would use the same temporary
-    /// file.
+    /// Held while a snapshot is written. Two snapshots of the same position would use the same
+    /// temporary file.
     writing: Mutex<()>,
     is_closed: AtomicBool,
 }
@@ -43,18 +43,19 @@ pub(crate) struct SnapshotStore {
 #[derive(Debug, Default)]
 struct Files {
     current: Option<(SnapshotMeta, PathBuf)>,
-    /// The previous snapshot. Its file is kept, because a transfer to another member may still read it.
+    /// The previous snapshot. Its file is kept, because a transfer to another member may still read
+    /// it.
     previous: Option<PathBuf>,
 }
 
 impl SnapshotStore {
-    /// Opens the directory and verifies the newest snapshot. Creates a missing directory, and removes the
-    /// remains of interrupted writes and transfers.
+    /// Opens the directory and verifies the newest snapshot. Creates a missing directory, and
+    /// removes the remains of interrupted writes and transfers.
     ///
     /// The log can replace a damaged snapshot if it still contains the entries since an older one.
-    /// `is_logged(after, last)` returns whether the log contains every entry after `after`, up to and
-    /// including `last`. If it does not, this function returns the damage as an error: without the snapshot,
-    /// the node would lack entries that it has acknowledged.
+    /// `is_logged(after, last)` returns whether the log contains every entry after `after`, up to
+    /// and including `last`. If it does not, this function returns the damage as an error: without
+    /// the snapshot, the node would lack entries that it has acknowledged.
     pub(crate) fn open(
         vfs: Arc<dyn Vfs>,
         dir: &Path,
@@ -134,9 +135,13 @@ impl SnapshotStore {
         files.current.clone()
     }
 
-    /// Writes a captured state and makes it the current snapshot. Returns its size. After an error, the previous
-    /// snapshot remains the current one.
-    pub(crate) fn write(&self, header: &Header, source: Box<dyn SnapshotSource>) -> io::Result<u64> {
+    /// Writes a captured state and makes it the current snapshot. Returns its size. After an error,
+    /// the previous snapshot remains the current one.
+    pub(crate) fn write(
+        &self,
+        header: &Header,
+        source: Box<dyn SnapshotSource>,
+    ) -> io::Result<u64> {
         let _writing = self.writing.lock();
         if self.is_closed() {
             return Err(io::Error::other("consensus has been shut down"));
@@ -159,13 +164,15 @@ impl SnapshotStore {
         }
     }
 
-    /// Interrupts the write of a snapshot and prevents later ones. On return, nothing is being written.
+    /// Interrupts the write of a snapshot and prevents later ones. On return, nothing is being
+    /// written.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         drop(self.writing.lock());
     }
 
-    /// Moves a complete and synced file to the final name of snapshot `meta`. The name is durable on return.
+    /// Moves a complete and synced file to the final name of snapshot `meta`. The name is durable
+    /// on return.
     pub(crate) fn install_file(&self, meta: &SnapshotMeta, from: &Path) -> io::Result<()> {
         let path = path_of(&self.dir, meta);
         if from != path {
@@ -176,8 +183,8 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Makes the durable file at `path` the current snapshot, unless a newer one exists. Removes the file
-    /// that is no longer needed.
+    /// Makes the durable file at `path` the current snapshot, unless a newer one exists. Removes
+    /// the file that is no longer needed.
     fn adopt(&self, meta: &SnapshotMeta, path: PathBuf) {
         let mut files = self.files.lock();
         let unneeded = match &mut files.current {
@@ -214,16 +221,17 @@ pub(crate) fn incoming(dir: &Path) -> PathBuf {
 
 /// Returns the final path of a snapshot.
 pub(crate) fn path_of(dir: &Path, meta: &SnapshotMeta) -> PathBuf {
-    let (next, term, node) = meta
-        .last_log_id
-        .map_or((0, 0, 0), |id| (id.index.saturating_add(1), id.leader_id.term, id.leader_id.node_id));
+    let (next, term, node) = meta.last_log_id.map_or((0, 0, 0), |id| {
+        (id.index.saturating_add(1), id.leader_id.term, id.leader_id.node_id)
+    });
     dir.join(format!("{PREFIX}{next:020}-{term:020}-{node:020}{SUFFIX}"))
 }
 
 /// Returns the last entry in a snapshot, from a name that [`path_of`] created.
 pub(crate) fn position(path: &Path) -> Option<LogId> {
     let name = path.file_name()?.to_str()?;
-    let mut numbers = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-').map(str::parse::<u64>);
+    let mut numbers =
+        name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-').map(str::parse::<u64>);
     let (Some(Ok(next)), Some(Ok(term)), Some(Ok(node_id)), None) =
         (numbers.next(), numbers.next(), numbers.next(), numbers.next())
     else {

@@ -25,7 +25,9 @@ pub(crate) fn to_stream(executor: Executor, parts: Parts) -> BoxStream<'static, 
     let next = |state: Option<(Executor, Parts)>| async move {
         let (executor, mut parts) = state?;
         let (part, parts) = executor.blocking(move || Some((parts.next()?, parts))).await?;
-        if let Some(error) = part.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData) {
+        if let Some(error) =
+            part.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData)
+        {
             tracing::error!("the store is damaged: {error}. {HOW_TO_REPAIR}");
         }
         let rest = part.is_ok().then_some((executor, parts));
@@ -68,7 +70,8 @@ pub(crate) fn encode(header: &Header, entries: Entries<'static>) -> Parts {
     }))
 }
 
-/// Appends entries until `out` has `enough` bytes. Returns whether it has appended the end: an empty key.
+/// Appends entries until `out` has `enough` bytes. Returns whether it has appended the end: an
+/// empty key.
 pub(crate) fn encode_entries(
     entries: &mut Entries<'_>,
     enough: usize,

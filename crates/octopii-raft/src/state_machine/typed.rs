@@ -5,11 +5,12 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use octopii_transport::NodeId;
 
-/// A state machine that lets the members agree on its types. It is the base of `octopii::Replicated`, and not a part of
-/// the API.
+/// A state machine that lets the members agree on its types. It is the base of
+/// `octopii::Replicated`, and not a part of the API.
 ///
-/// Consensus treats descriptions as bytes. `types` describes one version of the types, and is empty before the first
-/// agreement. `supported` describes all versions of one program. Errors are sentences for the operator.
+/// Consensus treats descriptions as bytes. `types` describes one version of the types, and is empty
+/// before the first agreement. `supported` describes all versions of one program. Errors are
+/// sentences for the operator.
 pub trait TypedMachine: Send + Sync {
     /// Returns the versions of this program.
     fn supported(&self) -> &[u8];
@@ -23,16 +24,19 @@ pub trait TypedMachine: Send + Sync {
     /// Checks that this program decodes unmarked data like the program with `supported`.
     fn is_unchanged(&self, supported: &[u8]) -> Result<(), String>;
 
-    /// Returns the newest types that can follow `types` on all these members. They can be `types` again.
+    /// Returns the newest types that can follow `types` on all these members. They can be `types`
+    /// again.
     fn select(&self, types: &[u8], members: &[(NodeId, Vec<u8>)]) -> Result<Vec<u8>, String>;
 
     /// Returns whether a member with fitting descriptions can still lack a command.
     fn has_hidden_commands(&self) -> bool;
 
-    /// Returns a command as the log stores it for the agreed `types`. Fails if it does not fit them.
+    /// Returns a command as the log stores it for the agreed `types`. Fails if it does not fit
+    /// them.
     fn prepare(&self, types: &[u8], command: &Bytes, is_typed: bool) -> Result<Bytes, String>;
 
-    /// Converts the typed command of a client, whose types can be newer, to the agreed types. Fails if a part would be lost.
+    /// Converts the typed command of a client, whose types can be newer, to the agreed types. Fails
+    /// if a part would be lost.
     fn admit(&self, _command: &[u8]) -> Result<Bytes, String> {
         Err("this state machine takes no typed commands of clients".to_owned())
     }
@@ -46,16 +50,18 @@ pub trait TypedMachine: Send + Sync {
     /// Applies a typed command. After an error, the node stops.
     fn apply(&self, command: &[u8]) -> Result<Bytes, String>;
 
-    /// Continues with `types`. `is_blank` means that there were neither commands nor other types before.
+    /// Continues with `types`. `is_blank` means that there were neither commands nor other types
+    /// before.
     fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String>;
 
-    /// Begins with the initial states that are `recorded` for the versions of this program. Returns the versions without
-    /// a record, with their states. A state is empty if it cannot be encoded.
+    /// Begins with the initial states that are `recorded` for the versions of this program. Returns
+    /// the versions without a record, with their states. A state is empty if it cannot be encoded.
     fn keep_initial(&self, _recorded: &dyn Fn(u32) -> Option<Bytes>) -> Vec<(u32, Vec<u8>)> {
         Vec::new()
     }
 
-    /// Replaces the state by a snapshot in `types`. The inner error means that it does not fit this program.
+    /// Replaces the state by a snapshot in `types`. The inner error means that it does not fit this
+    /// program.
     fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>>;
 }
 

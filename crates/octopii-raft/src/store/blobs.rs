@@ -1,11 +1,12 @@
 //! Garbage collection for blob files.
 //!
-//! Long values are in *blob files*, and the tables only point to them. A compaction therefore copies no long value.
-//! It counts the pointers that it drops, and deletes a blob file when none is left. To empty a file with much
-//! garbage, the store writes its live values again. That does not change the content, so it is safe at any time.
+//! Long values are in *blob files*, and the tables only point to them. A compaction therefore
+//! copies no long value. It counts the pointers that it drops, and deletes a blob file when none is
+//! left. To empty a file with much garbage, the store writes its live values again. That does not
+//! change the content, so it is safe at any time.
 //!
-//! The collector of fjall is off. With random keys, it needs a compaction of the whole store, and it opens any
-//! number of files at once.
+//! The collector of fjall is off. With random keys, it needs a compaction of the whole store, and
+//! it opens any number of files at once.
 //!
 //! Octopii itself runs the compactions (`compactor.rs`), after old views have ended (`views.rs`).
 
@@ -68,7 +69,8 @@ pub(super) fn garbage_percent(free: u64, size: u64) -> u64 {
     if free / 2 >= size { ROOMY_PERCENT } else { GARBAGE_PERCENT }
 }
 
-/// Returns the size of the files to empty after a write of `bytes`. They free more than the write has taken.
+/// Returns the size of the files to empty after a write of `bytes`. They free more than the write
+/// has taken.
 pub(super) fn budget(bytes: u64) -> u64 {
     4 * FILE_BYTES + bytes * 100 / GARBAGE_PERCENT
 }
@@ -87,8 +89,8 @@ struct FileState {
 }
 
 impl Collector {
-    /// Empties files of about `budget` bytes. `write` must write their live values again, which it gets in the order of
-    /// their keys.
+    /// Empties files of about `budget` bytes. `write` must write their live values again, which it
+    /// gets in the order of their keys.
     pub(super) fn empty_files(
         &mut self,
         tree: &AnyTree,
@@ -151,7 +153,8 @@ impl Collector {
 
 /// Returns the records of `files` that are current, in the order of their keys.
 ///
-/// Each file is sorted, so a merge reads it once. The lookups then ascend too, and read each block of a table once.
+/// Each file is sorted, so a merge reads it once. The lookups then ascend too, and read each block
+/// of a table once.
 fn live_records(
     tree: &AnyTree,
     files: &[(BlobFile, u64)],
@@ -165,7 +168,9 @@ fn live_records(
     }
     let mut next = move || {
         while let Some(Reverse((key, index, value))) = heads.pop() {
-            heads.extend(readers[index].next().transpose()?.map(|(key, value)| Reverse((key, index, value))));
+            heads.extend(
+                readers[index].next().transpose()?.map(|(key, value)| Reverse((key, index, value))),
+            );
             if current_file(tree, &key)? == Some(files[index].0.id()) {
                 return Ok(Some((key, value)));
             }
@@ -179,8 +184,9 @@ fn live_records(
 pub(super) fn has_unused_file(tree: &AnyTree) -> io::Result<bool> {
     let version = tree.current_version();
     let garbage = decode_garbage(version.gc_stats())?;
-    let is_unused =
-        |file: &BlobFile| garbage.get(&file.id()).is_some_and(|garbage| garbage.values >= file.len());
+    let is_unused = |file: &BlobFile| {
+        garbage.get(&file.id()).is_some_and(|garbage| garbage.values >= file.len())
+    };
     Ok(version.blob_files.iter().any(is_unused))
 }
 
@@ -191,7 +197,8 @@ struct Garbage {
     bytes: u64,
 }
 
-// fjall has no accessors for the following. These functions read its disk format, which is stable within version 3.
+// fjall has no accessors for the following. These functions read its disk format, which is stable
+// within version 3.
 
 /// Returns the garbage by the id of its file.
 fn decode_garbage(map: &FragmentationMap) -> io::Result<BTreeMap<u64, Garbage>> {
@@ -228,16 +235,24 @@ pub(super) fn decode_pointer(entry: &InternalValue) -> Option<Pointer> {
     Some(Pointer { offset: numbers.next()?, file: numbers.next()?, len: numbers.next()? })
 }
 
-/// Returns the numbers of a pointer, which are in LEB128: the offset, the file, two lengths, and the head if it has one.
+/// Returns the numbers of a pointer, which are in LEB128: the offset, the file, two lengths, and
+/// the head if it has one.
 pub(super) fn decode_numbers(pointer: &[u8]) -> impl Iterator<Item = u64> {
-    let decode = |bytes: &[u8]| bytes.iter().rfold(0, |number, byte| number << 7 | u64::from(byte & 0x7f));
+    let decode =
+        |bytes: &[u8]| bytes.iter().rfold(0, |number, byte| number << 7 | u64::from(byte & 0x7f));
     pointer.split_inclusive(|byte| *byte < 0x80).map(decode)
 }
 
 /// Returns the records of a file, and verifies each.
-#[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
-pub(super) fn read_records(file: &BlobFile) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
-    let mut reader = BufReader::with_capacity(READ_BUFFER, File::open(file.path()).map_err(convert)?);
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the files of fjall are always on the real file system"
+)]
+pub(super) fn read_records(
+    file: &BlobFile,
+) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+    let mut reader =
+        BufReader::with_capacity(READ_BUFFER, File::open(file.path()).map_err(convert)?);
     let size = reader.get_ref().metadata()?.len();
     Ok((0..file.len()).map(move |_| read_record(&mut reader, size, || file.path().to_owned())))
 }
@@ -263,5 +278,9 @@ pub(super) fn read_record(
     let mut hasher = ChecksummedWriter::new(io::sink());
     hasher.write_all(&key)?;
     hasher.write_all(&value)?;
-    if hasher.checksum().into_u128() == checksum { Ok((key, value)) } else { Err(mismatch(&path())) }
+    if hasher.checksum().into_u128() == checksum {
+        Ok((key, value))
+    } else {
+        Err(mismatch(&path()))
+    }
 }

@@ -1,9 +1,11 @@
 //! Compacts the tables of the store on a background thread.
 //!
-//! The thread of fjall makes only one step after each write, with settings that cannot change as the store grows.
+//! The thread of fjall makes only one step after each write, with settings that cannot change as
+//! the store grows.
 //!
-//! A regular compaction merges a level into the next one when it is full. Deletions are small and can stay above
-//! their values for ever. A *full compaction* therefore merges all tables when that frees much of the store.
+//! A regular compaction merges a level into the next one when it is full. Deletions are small and
+//! can stay above their values for ever. A *full compaction* therefore merges all tables when that
+//! frees much of the store.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +29,8 @@ use super::views::Views;
 /// Number of writes that one compaction merges. The first level holds as many tables.
 const MERGED_WRITES: u8 = 16;
 
-/// Number of writes without a compaction at which the next one waits. Each read looks into all of them.
+/// Number of writes without a compaction at which the next one waits. Each read looks into all of
+/// them.
 const MAX_UNMERGED: usize = 40;
 /// The same limit during a full compaction, which takes longer.
 const MAX_UNMERGED_WHILE_FULL: usize = 120;
@@ -36,7 +39,8 @@ const MAX_UNMERGED_WHILE_FULL: usize = 120;
 const MIN_FREED: u64 = 16 << 20;
 const MIN_FREED_PERCENT: u64 = 33;
 
-/// Free disk space that a full compaction needs beside twice its tables. The node keeps writing meanwhile.
+/// Free disk space that a full compaction needs beside twice its tables. The node keeps writing
+/// meanwhile.
 const RESERVED: u64 = 64 << 20;
 
 /// Replaced versions of the tree by their ids. Each keeps its files on disk.
@@ -67,10 +71,12 @@ impl Compactor {
         self.deleted_bytes = tree.disk_space() / values.max(1) * tree.tombstone_count().min(values);
     }
 
-    /// Counts the entries that `changes` deletes, except those that the next regular compaction reaches.
+    /// Counts the entries that `changes` deletes, except those that the next regular compaction
+    /// reaches.
     pub(super) fn count_deleted(&mut self, tree: &AnyTree, changes: &Changes) -> io::Result<()> {
         let version = tree.current_version();
-        // Level 0 has the latest writes. They are merged into the next level with tables, unless that one is full.
+        // Level 0 has the latest writes. They are merged into the next level with tables, unless
+        // that one is full.
         let mut levels = version.iter_levels().skip(1).filter(|level| !level.is_empty()).peekable();
         levels.next_if(|first| first.size() <= u64::from(MERGED_WRITES) * table_size(tree));
         let lower: Vec<_> = levels.flat_map(|level| level.iter()).collect();
@@ -79,8 +85,8 @@ impl Compactor {
                 if let Some(entry) =
                     table.get(key, SeqNo::MAX, BloomFilter::get_hash(key)).map_err(convert)?
                 {
-                    let value =
-                        decode_pointer(&entry).map_or(entry.value.len() as u64, |pointer| pointer.len);
+                    let value = decode_pointer(&entry)
+                        .map_or(entry.value.len() as u64, |pointer| pointer.len);
                     self.deleted_bytes += key.len() as u64 + value;
                 }
             }
@@ -99,14 +105,21 @@ impl Compactor {
         self.writes = [self.writes[1], Some(seqno)];
     }
 
-    /// Returns whether a view is older than the previous write. A compaction keeps all entries since that view, and
-    /// the view keeps the replaced files. A full compaction would only take more space then.
+    /// Returns whether a view is older than the previous write. A compaction keeps all entries
+    /// since that view, and the view keeps the replaced files. A full compaction would only take
+    /// more space then.
     pub(super) fn has_old_view(&self, views: &Views) -> bool {
         Some(views.oldest()) <= self.writes[0]
     }
 
-    /// Returns whether to begin a full compaction. Views that were opened after it became due do not delay it.
-    fn begins_full(&mut self, views: &Views, keyspace: &Keyspace, collector: &Collector) -> io::Result<bool> {
+    /// Returns whether to begin a full compaction. Views that were opened after it became due do
+    /// not delay it.
+    fn begins_full(
+        &mut self,
+        views: &Views,
+        keyspace: &Keyspace,
+        collector: &Collector,
+    ) -> io::Result<bool> {
         let is_due = self.is_full_due(keyspace, collector)?;
         let waits_for = self.full_waits_for.or(self.writes[0]);
         self.full_waits_for = waits_for.filter(|seqno| is_due && views.oldest() <= *seqno);
@@ -122,7 +135,8 @@ impl Compactor {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
-    /// Starts the compactions that are due, and waits if they lag. Fails if an earlier one has failed.
+    /// Starts the compactions that are due, and waits if they lag. Fails if an earlier one has
+    /// failed.
     #[expect(clippy::disallowed_methods, reason = "the simulator has another store")]
     pub(super) fn keep_up(
         &mut self,
@@ -142,8 +156,9 @@ impl Compactor {
                 let views = views.clone();
                 let keyspace = keyspace.clone();
                 let thread = std::thread::Builder::new().name("octopii-compact".to_owned());
-                self.thread =
-                    Some(thread.spawn(move || compact(&views, &keyspace, old, is_full, &is_stopped))?);
+                self.thread = Some(
+                    thread.spawn(move || compact(&views, &keyspace, old, is_full, &is_stopped))?,
+                );
             }
             let limit = if self.is_full { MAX_UNMERGED_WHILE_FULL } else { MAX_UNMERGED };
             if keyspace.tree.l0_run_count() < limit {
@@ -187,12 +202,18 @@ fn compact(
         }
         let has_changed = tree.current_version().id() != before.id();
         if has_changed && has_unused_file(tree)? {
-            // fjall removes such files only in the following merge. Level 1 is empty, so this one copies nothing.
+            // fjall removes such files only in the following merge. Level 1 is empty, so this one
+            // copies nothing.
             tree.compact(Arc::new(PullDown(1, 1)), oldest_view).map_err(convert)?;
         }
-        tree.get_version_history_lock().maintenance(keyspace.path(), oldest_view).map_err(convert)?;
-        old = old.split_off(&tree.current_version().id().saturating_sub(tree.version_free_list_len() as u64));
-        // The regular strategy gives up if no table of its chosen level fits. Writes must not wait for it then.
+        tree.get_version_history_lock()
+            .maintenance(keyspace.path(), oldest_view)
+            .map_err(convert)?;
+        old = old.split_off(
+            &tree.current_version().id().saturating_sub(tree.version_free_list_len() as u64),
+        );
+        // The regular strategy gives up if no table of its chosen level fits. Writes must not wait
+        // for it then.
         is_full = !has_changed && before.l0().run_count() >= MAX_UNMERGED;
         if !has_changed && !is_full {
             break;
@@ -207,7 +228,8 @@ pub(super) fn table_bytes(tree: &AnyTree) -> u64 {
     tree.current_version().iter_tables().map(|table| table.metadata.file_size).sum()
 }
 
-/// Returns an upper bound for the size of the tables after a full compaction. Reads all of them twice.
+/// Returns an upper bound for the size of the tables after a full compaction. Reads all of them
+/// twice.
 pub(super) fn live_table_bytes(tree: &AnyTree) -> io::Result<u64> {
     /// Lengths, sequence number, filter and index of an entry.
     const OVERHEAD: u64 = 32;
@@ -222,19 +244,21 @@ pub(super) fn live_table_bytes(tree: &AnyTree) -> io::Result<u64> {
 
 /// Returns the size for new tables.
 ///
-/// A large first level is expensive to rewrite, and a small one needs many levels and files. The size of a table
-/// therefore grows with the square root of the total: 2 MiB at 64 MiB, and 16 MiB at 4 GiB.
+/// A large first level is expensive to rewrite, and a small one needs many levels and files. The
+/// size of a table therefore grows with the square root of the total: 2 MiB at 64 MiB, and 16 MiB
+/// at 4 GiB.
 fn table_size(tree: &AnyTree) -> u64 {
     (256 * table_bytes(tree).isqrt()).clamp(2 << 20, 64 << 20)
 }
 
 fn strategy(table_size: u64) -> Arc<Leveled> {
-    let strategy = Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(table_size);
+    let strategy =
+        Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(table_size);
     Arc::new(strategy.with_level_ratio_policy(vec![8.0]))
 }
 
-/// Returns a strategy with limits that no store reaches, for the thread of fjall and for staged tables. It only moves
-/// tables to the last level, if they overlap with no others.
+/// Returns a strategy with limits that no store reaches, for the thread of fjall and for staged
+/// tables. It only moves tables to the last level, if they overlap with no others.
 pub(super) fn idle_strategy() -> Arc<Leveled> {
     Arc::new(Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40))
 }

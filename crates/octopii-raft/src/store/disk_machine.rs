@@ -16,36 +16,42 @@ use crate::store::{Entries, HOW_TO_REPAIR, damaged};
 /// Error of the default [`DiskStateMachine::import`].
 pub(crate) const NO_IMPORT: &str = "it belongs to a state machine in memory";
 
-/// A state machine with its state in a sorted map on disk. The state can be far larger than the memory.
+/// A state machine with its state in a sorted map on disk. The state can be far larger than the
+/// memory.
 ///
-/// The node stores the map, recovers it after a crash, and sends it to other members. The type itself must keep no
-/// state. As for a [`StateMachine`], results must depend only on the map and the command.
+/// The node stores the map, recovers it after a crash, and sends it to other members. The type
+/// itself must keep no state. As for a [`StateMachine`], results must depend only on the map and
+/// the command.
 ///
 /// The methods should be fast. After a slow call, the node moves the next ones to blocking threads.
 pub trait DiskStateMachine: Send + Sync + 'static {
-    /// Applies a committed command and returns its reply. After a rejection, the node discards its changes.
+    /// Applies a committed command and returns its reply. After a rejection, the node discards its
+    /// changes.
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError>;
 
     /// Answers a query. The node applies further commands meanwhile, but `state` does not change.
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError>;
 
-    /// Checks a command before the node proposes it, so that an invalid one does not reach the log. The result must
-    /// depend only on the command. By default, every command passes.
+    /// Checks a command before the node proposes it, so that an invalid one does not reach the log.
+    /// The result must depend only on the command. By default, every command passes.
     ///
-    /// [`apply`](Self::apply) must still reject invalid commands, because older members propose without this check.
+    /// [`apply`](Self::apply) must still reject invalid commands, because older members propose
+    /// without this check.
     fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
         let _ = command;
         Ok(())
     }
 
-    /// Returns whether a command can make the state larger. The leader rejects such commands before the disk of a voter is
-    /// full, so that deletions still have space. By default, it rejects none.
+    /// Returns whether a command can make the state larger. The leader rejects such commands before
+    /// the disk of a voter is full, so that deletions still have space. By default, it rejects
+    /// none.
     fn needs_space(&self, command: &[u8]) -> bool {
         let _ = command;
         false
     }
 
-    /// Returns whether only Octopii itself can propose a command. The store reserves those for tokens.
+    /// Returns whether only Octopii itself can propose a command. The store reserves those for
+    /// tokens.
     #[doc(hidden)]
     fn is_reserved(&self, command: &[u8]) -> bool {
         let _ = command;
@@ -58,7 +64,8 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Removes a timer from `timers` if a later `command` can end its lease. The default removes all.
+    /// Removes a timer from `timers` if a later `command` can end its lease. The default removes
+    /// all.
     #[doc(hidden)]
     fn drop_ended_timers(
         &self,
@@ -70,7 +77,8 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the reason why the state needs other voters than those of a change. It also names the member that it removes.
+    /// Returns the reason why the state needs other voters than those of a change. It also names
+    /// the member that it removes.
     #[doc(hidden)]
     fn check_voters(
         &self,
@@ -88,8 +96,9 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails, and the node
-    /// refuses the data directory. To find that out, it can call this method with an empty snapshot.
+    /// Converts the snapshot of a [`StateMachine`] that the application used before. By default,
+    /// this fails, and the node refuses the data directory. To find that out, it can call this
+    /// method with an empty snapshot.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let _ = snapshot;
         Err(damaged(NO_IMPORT))
@@ -102,12 +111,12 @@ pub enum MachineError {
     /// The request is invalid. Only its sender receives the error.
     #[error(transparent)]
     Rejected(#[from] Rejected),
-    /// The state cannot be read. During a command, this stops consensus on the node, even if the state machine ignores
-    /// the error.
+    /// The state cannot be read. During a command, this stops consensus on the node, even if the
+    /// state machine ignores the error.
     ///
-    /// An I/O error of your own code in `apply` also stops the node, because other members may not have it. Return
-    /// [`Rejected`] for a malformed command. In a query, your own error of the kind `UnexpectedEof`, `InvalidData` or
-    /// `InvalidInput` is a rejection.
+    /// An I/O error of your own code in `apply` also stops the node, because other members may not
+    /// have it. Return [`Rejected`] for a malformed command. In a query, your own error of the kind
+    /// `UnexpectedEof`, `InvalidData` or `InvalidInput` is a rejection.
     #[error("cannot read the store: {0}. {HOW_TO_REPAIR}")]
     Io(#[from] io::Error),
 }
@@ -154,7 +163,8 @@ impl StateView {
         self.apply_among(machine, revision, cluster_version, None, command, events)
     }
 
-    /// Like [`apply`](Self::apply), with the cluster version and the membership at this position of the log.
+    /// Like [`apply`](Self::apply), with the cluster version and the membership at this position of
+    /// the log.
     pub(crate) fn apply_among(
         &mut self,
         machine: &dyn DiskStateMachine,
@@ -176,13 +186,19 @@ impl StateView {
     }
 
     /// Answers a query.
-    pub(crate) fn query(&self, machine: &dyn DiskStateMachine, query: &[u8]) -> Result<Bytes, MachineError> {
+    pub(crate) fn query(
+        &self,
+        machine: &dyn DiskStateMachine,
+        query: &[u8],
+    ) -> Result<Bytes, MachineError> {
         use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
         let mut state = self.clone();
         state.failure = Arc::default();
         // A query changes nothing, so a wrong guess at the cause cannot let members diverge.
         state.unless_failed(machine.query(&state, query).map_err(|error| match error {
-            MachineError::Io(e) if matches!(e.kind(), UnexpectedEof | InvalidData | InvalidInput) => {
+            MachineError::Io(e)
+                if matches!(e.kind(), UnexpectedEof | InvalidData | InvalidInput) =>
+            {
                 Rejected::new(format_args!("the request is malformed: {e}")).into()
             }
             error => error,

@@ -9,10 +9,14 @@ pub(super) fn convert(error: impl Into<fjall::Error>) -> io::Error {
     use io::ErrorKind::{AlreadyExists, NotFound, UnexpectedEof};
     match error.into() {
         fjall::Error::Io(e) | fjall::Error::Storage(lsm_tree::Error::Io(e)) => match e.kind() {
-            AlreadyExists | NotFound | UnexpectedEof => damaged(format!("its files are incomplete ({e})")),
+            AlreadyExists | NotFound | UnexpectedEof => {
+                damaged(format!("its files are incomplete ({e})"))
+            }
             _ => e,
         },
-        fjall::Error::Locked => io::Error::new(io::ErrorKind::WouldBlock, "another node uses the store"),
+        fjall::Error::Locked => {
+            io::Error::new(io::ErrorKind::WouldBlock, "another node uses the store")
+        }
         fjall::Error::Poisoned => {
             io::Error::other("a write of the store has failed: check the disk and its free space")
         }

@@ -1,11 +1,12 @@
 //! Lets searches skip removed keys.
 //!
-//! A removed key stays in memory and in the tables until a compaction drops it, and a search would pass it each time. A
-//! search therefore reports each stretch that was slow and had no key. The state remembers it as a *gap*, and later
-//! searches continue behind it. Gaps are only in memory and change no result, so each member has its own.
+//! A removed key stays in memory and in the tables until a compaction drops it, and a search would
+//! pass it each time. A search therefore reports each stretch that was slow and had no key. The
+//! state remembers it as a *gap*, and later searches continue behind it. Gaps are only in memory
+//! and change no result, so each member has its own.
 //!
-//! A compaction would come too late for a work queue. Gaps belong to a view of the state, so a reader needs no lock
-//! for them.
+//! A compaction would come too late for a work queue. Gaps belong to a view of the state, so a
+//! reader needs no lock for them.
 
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,8 @@ use super::{Entries, Key, key_after};
 /// Time for one entry from which a gap is worth the new search behind it.
 const SLOW: Duration = Duration::from_micros(200);
 
-/// Approximate memory of all gaps, beyond which they are forgotten, and of one gap without its keys.
+/// Approximate memory of all gaps, beyond which they are forgotten, and of one gap without its
+/// keys.
 const MAX_BYTES: usize = 4 << 20;
 const OVERHEAD: usize = 128;
 
@@ -38,7 +40,9 @@ pub(super) struct Gaps {
 
 impl Gaps {
     pub(super) fn add(&mut self, mut start: Key, mut end: Key) {
-        while let Some((other_start, other_end)) = self.ending_from(&start).filter(|other| other.0 <= end) {
+        while let Some((other_start, other_end)) =
+            self.ending_from(&start).filter(|other| other.0 <= end)
+        {
             self.remove(&other_start, &other_end);
             start = start.min(other_start);
             end = end.max(other_end);
@@ -49,7 +53,9 @@ impl Gaps {
     /// Takes a key that now exists out of its gap.
     pub(super) fn split(&mut self, key: &Key) {
         // A gap that ends at `key` does not touch the next one, so that one cannot contain `key`.
-        if let Some((start, end)) = self.ending_from(key).filter(|(start, end)| start <= key && key < end) {
+        if let Some((start, end)) =
+            self.ending_from(key).filter(|(start, end)| start <= key && key < end)
+        {
             self.remove(&start, &end);
             self.insert(start, key.clone());
             // The backlog of a queue must not displace the gap before its head.
@@ -60,7 +66,11 @@ impl Gaps {
     }
 
     /// Returns the parts of `start..end` outside the gaps.
-    pub(super) fn outside(&self, mut start: Key, end: Key) -> impl Iterator<Item = (Key, Key)> + use<> {
+    pub(super) fn outside(
+        &self,
+        mut start: Key,
+        end: Key,
+    ) -> impl Iterator<Item = (Key, Key)> + use<> {
         let gaps = self.clone();
         std::iter::from_fn(move || {
             let mut next = gaps.ending_from(&start);
@@ -94,8 +104,8 @@ impl Gaps {
     }
 }
 
-/// Ranges in which the store has no key, apart from those that a change in memory hides. Clones share them, so they pass from
-/// the readers to the state.
+/// Ranges in which the store has no key, apart from those that a change in memory hides. Clones
+/// share them, so they pass from the readers to the state.
 #[derive(Clone, Default)]
 pub(super) struct Reports(Arc<Mutex<Vec<(Key, Key)>>>);
 
@@ -112,7 +122,12 @@ impl Reports {
     }
 
     /// Reports the slow stretches between `entries`, which are those of `start..end`.
-    pub(super) fn observe(&self, start: Key, end: Key, mut entries: Entries<'static>) -> Entries<'static> {
+    pub(super) fn observe(
+        &self,
+        start: Key,
+        end: Key,
+        mut entries: Entries<'static>,
+    ) -> Entries<'static> {
         let reports = self.clone();
         let mut previous = None::<bytes::Bytes>;
         let mut is_over = false;

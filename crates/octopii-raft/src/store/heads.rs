@@ -1,8 +1,8 @@
-//! Keeps the head of a long value in the pointer to it, so that a command learns the revisions and the lease of a key
-//! without reading its value.
+//! Keeps the head of a long value in the pointer to it, so that a command learns the revisions and
+//! the lease of a key without reading its value.
 //!
-//! fjall ignores the bytes behind a pointer, and its compactions copy them. Earlier releases therefore read these tables,
-//! and their pointers without a head stay valid.
+//! fjall ignores the bytes behind a pointer, and its compactions copy them. Earlier releases
+//! therefore read these tables, and their pointers without a head stay valid.
 
 use std::io;
 
@@ -14,7 +14,8 @@ use super::error::convert;
 use super::state::Space;
 use super::{Head, damaged};
 
-/// Tables that are this many times as large as their long values get no heads. A few values do not justify a second write.
+/// Tables that are this many times as large as their long values get no heads. A few values do not
+/// justify a second write.
 const MAX_RATIO: u64 = 16;
 
 /// The heads of the long values in one write, in their order.
@@ -34,9 +35,11 @@ impl Heads {
 
     /// Replaces the new `tables` by copies with heads, unless their long values are few and short.
     ///
-    /// fjall reveals the place of a value only in a finished table, so the heads need this second pass.
+    /// fjall reveals the place of a value only in a finished table, so the heads need this second
+    /// pass.
     pub(super) fn add(self, tree: &BlobTree, tables: Vec<Table>) -> io::Result<Vec<Table>> {
-        if MAX_RATIO * self.value_bytes <= tables.iter().map(|table| table.metadata.file_size).sum() {
+        if MAX_RATIO * self.value_bytes <= tables.iter().map(|table| table.metadata.file_size).sum()
+        {
             return Ok(tables);
         }
         let mut heads = self.numbers.into_iter();
@@ -52,15 +55,17 @@ impl Heads {
                 }
                 Ok(entry)
             });
-            copies.extend(tree.index.flush_to_tables(entries).map_err(convert)?.unwrap_or_default().0);
+            copies.extend(
+                tree.index.flush_to_tables(entries).map_err(convert)?.unwrap_or_default().0,
+            );
             if let Some(open_files) = &tree.tree_config().descriptor_table {
                 open_files.remove_for_table(&(tree.id(), table.id()).into());
             }
             RealVfs.remove_file(&table.path)?;
         }
-        heads
-            .next()
-            .map_or(Ok(copies), |_| Err(damaged("its threshold for blob files is not the expected one")))
+        heads.next().map_or(Ok(copies), |_| {
+            Err(damaged("its threshold for blob files is not the expected one"))
+        })
     }
 }
 

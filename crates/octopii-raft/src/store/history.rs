@@ -1,7 +1,7 @@
 //! The latest events of a state machine on disk, for watchers.
 //!
-//! The events of one log entry form a record. Each event has its revision (8 bytes), its length (4) and its
-//! content. Commands never read the history, so members can keep different amounts of it.
+//! The events of one log entry form a record. Each event has its revision (8 bytes), its length (4)
+//! and its content. Commands never read the history, so members can keep different amounts of it.
 
 use std::io;
 
@@ -35,8 +35,8 @@ impl StateView {
         Ok(self.bounds()?.complete_from)
     }
 
-    /// Passes the events from the revision `from` on to `visit`. Ends between two revisions after about
-    /// `max_bytes`, and returns the revision to continue with.
+    /// Passes the events from the revision `from` on to `visit`. Ends between two revisions after
+    /// about `max_bytes`, and returns the revision to continue with.
     pub(crate) fn read_history(
         &self,
         from: u64,
@@ -63,14 +63,18 @@ impl StateView {
         Ok(from.max(self.revision() + 1))
     }
 
-    /// Stores the events up to the current revision. Removes old records as long as `keep_bytes` remain.
+    /// Stores the events up to the current revision. Removes old records as long as `keep_bytes`
+    /// remain.
     pub(crate) fn extend_history(&mut self, events: &[u8], keep_bytes: u64) -> io::Result<()> {
         if events.is_empty() {
             return Ok(());
         }
         let mut bounds = self.bounds()?;
         bounds.bytes += events.len() as u64;
-        self.write(Space::History.key(&self.revision().to_be_bytes()), Some(Bytes::copy_from_slice(events)));
+        self.write(
+            Space::History.key(&self.revision().to_be_bytes()),
+            Some(Bytes::copy_from_slice(events)),
+        );
         self.trim(bounds, keep_bytes)
     }
 
@@ -88,8 +92,9 @@ impl StateView {
             for record in self.scan(first, Space::History.end(), Values::Omitted) {
                 let key = record?.0;
                 let last = key.slice(1..).try_get_u64()?;
-                let rest =
-                    bounds.bytes.saturating_sub(self.read_head(&key)?.map_or(0, |head| head.len as u64));
+                let rest = bounds
+                    .bytes
+                    .saturating_sub(self.read_head(&key)?.map_or(0, |head| head.len as u64));
                 if rest < keep_bytes {
                     break;
                 }
@@ -126,7 +131,8 @@ impl StateView {
     }
 
     fn bounds(&self) -> io::Result<Bounds> {
-        self.read(&Space::HistoryBounds.key(&[]))?.map_or(Ok(Bounds::default()), |bytes| wire::decode(&bytes))
+        self.read(&Space::HistoryBounds.key(&[]))?
+            .map_or(Ok(Bounds::default()), |bytes| wire::decode(&bytes))
     }
 
     fn set_bounds(&mut self, bounds: &Bounds) {

@@ -1,10 +1,11 @@
 //! The real store: a log-structured merge tree of the crate fjall.
 //!
-//! Each write adds sorted tables in one atomic step. The journal of fjall stays empty: it would write
-//! everything twice, and a torn write in it can keep the store from opening.
+//! Each write adds sorted tables in one atomic step. The journal of fjall stays empty: it would
+//! write everything twice, and a torn write in it can keep the store from opening.
 //!
-//! The content is in one keyspace with a number as its name. A replacement fills a keyspace with a higher
-//! number, and writes the header last. The newest keyspace with a header is therefore the current one.
+//! The content is in one keyspace with a number as its name. A replacement fills a keyspace with a
+//! higher number, and writes the header last. The newest keyspace with a header is therefore the
+//! current one.
 
 mod options;
 
@@ -23,11 +24,14 @@ use super::blobs::{self, Collector};
 use super::compactor::{Compactor, idle_strategy, live_table_bytes, table_bytes};
 use super::error::convert;
 use super::heads::{self, Heads};
-use super::verify::{Verifier, explain_failed_open, lacks_blob_folder, verify_files, verify_manifests};
+use super::verify::{
+    Verifier, explain_failed_open, lacks_blob_folder, verify_files, verify_manifests,
+};
 use super::views::Views;
 use super::{Changes, Entries, HEADER_KEY, Head, Key, Size, Store, StoreView, damaged, uncached};
 
-/// Free disk space that the garbage collection leaves to the log, to checkpoints and to compactions.
+/// Free disk space that the garbage collection leaves to the log, to checkpoints and to
+/// compactions.
 const RESERVED: u64 = 256 << 20;
 
 /// The same while the node frees space. It has a reserve for that, and refuses to grow into it.
@@ -58,11 +62,13 @@ pub(crate) struct LsmStore {
 }
 
 impl LsmStore {
-    /// Opens or creates the store in `dir`. Fails with [`io::ErrorKind::WouldBlock`] while it is in use.
+    /// Opens or creates the store in `dir`. Fails with [`io::ErrorKind::WouldBlock`] while it is in
+    /// use.
     pub(crate) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         // fjall resolves a relative default path, although it does not use it.
-        std::env::current_dir()
-            .map_err(|_| io::Error::other("the working directory is gone: change to another one"))?;
+        std::env::current_dir().map_err(|_| {
+            io::Error::other("the working directory is gone: change to another one")
+        })?;
         verify_manifests(dir)?;
         let lacked_folder = lacks_blob_folder(dir);
         let mut database = open_database(dir, cache_bytes)?;
@@ -112,8 +118,8 @@ impl LsmStore {
         self.spare.clone().map_or_else(|| self.renew_spare(), Ok)
     }
 
-    /// Replaces the spare keyspace by an empty one. The newest keyspace is never deleted, because fjall would reuse
-    /// its id, and later take that keyspace for deleted.
+    /// Replaces the spare keyspace by an empty one. The newest keyspace is never deleted, because
+    /// fjall would reuse its id, and later take that keyspace for deleted.
     fn renew_spare(&mut self) -> io::Result<Keyspace> {
         let new = keyspace(&self.database, self.last_number + 1)?;
         self.last_number += 1;
@@ -134,8 +140,8 @@ impl LsmStore {
         delete(&self.database, std::mem::replace(&mut self.keyspace, spare))
     }
 
-    /// Writes the live values of some blob files again, and leaves `reserved` bytes free. They get files of their own,
-    /// because they are likely to outlive new values.
+    /// Writes the live values of some blob files again, and leaves `reserved` bytes free. They get
+    /// files of their own, because they are likely to outlive new values.
     fn collect_garbage(&mut self, budget: u64, reserved: u64, min_percent: u64) -> io::Result<()> {
         let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(reserved) / 2;
         let tree = &self.keyspace.tree;
@@ -152,18 +158,23 @@ impl LsmStore {
 
 fn open_database(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
     let opening = || {
-        Database::builder(dir).cache_size(cache_bytes).max_cached_files(Some(256)).worker_threads(1).open()
+        Database::builder(dir)
+            .cache_size(cache_bytes)
+            .max_cached_files(Some(256))
+            .worker_threads(1)
+            .open()
     };
-    // fjall panics on some kinds of damage, but also for other reasons. A panic must not clear the store.
-    let panicked =
-        "fjall has panicked: if the store is damaged and other members run, remove it and start again";
+    // fjall panics on some kinds of damage, but also for other reasons. A panic must not clear the
+    // store.
+    let panicked = "fjall has panicked: if the store is damaged and other members run, remove it and start again";
     let opened = std::panic::catch_unwind(opening).map_err(|_| io::Error::other(panicked))?;
     opened.map_err(|error| explain_failed_open(dir, error))
 }
 
 fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
     let keyspace = database.keyspace(&number.to_string(), options::current).map_err(convert)?;
-    // fjall does not sync the name of a new keyspace. After a killed process, its latest write may need a sync too.
+    // fjall does not sync the name of a new keyspace. After a killed process, its latest write may
+    // need a sync too.
     keyspace.path().ancestors().take(2).try_for_each(|dir| RealVfs.sync_dir(dir))?;
     Ok(keyspace)
 }
@@ -171,7 +182,9 @@ fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
 /// Deletes a keyspace. fjall would leave its files open, and they would keep their disk space.
 fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
     if let Some(open_files) = &keyspace.tree.tree_config().descriptor_table {
-        for folder in [TABLES_FOLDER].into_iter().chain(keyspace.is_kv_separated().then_some(BLOBS_FOLDER)) {
+        for folder in
+            [TABLES_FOLDER].into_iter().chain(keyspace.is_kv_separated().then_some(BLOBS_FOLDER))
+        {
             for file in std::fs::read_dir(keyspace.path().join(folder))? {
                 if let Ok(number) = file?.file_name().to_string_lossy().parse::<u64>() {
                     let id = (keyspace.tree.id(), number).into();
@@ -186,7 +199,8 @@ fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
 
 /// Writes sorted changes, and returns their size in bytes.
 ///
-/// It takes the steps of a flush. The ingestion of fjall would not keep the filters of the new tables in memory.
+/// It takes the steps of a flush. The ingestion of fjall would not keep the filters of the new
+/// tables in memory.
 fn ingest(
     database: &Database,
     keyspace: &Keyspace,
@@ -243,7 +257,9 @@ impl Store for LsmStore {
         )?;
         RealVfs
             .free_space(self.keyspace.path())
-            .map(|free| blobs::garbage_percent(free.saturating_sub(RESERVED), self.keyspace.disk_space()))
+            .map(|free| {
+                blobs::garbage_percent(free.saturating_sub(RESERVED), self.keyspace.disk_space())
+            })
             .and_then(|percent| self.collect_garbage(blobs::budget(bytes), RESERVED, percent))
             .and_then(|()| self.compactor.count_deleted(&self.keyspace.tree, changes))
             .and_then(|()| self.compactor.keep_up(&self.views, &self.keyspace, &self.collector))
@@ -271,7 +287,11 @@ impl Store for LsmStore {
 
     fn commit_staged(&mut self, header: Bytes) -> io::Result<()> {
         let spare = self.spare()?;
-        ingest(&self.database, &spare, std::iter::once(Ok((HEADER_KEY.into(), Some(&header[..])))))?;
+        ingest(
+            &self.database,
+            &spare,
+            std::iter::once(Ok((HEADER_KEY.into(), Some(&header[..])))),
+        )?;
         self.switch_to(spare)
     }
 
@@ -284,7 +304,10 @@ impl Store for LsmStore {
 
     fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
         if self.compactor.has_old_view(&self.views) {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a long read still uses the old files"));
+            return Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "a long read still uses the old files",
+            ));
         }
         let free = RealVfs.free_space(self.keyspace.path())?;
         let mut reserved = RESERVED_WHILE_RECLAIMING + table_bytes(&self.keyspace.tree);
@@ -292,8 +315,9 @@ impl Store for LsmStore {
             reserved = RESERVED_WHILE_RECLAIMING + live_table_bytes(&self.keyspace.tree)?;
         }
         if free < reserved {
-            let reason =
-                format!("a compaction needs {reserved} free bytes: delete more keys, or free other space");
+            let reason = format!(
+                "a compaction needs {reserved} free bytes: delete more keys, or free other space"
+            );
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
         self.collect_garbage(MAX_RECLAIMED, reserved, blobs::RECLAIMED_PERCENT)?;
@@ -327,7 +351,8 @@ impl StoreView for LsmView {
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        let value = self.snapshot.get(&self.keyspace, key).inspect_err(|_| self.verifier.record_failure());
+        let value =
+            self.snapshot.get(&self.keyspace, key).inspect_err(|_| self.verifier.record_failure());
         Ok(value.map_err(convert)?.map(Bytes::from_owner))
     }
 
@@ -346,8 +371,8 @@ impl StoreView for LsmView {
     }
 
     fn range(&self, start: Key, end: Key) -> Entries<'static> {
-        // An iterator of the snapshot would keep the store locked, and all files that later compactions replace.
-        // An iterator of the tree keeps only the files that it reads.
+        // An iterator of the snapshot would keep the store locked, and all files that later
+        // compactions replace. An iterator of the tree keeps only the files that it reads.
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
         let explain = self.verifier.for_long_read();
         Box::new(entries.map(move |entry| {
@@ -358,12 +383,14 @@ impl StoreView for LsmView {
 
     fn range_once(&self, start: Key, end: Key) -> Entries<'static> {
         let explain = self.verifier.for_long_read();
-        Box::new(uncached::scan(self.keyspace.tree.clone(), &(start..end), self.snapshot.seqno()).map(
-            move |entry| {
-                let (key, value) = entry.map_err(&explain)?;
-                Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
-            },
-        ))
+        Box::new(
+            uncached::scan(self.keyspace.tree.clone(), &(start..end), self.snapshot.seqno()).map(
+                move |entry| {
+                    let (key, value) = entry.map_err(&explain)?;
+                    Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
+                },
+            ),
+        )
     }
 
     fn keys(&self, start: Key, end: Key) -> Entries<'static> {

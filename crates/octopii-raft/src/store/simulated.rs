@@ -1,7 +1,7 @@
 //! Store for the simulator, which cannot run the threads and files of fjall.
 //!
-//! Each write replaces one file on the simulated disk. After a crash, a write is therefore complete or absent, as
-//! in the real store.
+//! Each write replaces one file on the simulated disk. After a crash, a write is therefore complete
+//! or absent, as in the real store.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,14 +28,17 @@ impl SimulatedStore {
             read => wire::decode(&read?)?,
         };
         let bytes = |buffer: ByteBuf| Bytes::from(buffer.into_vec());
-        let content = entries.into_iter().map(|(key, value)| (Key::new(&key), Some(bytes(value)))).collect();
+        let content =
+            entries.into_iter().map(|(key, value)| (Key::new(&key), Some(bytes(value)))).collect();
         Ok(Self { vfs, path: path.to_owned(), content, staged: Changes::new() })
     }
 
     fn write(&mut self, content: Changes) -> io::Result<()> {
         let bytes = serde_bytes::Bytes::new;
-        let entries: Vec<_> =
-            content.iter().filter_map(|(key, value)| Some((bytes(key), bytes(value.as_ref()?)))).collect();
+        let entries: Vec<_> = content
+            .iter()
+            .filter_map(|(key, value)| Some((bytes(key), bytes(value.as_ref()?))))
+            .collect();
         write_file_durable(&*self.vfs, &self.path, &wire::encode(&entries))?;
         self.content = content;
         Ok(())

@@ -1,8 +1,9 @@
 //! The map of a state machine on disk.
 //!
-//! Commands change a map in memory, on top of the store. A *checkpoint* moves these changes to the store in one
-//! atomic write, together with the log position and the sessions. Until then, the consensus log makes them
-//! durable. Commands therefore do not wait for the writes and compactions of the store.
+//! Commands change a map in memory, on top of the store. A *checkpoint* moves these changes to the
+//! store in one atomic write, together with the log position and the sessions. Until then, the
+//! consensus log makes them durable. Commands therefore do not wait for the writes and compactions
+//! of the store.
 
 mod search;
 
@@ -65,11 +66,13 @@ pub struct StateView {
     pub(crate) latest_timer: u64,
     /// Approximate size of the entries that commands have deleted since then.
     pub(crate) deleted_bytes: u64,
-    /// Whether the copy for renewals is outdated: a timer, a token or the view of the store has changed.
+    /// Whether the copy for renewals is outdated: a timer, a token or the view of the store has
+    /// changed.
     pub(crate) concerns_renewals: bool,
     /// Whether the machine has signalled, or the state was replaced, since the latest notification.
     pub(crate) has_signalled: bool,
-    /// First error of the store during the current command or query. The state machine may hide it, or return others.
+    /// First error of the store during the current command or query. The state machine may hide it,
+    /// or return others.
     pub(super) failure: Arc<OnceLock<io::Error>>,
 }
 
@@ -93,7 +96,8 @@ impl StateView {
     /// Maximum length of a key in bytes.
     pub const MAX_KEY: usize = 65_500;
 
-    /// Returns the revision: the number of the latest command. During a command, this is its own number.
+    /// Returns the revision: the number of the latest command. During a command, this is its own
+    /// number.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -103,11 +107,14 @@ impl StateView {
         self.read(&Self::stored_key(key)).inspect_err(|error| self.record_failure(error))
     }
 
-    /// Returns the entries from `start` up to, but without, `end`. Later changes do not affect the result.
+    /// Returns the entries from `start` up to, but without, `end`. Later changes do not affect the
+    /// result.
     pub fn range(&self, start: &[u8], end: Option<&[u8]>) -> Entries<'static> {
         let failure = Arc::clone(&self.failure);
         Box::new(self.search(Self::stored_range(start, end), Values::Included).map(move |entry| {
-            entry.map(|(key, value)| (key.slice(1..), value)).inspect_err(|error| record(&failure, error))
+            entry
+                .map(|(key, value)| (key.slice(1..), value))
+                .inspect_err(|error| record(&failure, error))
         }))
     }
 
@@ -173,7 +180,8 @@ impl StateView {
     }
 
     pub(super) fn read_head(&self, key: &[u8]) -> io::Result<Option<Head>> {
-        self.unsaved(key).map_or_else(|| self.stored.head(key), |value| Ok(value.as_deref().map(Head::of)))
+        self.unsaved(key)
+            .map_or_else(|| self.stored.head(key), |value| Ok(value.as_deref().map(Head::of)))
     }
 
     fn unsaved(&self, key: &[u8]) -> Option<Option<Bytes>> {
@@ -182,7 +190,8 @@ impl StateView {
 
     /// Changes a key, and returns its previous change.
     pub(super) fn write(&mut self, key: Key, value: Option<Bytes>) -> Option<Option<Bytes>> {
-        self.recent_bytes += (CHANGE_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        self.recent_bytes +=
+            (CHANGE_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         if value.is_some() {
             self.gaps.split(&key);
         }
@@ -248,7 +257,8 @@ impl StateView {
     }
 }
 
-/// The map of a [`DiskStateMachine`](crate::DiskStateMachine) during a command. Reads include its changes.
+/// The map of a [`DiskStateMachine`](crate::DiskStateMachine) during a command. Reads include its
+/// changes.
 pub struct StateWriter<'a> {
     state: &'a mut StateView,
     events: &'a mut Vec<u8>,
@@ -277,7 +287,8 @@ impl<'a> StateWriter<'a> {
         }
     }
 
-    /// Reports that the command has removed all keys of a range, so that no search has to find that out.
+    /// Reports that the command has removed all keys of a range, so that no search has to find that
+    /// out.
     pub(crate) fn report_gap(&mut self, start: &[u8], end: &[u8]) {
         self.reports.push(StateView::stored_key(start), StateView::stored_key(end));
     }
@@ -333,9 +344,11 @@ impl<'a> StateWriter<'a> {
         })
     }
 
-    /// Lets the leader propose `command` after `delay`, or later. The current revision identifies the timer.
+    /// Lets the leader propose `command` after `delay`, or later. The current revision identifies
+    /// the timer.
     ///
-    /// The command must cancel the timer. It can also arrive after another command has cancelled it.
+    /// The command must cancel the timer. It can also arrive after another command has cancelled
+    /// it.
     pub(crate) fn set_timer(&mut self, delay: Duration, command: &[u8]) {
         let value = [&(delay.as_millis() as u64).to_le_bytes(), command].concat();
         self.state.latest_timer = self.revision;
@@ -379,7 +392,10 @@ impl Deref for StateWriter<'_> {
 
 pub(crate) fn check_key(key: &[u8], limit: usize) -> Result<(), Rejected> {
     if key.len() > limit {
-        return Err(Rejected::new(format_args!("the key is {} bytes long; the limit is {limit}", key.len())));
+        return Err(Rejected::new(format_args!(
+            "the key is {} bytes long; the limit is {limit}",
+            key.len()
+        )));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Reads long values that nobody will ask for again soon, so they do not displace others from the cache of fjall.
+//! Reads long values that nobody will ask for again soon, so they do not displace others from the
+//! cache of fjall.
 //!
 //! A snapshot reads several of them at a time, where fjall would make a system call for each.
 
@@ -17,7 +18,8 @@ use super::blobs::{Pointer, RECORD_HEADER, decode_pointer, read_record};
 use super::error::{convert, mismatch};
 use super::{Key, damaged};
 
-/// Bytes that a scan reads at once. Each blob file is sorted, so the following records are the next ones that it needs there.
+/// Bytes that a scan reads at once. Each blob file is sorted, so the following records are the next
+/// ones that it needs there.
 const WINDOW: usize = 8 << 10;
 /// Memory for the windows of all files, in bytes. A store with very many files gets shorter ones.
 const ALL_WINDOWS: usize = 16 << 20;
@@ -95,7 +97,10 @@ fn path(tree: &AnyTree, file: u64) -> PathBuf {
 }
 
 /// Shares the open files of fjall, which limits their number.
-#[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the files of fjall are always on the real file system"
+)]
 fn open(tree: &AnyTree, file: u64) -> io::Result<Arc<File>> {
     let files = tree.tree_config().descriptor_table.as_ref();
     let id = (tree.id(), file).into();

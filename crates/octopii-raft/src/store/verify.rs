@@ -1,8 +1,8 @@
 //! Compares the files of the store with their checksums at each start.
 //!
-//! A large store takes longer than a start may. Its verification continues while the node serves. This is safe,
-//! because each read also checks its block. Any failure leaves a marker file. The next start then waits for the
-//! whole verification, and so repairs the store.
+//! A large store takes longer than a start may. Its verification continues while the node serves.
+//! This is safe, because each read also checks its block. Any failure leaves a marker file. The
+//! next start then waits for the whole verification, and so repairs the store.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -48,13 +48,15 @@ impl Verifier {
         })
     }
 
-    /// Returns a verifier for the next content of the store. The files of this one are about to be deleted.
+    /// Returns a verifier for the next content of the store. The files of this one are about to be
+    /// deleted.
     pub(super) fn renew(&self) -> Arc<Self> {
         self.is_replaced.store(true, Ordering::SeqCst);
         Self::with_marker(self.marker.clone())
     }
 
-    /// Returns a function that converts the errors of a read that can outlive the content, or the store.
+    /// Returns a function that converts the errors of a read that can outlive the content, or the
+    /// store.
     pub(super) fn for_long_read(self: &Arc<Self>) -> impl Fn(io::Error) -> io::Error + use<> {
         let verifier = Arc::downgrade(self);
         let is_replaced = Arc::clone(&self.is_replaced);
@@ -63,14 +65,19 @@ impl Verifier {
                 verifier.record_failure();
                 error
             }
-            None if is_replaced.load(Ordering::SeqCst) => {
-                io::Error::new(REPLACED, "a snapshot has replaced the state during the read: try again")
-            }
-            None => io::Error::new(REPLACED, "the node was shut down during the read: ask a running node"),
+            None if is_replaced.load(Ordering::SeqCst) => io::Error::new(
+                REPLACED,
+                "a snapshot has replaced the state during the read: try again",
+            ),
+            None => io::Error::new(
+                REPLACED,
+                "the node was shut down during the read: ask a running node",
+            ),
         }
     }
 
-    /// Runs `checks`. Without a marker, returns after `wait` at the latest and continues in the background.
+    /// Runs `checks`. Without a marker, returns after `wait` at the latest and continues in the
+    /// background.
     pub(super) fn verify(
         self: &Arc<Self>,
         checks: impl Iterator<Item = io::Result<()>> + Send + 'static,
@@ -85,7 +92,8 @@ impl Verifier {
         let verifier = Arc::downgrade(self);
         let (done, result) = sync_channel(0);
         std::thread::Builder::new().name("octopii-verify".to_owned()).spawn(move || {
-            let result: io::Result<()> = checks.take_while(|_| verifier.strong_count() > 0).collect();
+            let result: io::Result<()> =
+                checks.take_while(|_| verifier.strong_count() > 0).collect();
             if let Err(error) = done.send(result).or_else(|unsent| unsent.0)
                 && let Some(verifier) = verifier.upgrade()
             {
@@ -96,7 +104,9 @@ impl Verifier {
         match result.recv_timeout(wait) {
             Ok(result) => result.inspect_err(|_| self.record_failure()),
             Err(RecvTimeoutError::Timeout) => Ok(()),
-            Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the verification has panicked")),
+            Err(RecvTimeoutError::Disconnected) => {
+                Err(io::Error::other("the verification has panicked"))
+            }
         }
     }
 
@@ -117,38 +127,50 @@ impl Verifier {
     }
 }
 
-/// Verifies the lists of tables in the store at `dir`. fjall records their checksums, but does not compare them.
+/// Verifies the lists of tables in the store at `dir`. fjall records their checksums, but does not
+/// compare them.
 pub(super) fn verify_manifests(dir: &Path) -> io::Result<()> {
     let verify = |keyspace: &Path| {
         let mut current = &read_file(&RealVfs, &keyspace.join("current"), 1024)?[..];
         let manifest = keyspace.join(format!("v{}", current.try_get_u64_le().unwrap_or(0)));
-        if Ok(checksum(&manifest)?) == current.try_get_u128_le() { Ok(()) } else { Err(mismatch(&manifest)) }
+        if Ok(checksum(&manifest)?) == current.try_get_u128_le() {
+            Ok(())
+        } else {
+            Err(mismatch(&manifest))
+        }
     };
-    // Files are missing in a new store, and after an interrupted replacement. fjall knows which ones it needs.
+    // Files are missing in a new store, and after an interrupted replacement. fjall knows which
+    // ones it needs.
     let ignore_missing =
         |error: io::Error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
     match std::fs::read_dir(dir.join("keyspaces")) {
-        Ok(mut all) => all.try_for_each(|keyspace| verify(&keyspace?.path()).or_else(ignore_missing)),
+        Ok(mut all) => {
+            all.try_for_each(|keyspace| verify(&keyspace?.path()).or_else(ignore_missing))
+        }
         Err(error) => ignore_missing(error),
     }
 }
 
 /// Converts the error with which fjall has failed to open the store at `dir`.
 ///
-/// fjall seeks to the offset in the trailer of each file without a check, which fails with `EINVAL`. A file system
-/// returns the same for a call that it does not support. Only the files tell which one has happened.
+/// fjall seeks to the offset in the trailer of each file without a check, which fails with
+/// `EINVAL`. A file system returns the same for a call that it does not support. Only the files
+/// tell which one has happened.
 pub(super) fn explain_failed_open(dir: &Path, error: fjall::Error) -> io::Error {
     let is_invalid = matches!(&error, fjall::Error::Storage(lsm_tree::Error::Io(e)) if e.kind() == ErrorKind::InvalidInput);
     // A part that cannot be read proves no damage.
-    let list =
-        |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let list = |dir: PathBuf| {
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
     let folders = |keyspace: PathBuf| [TABLES_FOLDER, BLOBS_FOLDER].map(|name| keyspace.join(name));
     let find = || {
         let mut files = list(dir.join("keyspaces")).flat_map(folders).flat_map(list);
         files.find(|file| has_valid_trailer(file).is_ok_and(|is_valid| !is_valid))
     };
     match is_invalid.then(find).flatten() {
-        Some(file) => damaged(format!("{} is cut off, or contains an invalid offset", file.display())),
+        Some(file) => {
+            damaged(format!("{} is cut off, or contains an invalid offset", file.display()))
+        }
         None => convert(error),
     }
 }
@@ -165,16 +187,19 @@ fn has_valid_trailer(path: &Path) -> io::Result<bool> {
     Ok(u64::from_le_bytes(offset) < len)
 }
 
-/// Returns whether a keyspace of the store at `dir` has no folder for blob files. fjall creates it when it opens the store.
+/// Returns whether a keyspace of the store at `dir` has no folder for blob files. fjall creates it
+/// when it opens the store.
 pub(super) fn lacks_blob_folder(dir: &Path) -> bool {
     // fjall keeps its options in keyspace 0.
     let mut keyspaces = std::fs::read_dir(dir.join("keyspaces")).into_iter().flatten().flatten();
-    keyspaces.any(|keyspace| keyspace.file_name() != "0" && !keyspace.path().join(BLOBS_FOLDER).exists())
+    keyspaces
+        .any(|keyspace| keyspace.file_name() != "0" && !keyspace.path().join(BLOBS_FOLDER).exists())
 }
 
 /// Verifies one table or blob file of `tree` with each item.
 ///
-/// The checksum of a file is fast, but fjall records a wrong one after a short write. Those of its parts then decide.
+/// The checksum of a file is fast, but fjall records a wrong one after a short write. Those of its
+/// parts then decide.
 pub(super) fn verify_files(
     tree: &AnyTree,
     lost_folder: bool,
@@ -185,9 +210,11 @@ pub(super) fn verify_files(
     let ids = blob_files.iter().map(BlobFile::id).collect();
     let tables = tables.into_iter().map(move |table| {
         if checksum(&table.path)? != table.checksum().into_u128() {
-            table.iter().try_for_each(|entry| entry.map(drop)).map_err(|error| match convert(error) {
-                error if error.kind() == ErrorKind::InvalidData => mismatch(&table.path),
-                error => error,
+            table.iter().try_for_each(|entry| entry.map(drop)).map_err(|error| {
+                match convert(error) {
+                    error if error.kind() == ErrorKind::InvalidData => mismatch(&table.path),
+                    error => error,
+                }
             })?;
         }
         verify_references(&table, &ids, lost_folder)
@@ -201,11 +228,17 @@ pub(super) fn verify_files(
     }))
 }
 
-/// Checks that the blob files of a table exist. Their list has no checksum, and fjall panics if it is wrong.
-fn verify_references(table: &Table, blob_files: &BTreeSet<u64>, lost_folder: bool) -> io::Result<()> {
+/// Checks that the blob files of a table exist. Their list has no checksum, and fjall panics if it
+/// is wrong.
+fn verify_references(
+    table: &Table,
+    blob_files: &BTreeSet<u64>,
+    lost_folder: bool,
+) -> io::Result<()> {
     let missing = || damaged(format!("{} refers to a missing blob file", table.path.display()));
     let Some(region) = &table.regions.linked_blob_files else {
-        // A table that has just got its heads has no list. fjall notices a missing file itself, but no missing folder.
+        // A table that has just got its heads has no list. fjall notices a missing file itself, but
+        // no missing folder.
         let check = |entry| if decode_pointer(&entry).is_some() { Err(missing()) } else { Ok(()) };
         return if lost_folder {
             table.iter().try_for_each(|entry| check(entry.map_err(convert)?))
@@ -225,7 +258,10 @@ fn verify_references(table: &Table, blob_files: &BTreeSet<u64>, lost_folder: boo
     Err(missing())
 }
 
-#[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the files of fjall are always on the real file system"
+)]
 fn checksum(path: &Path) -> io::Result<u128> {
     let mut hasher = ChecksummedWriter::new(io::sink());
     match io::copy(&mut BufReader::with_capacity(256 << 10, File::open(path)?), &mut hasher) {
@@ -295,14 +331,19 @@ mod tests {
 
     #[test]
     fn invalid_trailer_is_damage() {
-        for (name, is_cut) in [("tables/1", true), ("tables/1", false), ("blobs/1", true), ("blobs/1", false)]
+        for (name, is_cut) in
+            [("tables/1", true), ("tables/1", false), ("blobs/1", true), ("blobs/1", false)]
         {
             let dir = tempfile::tempdir().unwrap();
             let file = File::options().write(true).open(fill(dir.path()).join(name)).unwrap();
             let highest_byte = file.metadata().unwrap().len() - 9;
-            if is_cut { file.set_len(37) } else { file.write_all_at(&[0x80], highest_byte) }.unwrap();
+            if is_cut { file.set_len(37) } else { file.write_all_at(&[0x80], highest_byte) }
+                .unwrap();
             let error = open_verified(dir.path()).err().unwrap();
-            assert!(error.kind() == ErrorKind::InvalidData && error.to_string().contains(name), "{error}");
+            assert!(
+                error.kind() == ErrorKind::InvalidData && error.to_string().contains(name),
+                "{error}"
+            );
         }
     }
 
@@ -313,7 +354,10 @@ mod tests {
         fill(dir.path());
         let refused = || lsm_tree::Error::Io(Errno::INVAL.into());
         assert_eq!(convert(refused()).kind(), ErrorKind::InvalidInput);
-        assert_eq!(explain_failed_open(dir.path(), refused().into()).kind(), ErrorKind::InvalidInput);
+        assert_eq!(
+            explain_failed_open(dir.path(), refused().into()).kind(),
+            ErrorKind::InvalidInput
+        );
     }
 
     /// A changed byte that nothing reads has the same effect as a wrong record of the checksum.
@@ -322,7 +366,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let keyspace = fill(dir.path());
         let table = read_file(&RealVfs, &keyspace.join("tables/1"), 1 << 20).unwrap();
-        let referenced_bytes = table.windows(8).position(|bytes| bytes == 300_u64.to_le_bytes()).unwrap();
+        let referenced_bytes =
+            table.windows(8).position(|bytes| bytes == 300_u64.to_le_bytes()).unwrap();
         for (name, unused) in [("tables/1", referenced_bytes as u64), ("blobs/1", 20)] {
             File::options()
                 .write(true)
@@ -338,20 +383,36 @@ mod tests {
     fn flipped_bit_fails_the_start_or_has_no_effect() {
         let dir = tempfile::tempdir().unwrap();
         let (keyspace, open) = (fill(dir.path()), || open_verified(dir.path()));
-        let manifest = format!("v{}", read_file(&RealVfs, &keyspace.join("current"), 1024).unwrap()[0]);
+        let manifest =
+            format!("v{}", read_file(&RealVfs, &keyspace.join("current"), 1024).unwrap()[0]);
         for (name, step) in [("current", 1), (&manifest, 1), ("tables/1", 7), ("blobs/1", 3)] {
             let path = keyspace.join(name);
             let file = File::options().write(true).open(&path).unwrap();
-            for (at, intact) in (0..).zip(read_file(&RealVfs, &path, 1 << 20).unwrap()).step_by(step) {
+            for (at, intact) in
+                (0..).zip(read_file(&RealVfs, &path, 1 << 20).unwrap()).step_by(step)
+            {
                 file.write_all_at(&[intact ^ 4], at).unwrap();
                 match open() {
                     Ok(store) => {
-                        let all: io::Result<Vec<_>> = store.view().range([0].into(), [9].into()).collect();
-                        assert_eq!(all.unwrap(), [(Bytes::from(vec![7]), value(2))], "byte {at} of {name}");
-                        assert_eq!(store.view().get(&[7]).unwrap(), Some(value(2)), "byte {at} of {name}");
+                        let all: io::Result<Vec<_>> =
+                            store.view().range([0].into(), [9].into()).collect();
+                        assert_eq!(
+                            all.unwrap(),
+                            [(Bytes::from(vec![7]), value(2))],
+                            "byte {at} of {name}"
+                        );
+                        assert_eq!(
+                            store.view().get(&[7]).unwrap(),
+                            Some(value(2)),
+                            "byte {at} of {name}"
+                        );
                     }
                     Err(error) => {
-                        assert_eq!(error.kind(), ErrorKind::InvalidData, "byte {at} of {name}: {error}");
+                        assert_eq!(
+                            error.kind(),
+                            ErrorKind::InvalidData,
+                            "byte {at} of {name}: {error}"
+                        );
                     }
                 }
                 file.write_all_at(&[intact], at).unwrap();
@@ -363,6 +424,9 @@ mod tests {
     /// Reading this file fails like a bad sector.
     #[test]
     fn unreadable_file_is_damaged() {
-        assert_eq!(checksum(Path::new("/proc/self/mem")).unwrap_err().kind(), ErrorKind::InvalidData);
+        assert_eq!(
+            checksum(Path::new("/proc/self/mem")).unwrap_err().kind(),
+            ErrorKind::InvalidData
+        );
     }
 }

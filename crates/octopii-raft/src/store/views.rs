@@ -31,6 +31,8 @@ impl Views {
     /// Returns the lowest sequence number of all views, including those that are opened later.
     pub(super) fn oldest(&self) -> SeqNo {
         let open = self.open.lock();
-        open.iter().find_map(Weak::upgrade).map_or_else(|| self.database.visible_seqno(), |view| view.seqno())
+        open.iter()
+            .find_map(Weak::upgrade)
+            .map_or_else(|| self.database.visible_seqno(), |view| view.seqno())
     }
 }

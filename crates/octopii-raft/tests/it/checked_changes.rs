@@ -17,7 +17,13 @@ fn assert_refused(result: Result<(), ConsensusError>, expected: &str) {
 }
 
 fn voters(node: &Node) -> Vec<u64> {
-    node.consensus.status().members.iter().filter(|member| member.voter).map(|member| member.id).collect()
+    node.consensus
+        .status()
+        .members
+        .iter()
+        .filter(|member| member.voter)
+        .map(|member| member.id)
+        .collect()
 }
 
 async fn alone(cluster: &mut Cluster, id: u64) -> Node {
@@ -56,7 +62,8 @@ async fn dead_learner_gets_no_vote() {
     assert_eq!(voters(&nodes[0]), [1, 2, 3]);
 }
 
-/// Both logs begin with entries of the same positions, so the leader would not replace those of the other node.
+/// Both logs begin with entries of the same positions, so the leader would not replace those of the
+/// other node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_of_another_cluster_is_not_added() {
     let mut cluster = Cluster::new(RaftConfig::default());
@@ -86,7 +93,14 @@ async fn member_is_not_moved_to_its_copy() {
     assert_eq!(second.get("k").await, None);
     second.stop().await;
     let (dir, copied) = (cluster.dir_of(2), cluster.dir_of(9));
-    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &copied]).status().unwrap().success());
+    assert!(
+        std::process::Command::new("cp")
+            .arg("-a")
+            .args([&dir, &copied])
+            .status()
+            .unwrap()
+            .success()
+    );
     let original = cluster.start(2).await;
     cluster.move_away(2);
     let endpoint = cluster.bind(2).await;

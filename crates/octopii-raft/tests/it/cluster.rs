@@ -9,11 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_raft::testing::InMemory;
 use octopii_raft::{
-    AnyStateMachine, Consensus, ConsensusError, ConsensusOptions, KvCommand, KvQuery, KvResponse, KvStore,
-    RaftConfig, StartError, ensure_incarnation,
+    AnyStateMachine, Consensus, ConsensusError, ConsensusOptions, KvCommand, KvQuery, KvResponse,
+    KvStore, RaftConfig, StartError, ensure_incarnation,
 };
 use octopii_transfer::{Transfer, TransferOptions};
-use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity, NodeId, Resolve};
+use octopii_transport::{
+    ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity, NodeId, Resolve,
+};
 use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::{Options, WriteAheadLog};
 use tempfile::TempDir;
@@ -27,7 +29,8 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// A timeout that no test reaches.
 pub(crate) const NEVER: Duration = Duration::from_secs(3600);
 
-/// Returns settings with which only a transfer changes the leader, and no member counts as down during a test.
+/// Returns settings with which only a transfer changes the leader, and no member counts as down
+/// during a test.
 pub(crate) fn without_elections() -> RaftConfig {
     RaftConfig {
         election_timeout_min: NEVER / 2,
@@ -157,8 +160,10 @@ impl Cluster {
     async fn bind_on(&mut self, id: NodeId, executor: &Executor) -> Endpoint {
         let bind = self.addresses.get(&id).copied().unwrap_or_else(|| free_addresses(1)[0]);
         let (resolver, idle_timeout) = (self.resolver.clone(), self.idle_timeout);
-        let options = EndpointOptions { bind, resolver, idle_timeout, ..EndpointOptions::default() };
-        let identity = self.identities.entry(id).or_insert_with(|| self.authority.issue(id).unwrap());
+        let options =
+            EndpointOptions { bind, resolver, idle_timeout, ..EndpointOptions::default() };
+        let identity =
+            self.identities.entry(id).or_insert_with(|| self.authority.issue(id).unwrap());
         // Tasks of the previous endpoint can hold the port for a moment.
         let start = Instant::now();
         let endpoint = loop {
@@ -197,7 +202,8 @@ impl Cluster {
         };
         let incarnation = ensure_incarnation(&wal, None).unwrap();
         self.incarnations.lock().unwrap().insert(endpoint.node_id(), incarnation);
-        let transfer = Transfer::start(endpoint, Arc::clone(&self.vfs), self.transfer.clone()).unwrap();
+        let transfer =
+            Transfer::start(endpoint, Arc::clone(&self.vfs), self.transfer.clone()).unwrap();
         Consensus::start(ConsensusOptions {
             endpoint: endpoint.clone(),
             transfer,
@@ -222,8 +228,11 @@ impl Cluster {
 
     /// Starts a node on threads of its own, so that a test can kill it.
     pub(crate) async fn start_mortal(&mut self, id: NodeId) -> Mortal {
-        let threads =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let threads = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         Mortal { node: self.start_on(id, &Executor::new(threads.handle().clone())).await, threads }
     }
 
@@ -231,7 +240,8 @@ impl Cluster {
         self.incarnations.lock().unwrap()[&id]
     }
 
-    /// Deletes the data directory of the node. Its next start has another key, so it cannot reset old connections.
+    /// Deletes the data directory of the node. Its next start has another key, so it cannot reset
+    /// old connections.
     pub(crate) fn wipe(&mut self, id: NodeId) {
         std::fs::remove_dir_all(self.dir_of(id)).unwrap();
         self.identities.remove(&id);
@@ -301,7 +311,8 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
     }
 }
 
-/// Makes a voter the leader. On a busy machine, another one can win the election that a transfer starts.
+/// Makes a voter the leader. On a busy machine, another one can win the election that a transfer
+/// starts.
 pub(crate) async fn lead(node: &Node) {
     let start = Instant::now();
     while !node.consensus.is_leader() {

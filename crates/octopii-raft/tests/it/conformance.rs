@@ -39,13 +39,18 @@ impl StateMachine for Sum {
 
     fn capture(&self) -> Box<dyn SnapshotSource> {
         let copy = Arc::new(self.0.load(Relaxed).into());
-        Box::new(Self(if self.1 == Fault::SharesCapture { Arc::clone(&self.0) } else { copy }, self.1))
+        Box::new(Self(
+            if self.1 == Fault::SharesCapture { Arc::clone(&self.0) } else { copy },
+            self.1,
+        ))
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
         let (mut sum, kept) =
             ([0; 8], if self.1 == Fault::MergesSnapshot { self.0.load(Relaxed) } else { 0 });
-        snapshot.read_exact(&mut sum).map(|()| self.0.store(kept + u64::from_le_bytes(sum), Relaxed))
+        snapshot
+            .read_exact(&mut sum)
+            .map(|()| self.0.store(kept + u64::from_le_bytes(sum), Relaxed))
     }
 }
 
@@ -67,6 +72,10 @@ fn each_fault_is_detected() {
         (Fault::IgnoresErrors, Some(Violation::WriteErrorIgnored)),
         (Fault::Panics, Some(Violation::Panic(0))),
     ] {
-        assert_eq!(check(|| Sum(Arc::default(), fault), &[[1], [2]], &[b""]).err(), expected, "{fault:?}");
+        assert_eq!(
+            check(|| Sum(Arc::default(), fault), &[[1], [2]], &[b""]).err(),
+            expected,
+            "{fault:?}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of a leader that is replaced while it checks a request. Its answer must send the caller to its successor.
+//! Tests of a leader that is replaced while it checks a request. Its answer must send the caller to
+//! its successor.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -6,7 +7,9 @@ use std::time::Duration;
 use octopii_raft::RaftConfig;
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, Node, PATIENCE, disconnect, eventually, reconnect, without_elections};
+use crate::cluster::{
+    Cluster, Node, PATIENCE, disconnect, eventually, reconnect, without_elections,
+};
 
 /// The leader waits eight heartbeat intervals for a member that does not answer.
 const HEARTBEAT: Duration = Duration::from_secs(1);

@@ -72,7 +72,8 @@ async fn second_cluster_stops_until_it_is_recovered() {
     wiped.put("k", "second").await.unwrap();
 
     let earlier = cluster.start(2).await;
-    let reason = tokio::time::timeout(Duration::from_secs(20), wiped.consensus.stopped()).await.unwrap();
+    let reason =
+        tokio::time::timeout(Duration::from_secs(20), wiped.consensus.stopped()).await.unwrap();
     assert!(reason.contains("second cluster") && reason.contains("cluster replace 1"), "{reason}");
     assert!(wiped.put("k", "late").await.is_err());
     assert!(wiped.consensus.current_revision().await.is_err());
@@ -83,7 +84,10 @@ async fn second_cluster_stops_until_it_is_recovered() {
     // No member calls this time.
     let endpoint = cluster.bind(1).await;
     let refused = cluster.open(&endpoint, cluster.machine()).await;
-    assert!(matches!(refused, Err(StartError::SecondCluster { node: 1, member: 2 })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(StartError::SecondCluster { node: 1, member: 2 })),
+        "{refused:?}"
+    );
     endpoint.close(Duration::ZERO).await;
     drop(endpoint);
 

@@ -78,7 +78,8 @@ async fn attack() -> (Attack, impl Fn(u64) -> (Endpoint, Client)) {
     let (cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     nodes[0].put("k", "v").await.unwrap();
     let leader = leader(&nodes).await;
-    let authority = octopii_transport::ClusterAuthority::from_pem(&cluster.authority.to_pem()).unwrap();
+    let authority =
+        octopii_transport::ClusterAuthority::from_pem(&cluster.authority.to_pem()).unwrap();
     let impostor = move |id| {
         let executor = Executor::new(tokio::runtime::Handle::current());
         let identity = authority.issue(id).unwrap();
@@ -107,7 +108,12 @@ impl Attack {
         }
     }
 
-    async fn vote(&self, client: &Client, address: Address, node: u64) -> Result<VoteReply, Status> {
+    async fn vote(
+        &self,
+        client: &Client,
+        address: Address,
+        node: u64,
+    ) -> Result<VoteReply, Status> {
         let vote = Vote { term: 1000, node, committed: false };
         let request = VoteRequest { address, vote, last: None, leadership_transfer: true };
         client.call(self.nodes[self.victim()].addr(), "raft.vote", &request, DEADLINE).await
@@ -149,8 +155,13 @@ async fn requests_in_the_name_of_another_node_are_refused() {
         assert_eq!(refused.code, Code::PermissionDenied, "{refused}");
     }
     let own = attack.nodes[third].id;
-    let refused = attack.append(&client, attack.address(Some(third)), own, false).await.unwrap_err();
-    assert_eq!(refused.code, Code::PermissionDenied, "the sender is not an elected leader: {refused}");
+    let refused =
+        attack.append(&client, attack.address(Some(third)), own, false).await.unwrap_err();
+    assert_eq!(
+        refused.code,
+        Code::PermissionDenied,
+        "the sender is not an elected leader: {refused}"
+    );
     assert_eq!(attack.terms(), before, "the terms changed");
     for node in &attack.nodes {
         assert_eq!(node.get("k").await.as_deref(), Some("v"));
@@ -175,11 +186,15 @@ async fn requests_with_a_wrong_incarnation_are_refused() {
     let mut address = attack.address(Some(third));
     address.to_incarnation ^= 1;
     let refused = attack.vote(&client, address, own).await.err().unwrap();
-    assert_eq!(refused.code, Code::FailedPrecondition, "wrong incarnation of the receiver: {refused}");
+    assert_eq!(
+        refused.code,
+        Code::FailedPrecondition,
+        "wrong incarnation of the receiver: {refused}"
+    );
     assert_eq!(attack.terms(), before);
 
-    // The same request is accepted with the right incarnations. So the wrong incarnations caused the
-    // refusals.
+    // The same request is accepted with the right incarnations. So the wrong incarnations caused
+    // the refusals.
     let reply = attack.vote(&client, attack.address(Some(third)), own).await.unwrap();
     assert!(!reply.granted, "the log of the sender is shorter");
 }
@@ -204,7 +219,8 @@ async fn malformed_requests_are_refused() {
     ] {
         for garbage in [&[][..], &[0xff; 3], &[0xff; 64], &[0; 200]] {
             let body = bytes::Bytes::copy_from_slice(garbage);
-            let status = client.call_raw(addr, &format!("raft.{method}"), body, DEADLINE).await.unwrap_err();
+            let status =
+                client.call_raw(addr, &format!("raft.{method}"), body, DEADLINE).await.unwrap_err();
             assert_ne!(status.code, Code::Unimplemented, "{method}");
         }
     }
@@ -218,10 +234,12 @@ async fn damaged_snapshots_are_refused() {
     let third = attack.third();
     let own = attack.nodes[third].id;
     let (endpoint, client) = impostor(own);
-    let transfer = Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
+    let transfer =
+        Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
     let victim = &attack.nodes[attack.victim()];
     let chunk = ChunkSource::Memory(bytes::Bytes::from_static(b"OCTOSNAP and no content"));
-    let receipt = transfer.send(victim.addr(), &chunk, SendOptions::new("raft-snapshot")).await.unwrap();
+    let receipt =
+        transfer.send(victim.addr(), &chunk, SendOptions::new("raft-snapshot")).await.unwrap();
 
     let vote = Vote { term: 1000, node: own, committed: true };
     let last = Some(LogId { term: 1, node: own, index: 5000 });
@@ -229,15 +247,20 @@ async fn damaged_snapshots_are_refused() {
     let meta = (last, None::<LogId>, no_members);
     let only_segment = ([0_u64; 4], true);
     let mut request = (attack.address(Some(third)), (vote, meta, receipt.digest.0, only_segment));
-    let refused = client.call::<_, Vote>(victim.addr(), "raft.install_snapshot", &request, DEADLINE).await;
+    let refused =
+        client.call::<_, Vote>(victim.addr(), "raft.install_snapshot", &request, DEADLINE).await;
     let refused = refused.err().unwrap();
-    assert!(refused.message.contains("too short") && refused.code == Code::Unavailable, "{refused}");
+    assert!(
+        refused.message.contains("too short") && refused.code == Code::Unavailable,
+        "{refused}"
+    );
 
     // The file of a replaced leader is not even read.
     transfer.send(victim.addr(), &chunk, SendOptions::new("raft-snapshot")).await.unwrap();
     let (_, (vote, ..)) = &mut request;
     vote.term = 0;
-    let newer = client.call::<_, Vote>(victim.addr(), "raft.install_snapshot", &request, DEADLINE).await;
+    let newer =
+        client.call::<_, Vote>(victim.addr(), "raft.install_snapshot", &request, DEADLINE).await;
     assert!(newer.unwrap().term > 0);
     victim.put("k", "w").await.unwrap();
 }
@@ -255,10 +278,14 @@ enum ReadReply {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_with_another_vote_does_not_confirm_its_read() {
     let (mut attack, impostor) = attack().await;
-    let (own, from_incarnation) = (attack.nodes[attack.third()].id, attack.incarnations[attack.third()]);
+    let (own, from_incarnation) =
+        (attack.nodes[attack.third()].id, attack.incarnations[attack.third()]);
     let ((_endpoint, client), leader) = (impostor(own), attack.nodes.remove(attack.leader));
-    let address =
-        Address { to: leader.id, to_incarnation: attack.incarnations[attack.leader], from_incarnation };
+    let address = Address {
+        to: leader.id,
+        to_incarnation: attack.incarnations[attack.leader],
+        from_incarnation,
+    };
     let read = async |term| {
         let request = (address, Some(Vote { term, node: leader.id, committed: true }));
         client.call(leader.addr(), "raft.read_position", &request, DEADLINE).await.unwrap()
@@ -280,7 +307,8 @@ async fn stopped_node_does_not_report_its_vote() {
     let ((_endpoint, client), victim) =
         (impostor(attack.nodes[attack.third()].id), &attack.nodes[attack.victim()]);
     let address = attack.address(Some(attack.third()));
-    let ask = || client.call::<_, Option<Vote>>(victim.addr(), "raft.current_vote", &address, DEADLINE);
+    let ask =
+        || client.call::<_, Option<Vote>>(victim.addr(), "raft.current_vote", &address, DEADLINE);
     assert!(ask().await.unwrap().is_some());
     victim.consensus.shutdown().await;
     assert!(ask().await.is_err());

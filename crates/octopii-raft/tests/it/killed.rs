@@ -5,18 +5,19 @@ use octopii_transport::Executor;
 
 use crate::cluster::{Cluster, NEVER, PATIENCE, eventually, form, lead, leader};
 
-/// Kills the leader and restarts it at the same address. Its peers have entries in flight on old connections,
-/// which look alive until their idle timeout. The restarted node must end these connections earlier, with
-/// stateless resets.
+/// Kills the leader and restarts it at the same address. Its peers have entries in flight on old
+/// connections, which look alive until their idle timeout. The restarted node must end these
+/// connections earlier, with stateless resets.
 ///
-/// Heartbeats do not show the problem: each one is a new request and uses the new connection. The timeouts of
-/// connections and of append requests would hide it, so this test turns them off.
+/// Heartbeats do not show the problem: each one is a new request and uses the new connection. The
+/// timeouts of connections and of append requests would hide it, so this test turns them off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_leader_receives_entries_immediately() {
     let config = RaftConfig { append_timeout: NEVER, ..RaftConfig::default() };
     let mut cluster = Cluster::new(config);
     cluster.idle_timeout = NEVER;
-    let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let threads =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let executor = Executor::new(threads.handle().clone());
     let mut nodes =
         vec![cluster.start(1).await, cluster.start(2).await, cluster.start_on(3, &executor).await];
@@ -31,7 +32,8 @@ async fn restarted_leader_receives_entries_immediately() {
     for node in &nodes {
         old_connections.push(node.endpoint.connect(killed.addr()).await.unwrap());
     }
-    // The threads of the killed node end first, so that it cannot send anything in the following steps.
+    // The threads of the killed node end first, so that it cannot send anything in the following
+    // steps.
     let tests = Executor::new(tokio::runtime::Handle::current());
     tests.blocking(move || threads.shutdown_timeout(PATIENCE)).await;
     drop(killed);
@@ -46,6 +48,7 @@ async fn restarted_leader_receives_entries_immediately() {
 
     let back = cluster.start(3).await;
     let committed = nodes[next].consensus.status().committed;
-    eventually("the restarted node has caught up", || back.consensus.status().applied >= committed).await;
+    eventually("the restarted node has caught up", || back.consensus.status().applied >= committed)
+        .await;
     assert_eq!(back.get("after 19").await.as_deref(), Some("value"));
 }

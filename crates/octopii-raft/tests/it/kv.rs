@@ -22,7 +22,12 @@ fn get(store: &InMemory<KvStore>, key: &str) -> Option<String> {
     }
 }
 
-fn range(store: &InMemory<KvStore>, start: &str, end: Option<&str>, limit: u32) -> (Vec<String>, bool) {
+fn range(
+    store: &InMemory<KvStore>,
+    start: &str,
+    end: Option<&str>,
+    limit: u32,
+) -> (Vec<String>, bool) {
     let range = KvQuery::Range { start: start.into(), end: end.map(Into::into), limit };
     match query(store, range) {
         KvResponse::Entries { entries, more } => {
@@ -42,7 +47,10 @@ fn values_are_put_replaced_and_deleted() {
         apply(&mut store, KvCommand::Delete { key: b"a".to_vec() }),
         KvResponse::Previous(Some(b"2".to_vec()))
     );
-    assert_eq!(apply(&mut store, KvCommand::Delete { key: b"a".to_vec() }), KvResponse::Previous(None));
+    assert_eq!(
+        apply(&mut store, KvCommand::Delete { key: b"a".to_vec() }),
+        KvResponse::Previous(None)
+    );
     assert_eq!(get(&store, "a"), None);
 }
 
@@ -80,7 +88,11 @@ fn ranges_are_sorted_and_limited() {
     assert_eq!(range(&store, "", None, 0), (vec![], true));
     put(&mut store, "e", &"x".repeat(3 << 20));
     put(&mut store, "f", "after a large value");
-    assert_eq!(range(&store, "e", None, 10), (keys(&["e"]), true), "a response ends after about 1 MiB");
+    assert_eq!(
+        range(&store, "e", None, 10),
+        (keys(&["e"]), true),
+        "a response ends after about 1 MiB"
+    );
 }
 
 #[test]

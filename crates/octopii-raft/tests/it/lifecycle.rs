@@ -24,13 +24,20 @@ fn compacting() -> RaftConfig {
 
 async fn fill(node: &Node, keys: std::ops::Range<u32>) {
     let puts =
-        keys.map(|i| async move { node.put(&format!("key {i}"), &format!("value {i}")).await.unwrap() });
+        keys.map(
+            |i| async move { node.put(&format!("key {i}"), &format!("value {i}")).await.unwrap() },
+        );
     futures_util::future::join_all(puts).await;
 }
 
 async fn check(node: &Node, keys: std::ops::Range<u32>) {
     for i in keys {
-        assert_eq!(node.get(&format!("key {i}")).await, Some(format!("value {i}")), "on node {}", node.id);
+        assert_eq!(
+            node.get(&format!("key {i}")).await,
+            Some(format!("value {i}")),
+            "on node {}",
+            node.id
+        );
     }
 }
 
@@ -38,8 +45,10 @@ async fn check(node: &Node, keys: std::ops::Range<u32>) {
 async fn restarted_nodes_keep_all_data() {
     let (mut cluster, nodes) = Cluster::of_three(compacting()).await;
     fill(&nodes[0], 0..100).await;
-    eventually("a snapshot on every node", || nodes.iter().all(|n| n.consensus.status().snapshot.is_some()))
-        .await;
+    eventually("a snapshot on every node", || {
+        nodes.iter().all(|n| n.consensus.status().snapshot.is_some())
+    })
+    .await;
     fill(&nodes[1], 100..130).await;
     let before: Vec<_> = nodes.iter().map(|node| node.consensus.status().committed).collect();
     for node in nodes {
@@ -59,8 +68,9 @@ async fn restarted_nodes_keep_all_data() {
     check(&nodes[0], 130..140).await;
 }
 
-/// The leader numbers its append requests, and each follower processes them in this order. A restarted
-/// follower has lost its position in the order, and must not wait for the first requests again.
+/// The leader numbers its append requests, and each follower processes them in this order. A
+/// restarted follower has lost its position in the order, and must not wait for the first requests
+/// again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_reach_restarted_followers() {
     let config = RaftConfig {
@@ -72,8 +82,8 @@ async fn writes_reach_restarted_followers() {
     let (mut cluster, mut nodes) = Cluster::of_three(config).await;
     let leading = nodes.remove(leader(&nodes).await);
     leading.put("before", "1").await.unwrap();
-    // An interrupted request would start a new sequence of requests. After these reads, the followers have answered all
-    // requests.
+    // An interrupted request would start a new sequence of requests. After these reads, the
+    // followers have answered all requests.
     for node in nodes.iter().chain(&nodes) {
         assert_eq!(node.get("before").await.as_deref(), Some("1"));
     }
@@ -82,7 +92,8 @@ async fn writes_reach_restarted_followers() {
         let id = node.id;
         node.stop().await;
         let back = cluster.start(id).await;
-        // A node that answers has received heartbeats from the leader. A read does not append an entry.
+        // A node that answers has received heartbeats from the leader. A read does not append an
+        // entry.
         assert_eq!(back.get("before").await.as_deref(), Some("1"));
         restarted.push(back);
     }
@@ -113,10 +124,14 @@ async fn wiped_node_needs_a_new_id() {
     let wiped = cluster.start(id).await;
     let refused = wiped.consensus.bootstrap(all).await.unwrap_err();
     assert_eq!(refused, BootstrapError::DataLost { node: id });
-    // The wiped node runs, is reachable and has a valid certificate, but it does not count towards a quorum.
+    // The wiped node runs, is reachable and has a valid certificate, but it does not count towards
+    // a quorum.
     fill(&nodes[0], 10..20).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!((wiped.consensus.status().last_log, wiped.consensus.status().role), (None, Role::Learner));
+    assert_eq!(
+        (wiped.consensus.status().last_log, wiped.consensus.status().role),
+        (None, Role::Learner)
+    );
     let addr = wiped.addr();
     let error = nodes[0].consensus.add_learner(id, addr).await.unwrap_err();
     assert!(error.to_string().contains("new id"), "{error}");
@@ -133,7 +148,8 @@ async fn wiped_node_needs_a_new_id() {
     assert_eq!(voters, [(id + 10, true)]);
 }
 
-/// The rest of the data directory is intact: the snapshots, and the files of the program above consensus.
+/// The rest of the data directory is intact: the snapshots, and the files of the program above
+/// consensus.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_its_log_needs_a_new_id() {
     let (mut cluster, mut nodes) = Cluster::of_three(RaftConfig::default()).await;
@@ -144,7 +160,10 @@ async fn node_without_its_log_needs_a_new_id() {
     lost.stop().await;
     std::fs::remove_dir_all(cluster.dir_of(id).join("wal")).unwrap();
     let empty = cluster.start(id).await;
-    assert_eq!(empty.consensus.bootstrap(all).await.unwrap_err(), BootstrapError::DataLost { node: id });
+    assert_eq!(
+        empty.consensus.bootstrap(all).await.unwrap_err(),
+        BootstrapError::DataLost { node: id }
+    );
     fill(&nodes[0], 10..20).await;
 }
 
@@ -172,18 +191,23 @@ async fn wiped_first_node_does_not_form_a_second_cluster() {
     nodes.remove(0).stop().await;
     cluster.wipe(1);
     let wiped = cluster.start(1).await;
-    assert_eq!(wiped.consensus.bootstrap(all).await.unwrap_err(), BootstrapError::DataLost { node: 1 });
+    assert_eq!(
+        wiped.consensus.bootstrap(all).await.unwrap_err(),
+        BootstrapError::DataLost { node: 1 }
+    );
     check(&nodes[0], 0..10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_names_the_member_that_does_not_answer() {
-    let config = RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
+    let config =
+        RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
     let mut cluster = Cluster::new(config);
     let one = cluster.start(1).await;
     let unused = crate::ports::free_addresses(1)[0];
     let start = Instant::now();
-    let error = one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (2, unused)])).await.unwrap_err();
+    let error =
+        one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (2, unused)])).await.unwrap_err();
     assert!(
         matches!(&error, BootstrapError::Unreachable { missing, .. } if missing.len() == 1 && (missing[0].id, missing[0].addr.ip()) == (2, Some(unused))),
         "{error:?}"
@@ -199,8 +223,11 @@ async fn bootstrap_errors_name_the_cause() {
 
     let error = one.consensus.bootstrap(BTreeMap::from([(2, two.addr())])).await.unwrap_err();
     assert_eq!(error, BootstrapError::NotAMember { node: 1 });
-    let error =
-        one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (3, two.addr())])).await.unwrap_err();
+    let error = one
+        .consensus
+        .bootstrap(BTreeMap::from([(1, one.addr()), (3, two.addr())]))
+        .await
+        .unwrap_err();
     assert_eq!(error, BootstrapError::WrongNode { addr: two.addr().into(), expected: 3, found: 2 });
 
     let (first, second) =
@@ -212,15 +239,20 @@ async fn bootstrap_errors_name_the_cause() {
     let three = cluster.start(3).await;
     let mut more = both;
     more.insert(3, three.addr());
-    assert_eq!(three.consensus.bootstrap(more).await.unwrap_err(), BootstrapError::NotInCluster { node: 3 });
+    assert_eq!(
+        three.consensus.bootstrap(more).await.unwrap_err(),
+        BootstrapError::NotInCluster { node: 3 }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_have_voted_form_no_cluster() {
-    let config = RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
+    let config =
+        RaftConfig { bootstrap_timeout: Duration::from_millis(700), ..RaftConfig::default() };
     let mut cluster = Cluster::new(config);
     {
-        // Node 2 voted in an earlier cluster. Other members of that cluster may hold acknowledged entries.
+        // Node 2 voted in an earlier cluster. Other members of that cluster may hold acknowledged
+        // entries.
         let wal = WriteAheadLog::open(cluster.dir_of(2).join("wal"), Options::default()).unwrap();
         let vote = Bincode::encode(&(1u64, 1u64, false)).unwrap();
         wal.topic("raft").unwrap().set_metadata("vote", vote).unwrap().wait().unwrap();
@@ -244,8 +276,12 @@ async fn damaged_snapshot_without_replacement_prevents_the_start() {
     node.stop().await;
     let state = cluster.dir_of(1).join("state");
     let entries = RealVfs.read_dir(&state).unwrap();
-    let name =
-        entries.into_iter().map(|e| e.name).filter(|n| n.to_string_lossy().ends_with(".snap")).max().unwrap();
+    let name = entries
+        .into_iter()
+        .map(|e| e.name)
+        .filter(|n| n.to_string_lossy().ends_with(".snap"))
+        .max()
+        .unwrap();
     let mut bytes = octopii_vfs::read_file(&RealVfs, &state.join(&name), 1 << 20).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -351,7 +387,8 @@ impl StateMachine for Fragile {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_machine_panic_stops_consensus() {
-    let mut cluster = Cluster::new(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() });
+    let mut cluster =
+        Cluster::new(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() });
     let node = cluster.start_with(1, AnyStateMachine::in_memory(Fragile)).await;
     form(std::slice::from_ref(&node)).await;
     assert!(matches!(node.consensus.query(b"panic").await, Err(ConsensusError::Rejected(_))));
@@ -378,7 +415,8 @@ async fn state_machine_panic_stops_consensus() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_to_a_stopped_node_fail_immediately() {
     let (_cluster, nodes) =
-        Cluster::of_three(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() }).await;
+        Cluster::of_three(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() })
+            .await;
     let consensus = nodes[0].consensus.clone();
     consensus.shutdown().await;
     consensus.shutdown().await;

@@ -12,7 +12,8 @@ fn compacting() -> RaftConfig {
 }
 
 async fn fill(node: &Node, keys: std::ops::Range<u32>) {
-    let puts = keys.map(|i| async move { node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap() });
+    let puts = keys
+        .map(|i| async move { node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap() });
     // Concurrent commands would share entries.
     for put in puts {
         put.await;
@@ -28,7 +29,8 @@ async fn check(node: &Node, keys: std::ops::Range<u32>) {
 /// Waits until the leader has purged the beginning of its log.
 async fn purged(nodes: &[Node]) {
     let at = leader(nodes).await;
-    eventually("the leader has purged its log", || nodes[at].consensus.status().purged > Some(100)).await;
+    eventually("the leader has purged its log", || nodes[at].consensus.status().purged > Some(100))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,12 +116,15 @@ async fn leader_can_remove_itself() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let leading = &nodes[leader(&nodes).await];
     leading.consensus.remove(leading.id).await.unwrap();
-    eventually("another node leads", || nodes.iter().any(|n| n.id != leading.id && n.consensus.is_leader()))
-        .await;
+    eventually("another node leads", || {
+        nodes.iter().any(|n| n.id != leading.id && n.consensus.is_leader())
+    })
+    .await;
     leading.consensus.remove(leading.id).await.unwrap();
 }
 
-/// The leader stops sending to a removed node, so the log of that node does not contain the removal.
+/// The leader stops sending to a removed node, so the log of that node does not contain the
+/// removal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_refuses_requests() {
     // A request that waits for a leader would take this long.
@@ -134,10 +139,14 @@ async fn removed_node_refuses_requests() {
     nodes[0].put("k", "v").await.unwrap();
 
     let removed = cluster.start(id).await;
-    eventually("the node detects its removal", || removed.consensus.status().role == Role::Removed).await;
+    eventually("the node detects its removal", || removed.consensus.status().role == Role::Removed)
+        .await;
     assert_eq!(removed.consensus.bootstrap(all).await, Err(BootstrapError::Removed { node: id }));
     assert_eq!(removed.consensus.query(b"").await, Err(ConsensusError::Removed { node: id }));
-    assert_eq!(removed.consensus.propose(put("k", "w")).await, Err(ConsensusError::Removed { node: id }));
+    assert_eq!(
+        removed.consensus.propose(put("k", "w")).await,
+        Err(ConsensusError::Removed { node: id })
+    );
     assert_eq!(removed.consensus.remove(9).await, Err(ConsensusError::Removed { node: id }));
 
     // The node is a member again when a leader sends to it.
@@ -155,7 +164,10 @@ async fn running_node_detects_its_removal() {
     let removed = &nodes[(at + 1) % 3];
     nodes[at].consensus.remove(removed.id).await.unwrap();
     nodes[at].put("k", "v").await.unwrap();
-    assert_eq!(removed.consensus.query(b"").await, Err(ConsensusError::Removed { node: removed.id }));
+    assert_eq!(
+        removed.consensus.query(b"").await,
+        Err(ConsensusError::Removed { node: removed.id })
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,9 +191,9 @@ async fn impossible_changes_are_refused_with_a_reason() {
     }
 }
 
-/// A change of voters writes two entries: a joint membership, then the new one. With the joint membership,
-/// every commit needs a majority of the old voters and of the new ones. Here the leader stops after the first
-/// entry.
+/// A change of voters writes two entries: a joint membership, then the new one. With the joint
+/// membership, every commit needs a majority of the old voters and of the new ones. Here the leader
+/// stops after the first entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_leader_completes_an_interrupted_promotion() {
     let config = RaftConfig { request_timeout: Duration::from_secs(20), ..RaftConfig::default() };
@@ -193,13 +205,15 @@ async fn next_leader_completes_an_interrupted_promotion() {
     fill(&nodes[0], 0..5).await;
     check(&learner, 0..5).await;
 
-    // Without the other voter, the leader cannot commit the joint membership. The learner still receives it.
+    // Without the other voter, the leader cannot commit the joint membership. The learner still
+    // receives it.
     let at = leader(&nodes).await;
     let follower = nodes.remove(1 - at);
     let follower_id = follower.id;
     follower.stop().await;
     let asked = nodes[0].consensus.clone();
-    let promotion = nodes[0].endpoint.executor().spawn(async move { asked.promote_learner(3).await });
+    let promotion =
+        nodes[0].endpoint.executor().spawn(async move { asked.promote_learner(3).await });
     eventually("the learner has the joint membership", || {
         learner.consensus.status().members.iter().any(|member| member.id == 3 && member.voter)
     })

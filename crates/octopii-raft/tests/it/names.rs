@@ -1,4 +1,5 @@
-//! Test of members with host names. At first the names do not resolve, and later their addresses change.
+//! Test of members with host names. At first the names do not resolve, and later their addresses
+//! change.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +25,9 @@ impl Hosts {
 impl Resolve for Hosts {
     fn resolve(&self, host: &str, _port: u16) -> io::Result<Vec<SocketAddr>> {
         let address = self.0.lock().unwrap().get(host).copied();
-        address.map(|addr| vec![addr]).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "unknown host"))
+        address
+            .map(|addr| vec![addr])
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "unknown host"))
     }
 }
 
@@ -51,17 +54,23 @@ async fn host_names_of_members_are_resolved_again() {
     hosts.resolve_to(&nodes[1]);
     let error = nodes[0].consensus.bootstrap(members.clone()).await.unwrap_err();
     let BootstrapError::Unreachable { missing, .. } = &error else { panic!("{error}") };
-    assert!(missing.iter().any(|m| m.addr == named(3) && m.reason.contains("unknown host")), "{error}");
+    assert!(
+        missing.iter().any(|m| m.addr == named(3) && m.reason.contains("unknown host")),
+        "{error}"
+    );
     assert!(
         error.to_string().contains("node 3 at node-3.test:4400 (node-3.test:4400 cannot be found"),
         "{error}"
     );
     // Another node may have the address for a while, so bootstrap retries.
     hosts.0.lock().unwrap().insert("node-3.test".to_owned(), nodes[1].addr());
-    // After a failed look-up, the endpoint waits up to two seconds before it resolves the name again.
+    // After a failed look-up, the endpoint waits up to two seconds before it resolves the name
+    // again.
     let mut errors = Vec::new();
     while errors.len() < 20
-        && !errors.last().is_some_and(|last: &String| last.contains("node 2 answers at this address"))
+        && !errors
+            .last()
+            .is_some_and(|last: &String| last.contains("node 2 answers at this address"))
     {
         errors.push(nodes[0].consensus.bootstrap(members.clone()).await.unwrap_err().to_string());
     }

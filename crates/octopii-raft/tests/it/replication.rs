@@ -21,12 +21,14 @@ async fn every_node_accepts_proposals_and_queries() {
     }
     let range = KvQuery::Range { start: vec![], end: None, limit: 2 };
     let answer = nodes[2].consensus.query(&range.encode()).await.unwrap();
-    let KvResponse::Entries { entries, more } = KvResponse::decode(&answer).unwrap() else { panic!() };
+    let KvResponse::Entries { entries, more } = KvResponse::decode(&answer).unwrap() else {
+        panic!()
+    };
     assert_eq!((entries.len(), more), (2, true));
 }
 
-/// If a node is lost, its client cannot determine whether the command was proposed. The client sends the same
-/// command to another node.
+/// If a node is lost, its client cannot determine whether the command was proposed. The client
+/// sends the same command to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn numbered_commands_are_applied_once() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
@@ -41,10 +43,14 @@ async fn numbered_commands_are_applied_once() {
             "the command was applied again"
         );
     }
-    let reply =
-        nodes[0].consensus.propose_numbered(client.open().numbered(put("key", "next"))).await.unwrap();
+    let reply = nodes[0]
+        .consensus
+        .propose_numbered(client.open().numbered(put("key", "next")))
+        .await
+        .unwrap();
     assert_eq!(KvResponse::decode(&reply).unwrap(), KvResponse::Previous(Some(b"value".to_vec())));
-    let refused = nodes[0].consensus.propose_numbered(Bytes::from_static(b"no number")).await.unwrap_err();
+    let refused =
+        nodes[0].consensus.propose_numbered(Bytes::from_static(b"no number")).await.unwrap_err();
     assert!(matches!(refused, ConsensusError::Rejected(_)), "{refused}");
 }
 
@@ -125,7 +131,11 @@ async fn acknowledged_keys_survive_the_leader() {
     let killed = Instant::now();
     dead.stop().await;
     let next = leader(&nodes).await;
-    eprintln!("node {} leads {:?} after the old leader was stopped", nodes[next].id, killed.elapsed());
+    eprintln!(
+        "node {} leads {:?} after the old leader was stopped",
+        nodes[next].id,
+        killed.elapsed()
+    );
     for writer in writers {
         // Every proposal succeeds, because the nodes forward it to the new leader.
         acknowledged.extend(writer.await.unwrap().into_iter().map(|key| (key, ())));
@@ -158,7 +168,8 @@ async fn requests_without_a_quorum_end_at_their_deadline() {
                 "{error:?}"
             );
             assert!(
-                (default + Duration::from_millis(500)..2 * request_timeout).contains(&start.elapsed()),
+                (default + Duration::from_millis(500)..2 * request_timeout)
+                    .contains(&start.elapsed()),
                 "{:?}",
                 start.elapsed()
             );
@@ -174,7 +185,8 @@ async fn requests_without_a_quorum_end_at_their_deadline() {
 async fn evict_sessions(node: &Node) {
     for first in (1000..5100).step_by(1025) {
         let numbered = |client| Proposer::new(client).open().numbered(put("other", ""));
-        let proposing = (first..first + 1025).map(|client| node.consensus.propose_numbered(numbered(client)));
+        let proposing =
+            (first..first + 1025).map(|client| node.consensus.propose_numbered(numbered(client)));
         futures_util::future::try_join_all(proposing).await.unwrap();
     }
 }

@@ -44,8 +44,8 @@ pub(crate) fn flip_a_byte(path: &Path) {
     octopii_vfs::write_file_durable(&RealVfs, path, &bytes).unwrap();
 }
 
-/// Starts three nodes, and stops one until it lags so far that it needs a snapshot. Returns the running nodes
-/// and the id of the stopped one.
+/// Starts three nodes, and stops one until it lags so far that it needs a snapshot. Returns the
+/// running nodes and the id of the stopped one.
 pub(crate) async fn stop_until_snapshot_needed(cluster: &mut Cluster) -> (Vec<Node>, u64) {
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -60,7 +60,8 @@ pub(crate) async fn stop_until_snapshot_needed(cluster: &mut Cluster) -> (Vec<No
         fill(&nodes[0], part * 50..(part + 1) * 50).await;
     }
     let at = leader(&nodes).await;
-    eventually("the leader has purged its log", || nodes[at].consensus.status().purged > Some(100)).await;
+    eventually("the leader has purged its log", || nodes[at].consensus.status().purged > Some(100))
+        .await;
     (nodes, id)
 }
 
@@ -80,8 +81,8 @@ async fn leader_replaces_its_damaged_snapshot() {
     }
 }
 
-/// The node's log no longer contains the entries in the snapshot. They are committed, so any other member can
-/// send the state.
+/// The node's log no longer contains the entries in the snapshot. They are committed, so any other
+/// member can send the state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_snapshot_is_replaced_by_another_member() {
     let (mut cluster, mut nodes) = Cluster::in_memory(compacting()).start_three().await;
@@ -101,7 +102,8 @@ async fn damaged_snapshot_is_replaced_by_another_member() {
     let back = cluster.start(id).await;
     check(&back, 0..160).await;
 
-    // Two of three voters remain. They are a majority only if the restarted node kept its vote and its log.
+    // Two of three voters remain. They are a majority only if the restarted node kept its vote and
+    // its log.
     nodes.remove(0).stop().await;
     fill(&nodes[0], 160..170).await;
     check(&back, 160..170).await;
@@ -133,7 +135,9 @@ impl VfsLayer for RequireSync {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if from.parent() != to.parent() && !self.0.lock().unwrap().iter().any(|synced| synced == from) {
+        if from.parent() != to.parent()
+            && !self.0.lock().unwrap().iter().any(|synced| synced == from)
+        {
             return Err(io::Error::other("the file is not synced"));
         }
         RealVfs.rename(from, to)

@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
-use octopii_raft::{ConsensusError, KeyRange, KvCommand, KvTransaction, Operation, Proposer, RaftConfig};
+use octopii_raft::{
+    ConsensusError, KeyRange, KvCommand, KvTransaction, Operation, Proposer, RaftConfig,
+};
 use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 use tokio::time::timeout;
 
 use crate::cluster::{
-    Cluster, Node, PATIENCE, disconnect, eventually, form, leader, put, reconnect, without_elections,
+    Cluster, Node, PATIENCE, disconnect, eventually, form, leader, put, reconnect,
+    without_elections,
 };
 
 /// Returns the disk space of all files below `path`. The node removes files meanwhile.
@@ -22,7 +25,9 @@ fn used(path: &Path) -> u64 {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     entries
         .map(|entry| {
-            entry.metadata().map_or(0, |it| if it.is_dir() { used(&entry.path()) } else { 512 * it.blocks() })
+            entry
+                .metadata()
+                .map_or(0, |it| if it.is_dir() { used(&entry.path()) } else { 512 * it.blocks() })
         })
         .sum()
 }
@@ -47,8 +52,10 @@ fn config() -> RaftConfig {
 }
 
 async fn delete(node: &Node, prefix: &str) {
-    let transaction =
-        KvTransaction { then: vec![Operation::Delete(KeyRange::prefix(prefix))], ..KvTransaction::default() };
+    let transaction = KvTransaction {
+        then: vec![Operation::Delete(KeyRange::prefix(prefix))],
+        ..KvTransaction::default()
+    };
     node.consensus.propose(KvCommand::Transaction(transaction).encode()).await.unwrap();
 }
 
@@ -80,7 +87,11 @@ async fn full_follower_refuses_growth_until_keys_are_deleted() {
         assert!(stored < 190, "the disk is full");
     }
     assert_eq!(follower.get(&format!("big/{stored}")).await, None);
-    assert_eq!(leader.consensus.propose_numbered(first).await, reply, "a copy gets the first reply");
+    assert_eq!(
+        leader.consensus.propose_numbered(first).await,
+        reply,
+        "a copy gets the first reply"
+    );
     let refused = later.numbered(put("refused", &value));
     let refusal = leader.consensus.propose_numbered(refused.clone()).await.unwrap_err();
     assert!(follower.get("big/20").await.as_ref() == Some(&value), "only {stored} values fit");
@@ -96,7 +107,11 @@ async fn full_follower_refuses_growth_until_keys_are_deleted() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(leader.consensus.propose_numbered(refused).await, Err(refusal), "a late copy was applied");
+    assert_eq!(
+        leader.consensus.propose_numbered(refused).await,
+        Err(refusal),
+        "a late copy was applied"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +123,9 @@ async fn idle_node_frees_the_space_of_deleted_values() {
     let value = "x".repeat(250_000);
     // Each blob file gets values that stay.
     for i in 0..160 {
-        node.put(&format!("{}/{i}", if i % 8 == 0 { "kept" } else { "gone" }), &value).await.unwrap();
+        node.put(&format!("{}/{i}", if i % 8 == 0 { "kept" } else { "gone" }), &value)
+            .await
+            .unwrap();
     }
     let store = cluster.dir_of(1).join("state/store/keyspaces");
     eventually("checkpoints", || used(&store) > 16 << 20).await;
@@ -154,7 +171,8 @@ impl Volumes {
 
 /// Starts three nodes of the newest version. The first one leads.
 async fn start_three(config: RaftConfig) -> (Cluster, Vec<Node>, Arc<Volumes>) {
-    let (mut cluster, volumes) = (Cluster::new(config), Arc::new(Volumes([LARGE; 3].map(AtomicU64::new))));
+    let (mut cluster, volumes) =
+        (Cluster::new(config), Arc::new(Volumes([LARGE; 3].map(AtomicU64::new))));
     cluster.vfs = volumes.clone();
     let (cluster, mut nodes) = cluster.start_three().await;
     for node in &nodes {
@@ -171,7 +189,10 @@ async fn put_until_behind(leader: &Node, follower: &Node) {
         leader.put("key", "while full").await.unwrap();
         match follower.consensus.current_revision().await {
             Err(error) => {
-                return assert!(error.to_string().contains("is behind, because its disk"), "{error}");
+                return assert!(
+                    error.to_string().contains("is behind, because its disk"),
+                    "{error}"
+                );
             }
             Ok(_) => assert!(attempt < 200, "the follower is never behind"),
         }
@@ -191,12 +212,21 @@ async fn full_follower_falls_behind_and_catches_up() {
     for free in [40 << 20, 0] {
         volumes.fill(&cluster, full, free).await;
         put_until_behind(leader, full).await;
-        leader.consensus.propose(KvCommand::GrantLease(Duration::from_secs(600)).encode()).await.unwrap();
+        leader
+            .consensus
+            .propose(KvCommand::GrantLease(Duration::from_secs(600)).encode())
+            .await
+            .unwrap();
         full.put("key", "through the follower").await.unwrap();
-        let progress = leader.consensus.peer_progress().into_iter().find(|peer| peer.id == full.id).unwrap();
-        assert!(progress.lag >= 3 && progress.matched <= full.consensus.status().last_log, "{progress:?}");
+        let progress =
+            leader.consensus.peer_progress().into_iter().find(|peer| peer.id == full.id).unwrap();
+        assert!(
+            progress.lag >= 3 && progress.matched <= full.consensus.status().last_log,
+            "{progress:?}"
+        );
         let events = || full.endpoint.monitor().events();
-        eventually("an event", || events().iter().any(|event| event.message.contains("is behind"))).await;
+        eventually("an event", || events().iter().any(|event| event.message.contains("is behind")))
+            .await;
 
         volumes.set(full.id, LARGE);
         caught_up(leader, full).await;
@@ -248,8 +278,8 @@ async fn puts_wait_until_the_full_leader_has_handed_over() {
     assert!(!nodes[0].consensus.is_leader());
 }
 
-/// Lets the full first node hand over while the other two are disconnected. Returns the new leader, when it knows of
-/// the full disk.
+/// Lets the full first node hand over while the other two are disconnected. Returns the new leader,
+/// when it knows of the full disk.
 async fn successor_without_third_voter<'a>(
     cluster: &Cluster,
     nodes: &'a [Node],
@@ -269,8 +299,8 @@ async fn assert_full(asked: &Node, full: &Node) {
     assert!(rejected.reason().starts_with(&expected), "{rejected}");
 }
 
-/// The report of the full node can arrive before the first answer of the third voter. The full node then only seems
-/// to be needed for the majority.
+/// The report of the full node can arrive before the first answer of the third voter. The full node
+/// then only seems to be needed for the majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_waits_for_the_voters_before_it_rejects() {
     let (cluster, nodes, volumes) = start_three(without_elections()).await;
@@ -299,7 +329,8 @@ async fn new_leader_stops_waiting_for_a_voter_that_is_down() {
         start_three(RaftConfig { request_timeout: 2 * PATIENCE, ..config() }).await;
     volumes.fill(&cluster, &nodes[2], 40 << 20).await;
     nodes.remove(0).stop().await;
-    eventually("a report", || nodes.iter().any(|node| node.consensus.troubles().refusal.is_some())).await;
+    eventually("a report", || nodes.iter().any(|node| node.consensus.troubles().refusal.is_some()))
+        .await;
     assert_full(&nodes[0], &nodes[1]).await;
 }
 
@@ -331,7 +362,8 @@ async fn leader_without_room_for_a_large_value_hands_over() {
 /// In the log, the deletion follows puts for which the follower has no room.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_reaches_a_follower_that_is_behind() {
-    let (cluster, nodes, volumes) = start_three(RaftConfig { keep_bytes: 64 << 20, ..config() }).await;
+    let (cluster, nodes, volumes) =
+        start_three(RaftConfig { keep_bytes: 64 << 20, ..config() }).await;
     let (leader, full, value) = (&nodes[0], &nodes[2], "x".repeat(500_000));
     for i in 0..4 {
         leader.put(&format!("big/{i}"), &value).await.unwrap();
@@ -341,7 +373,10 @@ async fn deletion_reaches_a_follower_that_is_behind() {
     put_until_behind(leader, full).await;
     delete(leader, "big/").await;
     caught_up(leader, full).await;
-    assert_eq!((full.get("big/0").await, full.get("key").await.as_deref()), (None, Some("while full")));
+    assert_eq!(
+        (full.get("big/0").await, full.get("key").await.as_deref()),
+        (None, Some("while full"))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -355,7 +390,9 @@ async fn snapshots_wait_until_the_member_has_room() {
     eventually("a purge", || leader.consensus.status().purged > Some(1)).await;
     let new = cluster.start(2).await;
     leader.consensus.add_learner(2, new.addr()).await.unwrap();
-    let sent = || leader.endpoint.cached_connection(&new.addr().into()).map_or(0, |it| it.stats().bytes_sent);
+    let sent = || {
+        leader.endpoint.cached_connection(&new.addr().into()).map_or(0, |it| it.stats().bytes_sent)
+    };
     eventually("a snapshot", || sent() > 500_000).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let sent = sent();
@@ -371,15 +408,17 @@ async fn replies_to_deletions_do_not_stay_on_a_short_disk() {
     cluster.vfs = Arc::new(Volume("node-1", 180 << 20));
     let node = cluster.start(1).await;
     form(std::slice::from_ref(&node)).await;
-    let numbered =
-        |client| Proposer::new(client).open().numbered(KvCommand::Delete { key: "key".into() }.encode());
+    let numbered = |client| {
+        Proposer::new(client).open().numbered(KvCommand::Delete { key: "key".into() }.encode())
+    };
     for client in 1..=8 {
         node.put("key", &"x".repeat(500_000)).await.unwrap();
         assert!(node.consensus.propose_numbered(numbered(client)).await.unwrap().len() > 500_000);
     }
     let backup: Vec<_> = node.consensus.backup().await.unwrap().1.try_collect().await.unwrap();
     assert!(backup.concat().len() < 100_000, "{}", backup.concat().len());
-    eventually("free space", || used(&cluster.dir_of(1).join("state/store/keyspaces")) < 1 << 20).await;
+    eventually("free space", || used(&cluster.dir_of(1).join("state/store/keyspaces")) < 1 << 20)
+        .await;
     node.stop().await;
 
     let node = cluster.start(1).await;

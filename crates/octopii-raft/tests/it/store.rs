@@ -26,7 +26,8 @@ fn cut_table(store: &Path) {
 async fn damaged_store_is_replaced_by_another_member() {
     let (mut cluster, mut nodes) = Cluster::of_three(compacting()).await;
     fill(&nodes[0], 0..100).await;
-    eventually("purged logs", || nodes.iter().all(|node| node.consensus.status().purged.is_some())).await;
+    eventually("purged logs", || nodes.iter().all(|node| node.consensus.status().purged.is_some()))
+        .await;
     let faults: [fn(&Path); 3] = [
         cut_table,
         |store| std::fs::remove_dir_all(store).unwrap(),
@@ -67,7 +68,12 @@ async fn leader_that_cannot_read_its_snapshot_hands_over() {
     let (nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
     let damaged = &nodes[leader(&nodes).await];
     let blobs = cluster.dir_of(damaged.id).join("state/store/keyspaces/1/blobs/0");
-    std::fs::File::options().write(true).open(blobs).unwrap().write_all_at(b"damage", 20_000).unwrap();
+    std::fs::File::options()
+        .write(true)
+        .open(blobs)
+        .unwrap()
+        .write_all_at(b"damage", 20_000)
+        .unwrap();
     let back = cluster.start(behind).await;
     eventually("a snapshot", || back.consensus.status().snapshot > Some(100)).await;
     check(&back, 0..250).await;
@@ -94,7 +100,10 @@ async fn single_node_rebuilds_its_store_only_from_a_whole_log() {
             let endpoint = cluster.bind(1).await;
             let error = cluster.open(&endpoint, cluster.machine()).await.unwrap_err();
             assert!(
-                matches!(error, StartError::NoReplacement { damage: SnapshotError::DamagedStore { .. }, .. }),
+                matches!(
+                    error,
+                    StartError::NoReplacement { damage: SnapshotError::DamagedStore { .. }, .. }
+                ),
                 "{error}"
             );
         }
@@ -113,7 +122,8 @@ async fn add_learner(cluster: &mut Cluster) -> (Node, Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_begins_again_after_a_restart_between_its_segments() {
-    let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 30_000, history_bytes: 0, ..compacting() });
+    let mut cluster =
+        Cluster::new(RaftConfig { snapshot_rate: 30_000, history_bytes: 0, ..compacting() });
     let (_leader, new) = add_learner(&mut cluster).await;
     let staged = cluster.dir_of(2).join("state/store/keyspaces/2/tables/1");
     eventually("a staged segment", || staged.exists()).await;
@@ -124,7 +134,8 @@ async fn snapshot_begins_again_after_a_restart_between_its_segments() {
     assert!(!staged.exists());
 }
 
-/// File system that reports this much free space for the state, and the real one for received files.
+/// File system that reports this much free space for the state, and the real one for received
+/// files.
 #[derive(Debug)]
 struct FreeSpace(AtomicU64);
 
@@ -144,7 +155,8 @@ impl VfsLayer for FreeSpace {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_discards_a_staged_snapshot() {
-    let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 20_000, history_bytes: 0, ..compacting() });
+    let mut cluster =
+        Cluster::new(RaftConfig { snapshot_rate: 20_000, history_bytes: 0, ..compacting() });
     let free = Arc::new(FreeSpace(AtomicU64::new(u64::MAX)));
     cluster.vfs = free.clone();
     let (_leader, new) = add_learner(&mut cluster).await;
@@ -178,9 +190,12 @@ async fn log_stays_while_a_snapshot_is_in_transit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_commands_share_entries_but_not_revisions() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
-    let replies = join_all((0..900).map(|n| nodes[n % 3].consensus.propose(put("key", "value")))).await;
-    let mut revisions: Vec<_> =
-        replies.into_iter().map(|reply| KvReply::decode(&reply.unwrap()).unwrap().revision).collect();
+    let replies =
+        join_all((0..900).map(|n| nodes[n % 3].consensus.propose(put("key", "value")))).await;
+    let mut revisions: Vec<_> = replies
+        .into_iter()
+        .map(|reply| KvReply::decode(&reply.unwrap()).unwrap().revision)
+        .collect();
     revisions.sort_unstable();
     assert_eq!(revisions, Vec::from_iter(2..902));
     let entries = nodes[0].consensus.status().last_log;
@@ -191,15 +206,21 @@ async fn concurrent_commands_share_entries_but_not_revisions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_replies_reach_a_follower() {
     let request_timeout = std::time::Duration::from_secs(60);
-    let (_cluster, nodes) = Cluster::of_three(RaftConfig { request_timeout, ..RaftConfig::default() }).await;
+    let (_cluster, nodes) =
+        Cluster::of_three(RaftConfig { request_timeout, ..RaftConfig::default() }).await;
     let (follower, large) = (&nodes[(leader(&nodes).await + 1) % 3], "x".repeat(1_000_000));
     follower.put("key", &large).await.unwrap();
-    let compare = octopii_raft::KvCommand::CompareAndSet { key: "key".into(), expected: None, value: None };
+    let compare =
+        octopii_raft::KvCommand::CompareAndSet { key: "key".into(), expected: None, value: None };
     for reply in join_all((0..24).map(|_| follower.consensus.propose(compare.encode()))).await {
         let expected = KvResponse::Swapped { swapped: false, previous: Some(large.clone().into()) };
         assert!(KvResponse::decode(&reply.unwrap()).unwrap() == expected);
     }
-    assert_eq!(follower.consensus.current_revision().await.unwrap(), 2 + 24, "each command is applied once");
+    assert_eq!(
+        follower.consensus.current_revision().await.unwrap(),
+        2 + 24,
+        "each command is applied once"
+    );
 }
 
 /// A backup writes a checkpoint, and so postpones the next regular one.
@@ -224,7 +245,8 @@ async fn damaged_block_is_an_error_until_the_next_start() {
         fill(&node, 0..100).await;
         drop(node.consensus.backup().await.unwrap());
         // In place, because the store has the file open.
-        let blobs = std::fs::File::options().write(true).open(store.join("keyspaces/1/blobs/0")).unwrap();
+        let blobs =
+            std::fs::File::options().write(true).open(store.join("keyspaces/1/blobs/0")).unwrap();
         let bytes = read_file(&RealVfs, &store.join("keyspaces/1/blobs/0"), 1 << 20).unwrap();
         blobs
             .write_all_at(b"y", bytes.windows(4).position(|bytes| bytes == b"xxxx").unwrap() as u64)
@@ -247,6 +269,7 @@ async fn limit_of_a_list_reaches_the_store() {
     form(std::slice::from_ref(&node)).await;
     fill(&node, 0..3).await;
     let (_, pages) = node.consensus.list_first_keys("".into(), 2).await.unwrap();
-    let pages: Vec<_> = pages.map(|page| KvResponse::decode(&page.unwrap()).unwrap()).collect().await;
+    let pages: Vec<_> =
+        pages.map(|page| KvResponse::decode(&page.unwrap()).unwrap()).collect().await;
     assert!(matches!(&pages[..], [KvResponse::Found(entries)] if entries.len() == 2), "{pages:?}");
 }

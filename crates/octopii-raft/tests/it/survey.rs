@@ -1,4 +1,5 @@
-//! Tests of what the members say about each other. The chaos scenario of the simulator adds cuts of the network.
+//! Tests of what the members say about each other. The chaos scenario of the simulator adds cuts of
+//! the network.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -54,11 +55,17 @@ async fn stopped_consensus_does_not_count_although_its_node_answers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_that_one_member_has_found_is_known_to_all() {
-    let (cluster, nodes) = Cluster::of_three(RaftConfig { history_bytes: 0, ..RaftConfig::default() }).await;
+    let (cluster, nodes) =
+        Cluster::of_three(RaftConfig { history_bytes: 0, ..RaftConfig::default() }).await;
     fill(&nodes[0], 0..100).await;
     drop(nodes[2].consensus.backup().await.unwrap());
     let blobs = cluster.dir_of(3).join("state/store/keyspaces/1/blobs/0");
-    std::fs::File::options().write(true).open(blobs).unwrap().write_all_at(b"damage", 20_000).unwrap();
+    std::fs::File::options()
+        .write(true)
+        .open(blobs)
+        .unwrap()
+        .write_all_at(b"damage", 20_000)
+        .unwrap();
     let all = KvQuery::Range { start: Vec::new(), end: None, limit: 100 };
     nodes[2].consensus.query(&all.encode()).await.unwrap_err();
     let standing = standing(&nodes[0], |now| now.damaged == [3].into() && now.may_stop(3)).await;
@@ -102,7 +109,12 @@ impl FileLayer for HangingFile {
     fn sync_data(&self) -> io::Result<()> {
         // The limit lets a failed test end.
         let is_hanging = self.1.is_hanging.lock().unwrap();
-        drop(self.1.changed.wait_timeout_while(is_hanging, 2 * PATIENCE, |is_hanging| *is_hanging).unwrap());
+        drop(
+            self.1
+                .changed
+                .wait_timeout_while(is_hanging, 2 * PATIENCE, |is_hanging| *is_hanging)
+                .unwrap(),
+        );
         self.0.sync_data()
     }
 }
@@ -110,8 +122,10 @@ impl FileLayer for HangingFile {
 /// The followers commit without the leader's disk, so writes go on, and no voter may fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_whose_log_hangs_hands_over_and_is_not_spare() {
-    let mut cluster =
-        Cluster::new(RaftConfig { request_timeout: Duration::from_secs(10), ..RaftConfig::default() });
+    let mut cluster = Cluster::new(RaftConfig {
+        request_timeout: Duration::from_secs(10),
+        ..RaftConfig::default()
+    });
     let disks: [HangingDisk; 3] = Default::default();
     let mut nodes = Vec::new();
     for (id, disk) in (1..).zip(&disks) {
@@ -124,7 +138,10 @@ async fn leader_whose_log_hangs_hands_over_and_is_not_spare() {
     let other = &nodes[(at + 1) % 3];
     disks[at].set_hanging(true);
     other.put("key", "while it hangs").await.unwrap();
-    eventually("another leader", || other.consensus.leader().is_some_and(|(id, _)| id != nodes[at].id)).await;
+    eventually("another leader", || {
+        other.consensus.leader().is_some_and(|(id, _)| id != nodes[at].id)
+    })
+    .await;
     other.put("key", "afterwards").await.unwrap();
     let standing = standing(other, |now| now.may_stop(nodes[at].id)).await;
     assert_eq!(standing.may_fail(), Some(0), "{standing:?}");

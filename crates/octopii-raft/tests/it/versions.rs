@@ -8,13 +8,15 @@ use octopii_transport::Endpoint;
 
 use crate::cluster::{Cluster, Node, eventually, form};
 
-/// Starts a node that knows only the first request of 0.1.0. It answers all others with `Unimplemented`.
+/// Starts a node that knows only the first request of 0.1.0. It answers all others with
+/// `Unimplemented`.
 async fn older_node(cluster: &mut Cluster, id: u64) -> (Endpoint, Server) {
     let (endpoint, mut router) = (cluster.bind(id).await, Router::new());
     router.register("raft.hello", move |_: Context, _: u64| async move {
         Ok((id, 7u64, true, false, None::<bool>))
     });
-    let server = Server::spawn(&endpoint, StreamKind::Raft, router, ServerOptions::default()).unwrap();
+    let server =
+        Server::spawn(&endpoint, StreamKind::Raft, router, ServerOptions::default()).unwrap();
     (endpoint, server)
 }
 
@@ -31,8 +33,10 @@ async fn version_rises_only_when_every_member_supports_it() {
     let mut cluster = Cluster::new(config());
     let nodes = [cluster.start(1).await, cluster.start(2).await];
     let (older, server) = older_node(&mut cluster, 3).await;
-    let members =
-        nodes.iter().map(|node| (node.id, node.endpoint.local_addr())).chain([(3, older.local_addr())]);
+    let members = nodes
+        .iter()
+        .map(|node| (node.id, node.endpoint.local_addr()))
+        .chain([(3, older.local_addr())]);
     let members: std::collections::BTreeMap<_, _> = members.collect();
     for node in &nodes {
         node.consensus.bootstrap(members.clone()).await.unwrap();
@@ -43,9 +47,13 @@ async fn version_rises_only_when_every_member_supports_it() {
     };
     // On a busy machine, a member can miss a request.
     let obstacles = [obstacle().await, obstacle().await, obstacle().await];
-    assert!(obstacles.contains(&"node 3 runs an older version of Octopii".to_owned()), "{obstacles:?}");
-    let has_logged =
-        |node: &Node, text| node.endpoint.monitor().events().iter().any(|it| it.message.contains(text));
+    assert!(
+        obstacles.contains(&"node 3 runs an older version of Octopii".to_owned()),
+        "{obstacles:?}"
+    );
+    let has_logged = |node: &Node, text| {
+        node.endpoint.monitor().events().iter().any(|it| it.message.contains(text))
+    };
     let held_back = "keeps version 2: node 3 runs an older version of Octopii";
     eventually("an event", || nodes.iter().any(|node| has_logged(node, held_back))).await;
     drop(server);
@@ -75,7 +83,10 @@ async fn older_joiner_is_refused_also_after_a_restart() {
     assert_eq!(version(&node), 5, "only the store has the version");
     let (older, _server) = older_node(&mut cluster, 2).await;
     let error = node.consensus.add_learner(2, older.local_addr()).await.unwrap_err();
-    assert!(matches!(&error, ConsensusError::Refused(why) if why.contains("older version")), "{error}");
+    assert!(
+        matches!(&error, ConsensusError::Refused(why) if why.contains("older version")),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,7 +97,8 @@ async fn invalid_and_later_commands_do_not_reach_the_log() {
     node.consensus.upgrade().await.unwrap();
     node.put("k", "v").await.unwrap();
     let applied = node.consensus.current_revision().await.map(|_| node.consensus.status().last_log);
-    for (command, expected) in [(vec![99], "not a key-value"), (vec![128 + 6, 0], "needs cluster version 6")]
+    for (command, expected) in
+        [(vec![99], "not a key-value"), (vec![128 + 6, 0], "needs cluster version 6")]
     {
         let error = node.consensus.propose(command).await.unwrap_err();
         assert!(

@@ -25,14 +25,15 @@ use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
 
 /// Properties of a call, apart from its request.
 ///
-/// Calls that the handler makes with a [`Client`](crate::Client) inherit deadline and trace. This works only
-/// inside the future of the handler. For spawned tasks, use [`Context::scope`].
+/// Calls that the handler makes with a [`Client`](crate::Client) inherit deadline and trace. This
+/// works only inside the future of the handler. For spawned tasks, use [`Context::scope`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Context {
     /// Identity of the caller, from its verified certificate.
     pub peer: PeerIdentity,
-    /// Rights in that certificate. The server has checked the one that the method [requires](crate::Router::require).
+    /// Rights in that certificate. The server has checked the one that the method
+    /// [requires](crate::Router::require).
     pub rights: Rights,
     /// Address of the caller.
     pub remote_addr: SocketAddr,
@@ -59,8 +60,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Returns the context of a unary call from member 1 with a minute left, for a unit test that calls a handler directly.
-    /// Set its fields as the test needs them.
+    /// Returns the context of a unary call from member 1 with a minute left, for a unit test that
+    /// calls a handler directly. Set its fields as the test needs them.
     pub fn for_test(method: &str) -> Self {
         let cluster = "0".repeat(32).parse().expect("an id has 32 digits");
         let peer = PeerIdentity { node_id: 1, cluster, role: PeerRole::Member };
@@ -103,16 +104,16 @@ impl Context {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Runs `future`. Calls made in it inherit the deadline and the trace of this call. For tasks that a
-    /// handler spawns. As cancel-safe as `future`.
+    /// Runs `future`. Calls made in it inherit the deadline and the trace of this call. For tasks
+    /// that a handler spawns. As cancel-safe as `future`.
     pub async fn scope<F: Future>(&self, future: F) -> F::Output {
         self.inherited().scope(future).instrument(self.span.clone()).await
     }
 
     /// Sends a metadata entry back to the caller.
     ///
-    /// The entry arrives before the response or the failure. In a stream of responses, it arrives before the
-    /// next response or the end. Entries that are added after the end are dropped.
+    /// The entry arrives before the response or the failure. In a stream of responses, it arrives
+    /// before the next response or the end. Entries that are added after the end are dropped.
     ///
     /// The limits of [`Metadata`] apply to all entries of a call together.
     pub fn respond_with(&self, name: &str, value: impl Into<Bytes>) -> Result<(), MetadataError> {
@@ -131,7 +132,11 @@ impl Context {
     }
 
     pub(crate) fn inherited(&self) -> Inherited {
-        Inherited { deadline: self.deadline, trace: self.trace, extensions: self.extensions.clone() }
+        Inherited {
+            deadline: self.deadline,
+            trace: self.trace,
+            extensions: self.extensions.clone(),
+        }
     }
 }
 
@@ -161,11 +166,11 @@ impl Inherited {
     }
 }
 
-/// Signals the end of a call: it was answered, the caller gave up, or the deadline has passed. Cloning is
-/// cheap.
+/// Signals the end of a call: it was answered, the caller gave up, or the deadline has passed.
+/// Cloning is cheap.
 ///
-/// If the caller gives up, the server drops the future of the handler. This type is for work that the handler
-/// has started elsewhere, for example on a blocking thread.
+/// If the caller gives up, the server drops the future of the handler. This type is for work that
+/// the handler has started elsewhere, for example on a blocking thread.
 #[derive(Debug, Clone, Default)]
 pub struct Cancellation(Arc<CallState>);
 
@@ -176,9 +181,11 @@ struct CallState {
     /// Whether `metadata` has entries. Most calls send none, and the flag saves them the lock.
     responds: AtomicBool,
     metadata: Mutex<OutgoingMetadata>,
-    /// Number of handlers that middleware has started for this call, without those that have refused it.
+    /// Number of handlers that middleware has started for this call, without those that have
+    /// refused it.
     runs: AtomicU32,
-    /// Whether the call can have had an effect. The first answer is final: a layer can refuse a call, and its task start it later.
+    /// Whether the call can have had an effect. The first answer is final: a layer can refuse a
+    /// call, and its task start it later.
     may_have_effect: OnceLock<bool>,
 }
 
@@ -218,7 +225,8 @@ impl Cancellation {
         self.0.runs.load(Ordering::Relaxed)
     }
 
-    /// Decides whether the call can have had an effect, unless that is decided. Returns the decision.
+    /// Decides whether the call can have had an effect, unless that is decided. Returns the
+    /// decision.
     pub(crate) fn decide_effect(&self, may_have_effect: bool) -> bool {
         *self.0.may_have_effect.get_or_init(|| may_have_effect)
     }

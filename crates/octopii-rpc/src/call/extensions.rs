@@ -3,8 +3,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
-/// Values of a call by their type, such as the user that middleware has authenticated. They never leave the process, so no
-/// caller can set them. Clones share the values.
+/// Values of a call by their type, such as the user that middleware has authenticated. They never
+/// leave the process, so no caller can set them. Clones share the values.
 #[derive(Debug, Clone, Default)]
 pub struct Extensions(Vec<Arc<dyn Any + Send + Sync>>);
 

@@ -45,7 +45,10 @@ pub(crate) fn record_failure(span: &Span, status: &Status) {
 }
 
 /// Keeps `span` open for a stream of responses, and enters it for each of them.
-pub(crate) fn around_stream(span: Span, mut responses: ResponseStream<Bytes>) -> ResponseStream<Bytes> {
+pub(crate) fn around_stream(
+    span: Span,
+    mut responses: ResponseStream<Bytes>,
+) -> ResponseStream<Bytes> {
     Box::pin(poll_fn(move |cx| {
         let next = span.in_scope(|| responses.poll_next_unpin(cx));
         if let Poll::Ready(Some(Err(status))) = &next {

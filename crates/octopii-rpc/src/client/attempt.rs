@@ -1,4 +1,5 @@
-//! One attempt of a unary call: connects, agrees on the types, waits for its turn and sends the request.
+//! One attempt of a unary call: connects, agrees on the types, waits for its turn and sends the
+//! request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,26 +48,31 @@ impl Attempt<'_> {
             .map_err(|status| Agreement::explain(agreement.as_deref(), status))
     }
 
-    /// Connects and agrees on the types. Also returns the request with names, if the peer needs that.
+    /// Connects and agrees on the types. Also returns the request with names, if the peer needs
+    /// that.
     pub(super) async fn connect(
         &self,
         addr: &Address,
     ) -> Result<(Connection, Option<Arc<Agreement>>, Option<Bytes>), Status> {
         let endpoint = &self.client.endpoint;
         let connected = match endpoint.connect(addr).await {
-            Ok(doubted) if self.avoids(&doubted) => endpoint.resolve_doubt(&doubted, addr).boxed().await,
+            Ok(doubted) if self.avoids(&doubted) => {
+                endpoint.resolve_doubt(&doubted, addr).boxed().await
+            }
             connected => connected,
         };
         let connection = connected.map_err(|error| dial_status(endpoint, &error))?;
         self.prepared.progress.connected();
         let Some(types) = self.types else { return Ok((connection, None, None)) };
-        let agreement = self.client.agree(&connection, self.method, types.response, self.prepared).await?;
+        let agreement =
+            self.client.agree(&connection, self.method, types.response, self.prepared).await?;
         let named = types.named(&agreement)?;
         Ok((connection, Some(agreement), named))
     }
 
-    /// Sends a small request on an existing lane. Returns `None` if there is no lane, if the request needs
-    /// another body or its error an explanation, or if the peer has not executed the call.
+    /// Sends a small request on an existing lane. Returns `None` if there is no lane, if the
+    /// request needs another body or its error an explanation, or if the peer has not executed the
+    /// call.
     async fn at_once(&self, addr: &Address, waited: &mut bool) -> Option<Result<Bytes, Status>> {
         let Self { client, method, prepared, types, .. } = *self;
         let progress = &prepared.progress;
@@ -83,7 +89,9 @@ impl Attempt<'_> {
         if let Some(types) = types {
             let check = |agreement: &Arc<Agreement>| {
                 prepared.set_reader(agreement.reader);
-                types.needs_names(agreement).map(|needs_names| needs_names || agreement.is_doubtful())
+                types
+                    .needs_names(agreement)
+                    .map(|needs_names| needs_names || agreement.is_doubtful())
             };
             match connection.attached::<Agreements>()?.known(
                 method,
@@ -120,9 +128,13 @@ impl Attempt<'_> {
         }
     }
 
-    /// Sends the request on a connection, and repeats it while the peer has no capacity. If other requests
-    /// wait, waits first, unless the caller has already `waited`.
-    pub(super) async fn in_turn(&self, connection: &Connection, waited: bool) -> Result<Bytes, Status> {
+    /// Sends the request on a connection, and repeats it while the peer has no capacity. If other
+    /// requests wait, waits first, unless the caller has already `waited`.
+    pub(super) async fn in_turn(
+        &self,
+        connection: &Connection,
+        waited: bool,
+    ) -> Result<Bytes, Status> {
         let client = self.client;
         let progress = &self.prepared.progress;
         let queue = connection.queue(client.kind);
@@ -154,14 +166,17 @@ impl Attempt<'_> {
         if self.may_share(connection) {
             let shared = &client.shared;
             let executor = client.endpoint.executor();
-            let lane = shared.lanes.on(connection, client.kind, executor, shared.options.max_response);
+            let lane =
+                shared.lanes.on(connection, client.kind, executor, shared.options.max_response);
             if let Some(call) = self.start_on_lane(&lane, prepared.left(executor)) {
                 return call?.answer().await.into_result();
             }
         }
         let received = prepared.fresh_metadata();
-        let (mut send, mut recv) = client.open(connection, method, Shape::Unary, request, prepared).await?;
-        // An error means that the peer has stopped reading. It may have answered before it read everything.
+        let (mut send, mut recv) =
+            client.open(connection, method, Shape::Unary, request, prepared).await?;
+        // An error means that the peer has stopped reading. It may have answered before it read
+        // everything.
         let _ = send.finish();
         client.read_response(connection, &mut recv, received).await?.single()
     }

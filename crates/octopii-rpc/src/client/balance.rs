@@ -1,7 +1,8 @@
 //! Calls to several servers.
 //!
-//! `servers` has the addresses. For each client, a `pool` holds a `member` for each server, and picks one for a call. The task of
-//! `monitor` runs a `prober` for each member, so that no call waits for a dial. `call` repeats a call at other members.
+//! `servers` has the addresses. For each client, a `pool` holds a `member` for each server, and
+//! picks one for a call. The task of `monitor` runs a `prober` for each member, so that no call
+//! waits for a dial. `call` repeats a call at other members.
 
 mod call;
 mod load;

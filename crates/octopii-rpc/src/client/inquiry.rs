@@ -1,7 +1,8 @@
 //! Reads a response with fields that the caller does not know.
 //!
-//! A server removes such fields if the description of the caller's type shows their absence. It cannot inside a tagged enum or a
-//! flattened struct, and a server before 0.1.3 never does. The caller then finds out what it keeps, and asks whether that suffices.
+//! A server removes such fields if the description of the caller's type shows their absence. It
+//! cannot inside a tagged enum or a flattened struct, and a server before 0.1.3 never does. The
+//! caller then finds out what it keeps, and asks whether that suffices.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -58,35 +59,47 @@ impl Inquiry {
         }))
     }
 
-    /// Takes a `body` that has failed to decode with `error`, and returns it without its unknown fields.
-    pub(super) fn reduce(self, body: Bytes, error: CodecError) -> BoxFuture<'static, Result<Bytes, Status>> {
+    /// Takes a `body` that has failed to decode with `error`, and returns it without its unknown
+    /// fields.
+    pub(super) fn reduce(
+        self,
+        body: Bytes,
+        error: CodecError,
+    ) -> BoxFuture<'static, Result<Bytes, Status>> {
         Box::pin(async move {
             let whole = unmarked(&body).ok_or_else(|| malformed(&error))?;
             let kept = (self.types.response.reencode)(whole).map_err(|error| malformed(&error))?;
             if self.is_extensible.load(Relaxed) && SelfDescribing::contains(whole, &kept) {
                 return Ok(marked(&kept));
             }
-            let question =
-                Bincode::encode(&(&self.method, whole, &kept)).map_err(|error| malformed(&error))?;
+            let question = Bincode::encode(&(&self.method, whole, &kept))
+                .map_err(|error| malformed(&error))?;
             let left = self.end.saturating_duration_since(self.client.endpoint.executor().now());
             let options = CallOptions::new(left.min(PATIENCE)).metadata(self.metadata);
-            let is_extensible =
-                match self.client.call_raw(self.server, KEEPS, question.into(), options.idempotent()).await {
-                    Ok(answer) => Bincode::decode(&answer) == Ok(true),
-                    Err(loss) if loss.code == Code::DataLoss => return Err(loss),
-                    // Without the word of the server, that of the caller counts.
-                    Err(silence) if self.types.may_skip(whole, &kept) => silence.code == Code::Unimplemented,
-                    Err(silence) if silence.code == Code::Unimplemented => return Err(malformed(&error)),
-                    Err(silence) => {
-                        let cause = format!(
-                            "{error}. The server could not be asked whether that matters ({silence})"
-                        );
-                        return Err(Status::new(
-                            Code::DataLoss,
-                            format!("the handler has run, but its response does not fit: {cause}"),
-                        ));
-                    }
-                };
+            let is_extensible = match self
+                .client
+                .call_raw(self.server, KEEPS, question.into(), options.idempotent())
+                .await
+            {
+                Ok(answer) => Bincode::decode(&answer) == Ok(true),
+                Err(loss) if loss.code == Code::DataLoss => return Err(loss),
+                // Without the word of the server, that of the caller counts.
+                Err(silence) if self.types.may_skip(whole, &kept) => {
+                    silence.code == Code::Unimplemented
+                }
+                Err(silence) if silence.code == Code::Unimplemented => {
+                    return Err(malformed(&error));
+                }
+                Err(silence) => {
+                    let cause = format!(
+                        "{error}. The server could not be asked whether that matters ({silence})"
+                    );
+                    return Err(Status::new(
+                        Code::DataLoss,
+                        format!("the handler has run, but its response does not fit: {cause}"),
+                    ));
+                }
+            };
             self.is_extensible.store(is_extensible, Relaxed);
             Ok(marked(&kept))
         })

@@ -1,9 +1,9 @@
-//! Caller's side of lanes. Small unary calls to one peer share a stream, so that many of them leave in one
-//! packet.
+//! Caller's side of lanes. Small unary calls to one peer share a stream, so that many of them leave
+//! in one packet.
 //!
-//! Large and streaming calls have their own streams, so they do not wait for a lost packet of another call. On a
-//! path with loss, small calls have their own streams too. That begins above 1 % of loss and 2 ms of round trip,
-//! and ends after ten seconds without loss.
+//! Large and streaming calls have their own streams, so they do not wait for a lost packet of
+//! another call. On a path with loss, small calls have their own streams too. That begins above 1 %
+//! of loss and 2 ms of round trip, and ends after ten seconds without loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use super::own_stream::{take_extras, unreadable};
 use crate::wire::{self, Head, LaneResponse, MAX_LANE_RESPONSE, OPEN_LANE, REFUSED, Response};
 use crate::{Code, Metadata, ResponseMetadata, Status};
 
-/// Maximum number of request bytes that wait to be written. Beyond it, calls use streams of their own, where
-/// flow control makes them wait.
+/// Maximum number of request bytes that wait to be written. Beyond it, calls use streams of their
+/// own, where flow control makes them wait.
 const MAX_UNWRITTEN: usize = 64 << 10;
 
 /// Lanes of a client: one for each connection.
@@ -56,7 +56,8 @@ impl Lanes {
             _ => {}
         }
         lanes.retain(|_, lane| !lane.is_closed());
-        let lane = Arc::new(Lane { state: Mutex::default(), wake_writer: Notify::new(), max_response });
+        let lane =
+            Arc::new(Lane { state: Mutex::default(), wake_writer: Notify::new(), max_response });
         lanes.insert(connection.id(), Arc::clone(&lane));
         executor.spawn(run(Arc::clone(&lane), connection.clone(), kind));
         lane
@@ -174,13 +175,17 @@ impl Lane {
             return Some(Err(status));
         }
         let (answer, answered) = oneshot::channel();
-        state.waiting.insert(id, WaitingCall { answer, received: received.cloned(), parts: BytesMut::new() });
+        state.waiting.insert(
+            id,
+            WaitingCall { answer, received: received.cloned(), parts: BytesMut::new() },
+        );
         drop(state);
         self.wake_writer.notify_one();
         Some(Ok(LaneCall { lane: Arc::clone(self), id, answer: answered, answered: false }))
     }
 
-    /// Closes the lane. Waiting calls fail with `status`. Calls that were never written fail as not executed.
+    /// Closes the lane. Waiting calls fail with `status`. Calls that were never written fail as not
+    /// executed.
     fn close(&self, status: &Status) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -193,15 +198,19 @@ impl Lane {
                 status.code = Code::Unavailable;
             }
             // An error means that the caller has just given up.
-            let answer =
-                if unwritten { Answer::Unsent(status.declined()) } else { Answer::Received(Err(status)) };
+            let answer = if unwritten {
+                Answer::Unsent(status.declined())
+            } else {
+                Answer::Received(Err(status))
+            };
             let _ = waiting.answer.send(answer);
         }
         drop(state);
         self.wake_writer.notify_one();
     }
 
-    /// Passes a response to its caller. Returns `false` if the frame is invalid and the lane must end.
+    /// Passes a response to its caller. Returns `false` if the frame is invalid and the lane must
+    /// end.
     fn take(&self, frame: Bytes) -> bool {
         let Some((id, content)) = wire::decode_lane_response(frame) else { return false };
         let mut state = self.state.lock();
@@ -222,7 +231,8 @@ impl Lane {
             drop(state);
             self.wake_writer.notify_one();
             if let Some(waiting) = failed {
-                let _ = waiting.answer.send(Answer::Received(Err(unreadable(error, StreamKind::Rpc))));
+                let _ =
+                    waiting.answer.send(Answer::Received(Err(unreadable(error, StreamKind::Rpc))));
             }
             return true;
         }
@@ -263,7 +273,8 @@ async fn run(lane: Arc<Lane>, connection: Connection, kind: StreamKind) {
     };
     // Both run concurrently, so that reading continues while a write waits.
     let end = tokio::select! {
-        // Reading comes first, because it detects a lost connection before requests are written to it.
+        // Reading comes first, because it detects a lost connection before requests are written to
+        // it.
         biased;
         end = read(&lane, &mut recv) => end,
         end = write(&lane, send) => end,
@@ -277,7 +288,9 @@ async fn run(lane: Arc<Lane>, connection: Connection, kind: StreamKind) {
         LaneEnd::Lost(StreamError::Reset(REFUSED)) if !lane.state.lock().answered => {
             unreadable(StreamError::Reset(REFUSED), kind)
         }
-        LaneEnd::Lost(error @ StreamError::Reset(_)) => Status::new(Code::Unknown, error.to_string()),
+        LaneEnd::Lost(error @ StreamError::Reset(_)) => {
+            Status::new(Code::Unknown, error.to_string())
+        }
         LaneEnd::Lost(error) => unreadable(error, kind),
     };
     lane.close(&status);
@@ -311,8 +324,8 @@ async fn read(lane: &Lane, recv: &mut RecvStream) -> LaneEnd {
     }
 }
 
-/// Interval of the check for unused lanes. A lane without calls closes after one to two intervals, so that
-/// its connection can count as unused.
+/// Interval of the check for unused lanes. A lane without calls closes after one to two intervals,
+/// so that its connection can count as unused.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// Writes requests until the lane ends. Returns the reason.
@@ -364,8 +377,13 @@ mod tests {
 
     #[tokio::test]
     async fn unwritten_calls_fail_as_not_executed() {
-        let state = LaneState { last_id: u32::MAX - 1, written_id: u32::MAX - 1, ..LaneState::default() };
-        let lane = Arc::new(Lane { state: Mutex::new(state), wake_writer: Notify::new(), max_response: 100 });
+        let state =
+            LaneState { last_id: u32::MAX - 1, written_id: u32::MAX - 1, ..LaneState::default() };
+        let lane = Arc::new(Lane {
+            state: Mutex::new(state),
+            wake_writer: Notify::new(),
+            max_response: 100,
+        });
         let metadata = Metadata::new();
         let head = Head {
             method: "x",
@@ -377,7 +395,8 @@ mod tests {
             trace: None,
             metadata: &metadata,
         };
-        let call = || lane.start(&head, b"body", None).expect("the lane is open").expect("a valid head");
+        let call =
+            || lane.start(&head, b"body", None).expect("the lane is open").expect("a valid head");
         let written = [call(), call()];
         {
             // Simulates the writer.

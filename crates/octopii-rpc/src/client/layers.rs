@@ -1,7 +1,8 @@
 //! Middleware around the calls of a client.
 //!
-//! A typed call borrows its request, and a `tower` service must own what it gets. The innermost service therefore only sends the
-//! options back to the future of the call, which makes the call and reports its outcome.
+//! A typed call borrows its request, and a `tower` service must own what it gets. The innermost
+//! service therefore only sends the options back to the future of the call, which makes the call
+//! and reports its outcome.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -47,12 +48,14 @@ impl OutgoingCall {
         &self.options
     }
 
-    /// Returns the options for a change. The deadline counts from the start of the call. The encoding stays as it was.
+    /// Returns the options for a change. The deadline counts from the start of the call. The
+    /// encoding stays as it was.
     pub fn options_mut(&mut self) -> &mut CallOptions {
         &mut self.options
     }
 
-    /// Returns the extensions of the call whose handler makes this one. Outside a handler, there are none.
+    /// Returns the extensions of the call whose handler makes this one. Outside a handler, there
+    /// are none.
     pub fn extensions(&self) -> &Extensions {
         &self.extensions
     }
@@ -65,8 +68,8 @@ impl OutgoingCall {
     }
 }
 
-/// The calls of a client as a `tower::Service`, which a layer can wrap. It ends when the response has arrived, or when a stream
-/// is open. The response itself goes straight to the caller.
+/// The calls of a client as a `tower::Service`, which a layer can wrap. It ends when the response
+/// has arrived, or when a stream is open. The response itself goes straight to the caller.
 #[derive(Clone)]
 pub struct CallService(Arc<dyn Fn(OutgoingCall) -> BoxFuture<'static, Outcome> + Send + Sync>);
 
@@ -91,17 +94,21 @@ impl Service<OutgoingCall> for CallService {
 }
 
 impl Client {
-    /// Returns a client whose calls pass through a layer, also those of the typed clients that you make from it. The last layer
-    /// is the outermost. Only [`call_on`](Self::call_on) passes through none.
+    /// Returns a client whose calls pass through a layer, also those of the typed clients that you
+    /// make from it. The last layer is the outermost. Only [`call_on`](Self::call_on) passes
+    /// through none.
     ///
-    /// The layer sees each call once, however many attempts and servers it takes. If the layer fails with a
-    /// [retryable](Code::is_retryable) code after the call may have run, the caller receives [`Code::Unknown`].
+    /// The layer sees each call once, however many attempts and servers it takes. If the layer
+    /// fails with a [retryable](Code::is_retryable) code after the call may have run, the caller
+    /// receives [`Code::Unknown`].
     #[must_use]
     pub fn layer<L>(&self, layer: L) -> Self
     where
         L: Layer<CallService>,
-        L::Service:
-            Service<OutgoingCall, Response = (), Error: Into<Status>, Future: Send> + Clone + Send + 'static,
+        L::Service: Service<OutgoingCall, Response = (), Error: Into<Status>, Future: Send>
+            + Clone
+            + Send
+            + 'static,
     {
         let innermost = || CallService(Arc::new(|call| Box::pin(call.attempt())));
         // A middleware need not be `Sync`.
@@ -116,8 +123,8 @@ impl Client {
         Self { layers: Some(outermost), ..self.clone() }
     }
 
-    /// Returns a client that runs `check` before each call, as a [layer](Self::layer). It can change the options, and its error
-    /// fails the call.
+    /// Returns a client that runs `check` before each call, as a [layer](Self::layer). It can
+    /// change the options, and its error fails the call.
     ///
     /// ```
     /// # fn example(rpc: octopii_rpc::Client) {
@@ -133,7 +140,8 @@ impl Client {
         self.layer(layer_fn(|inner| Intercept { inner, check: check.clone() }))
     }
 
-    /// Passes a call through `layers`. Whenever they ask for it, `attempt` makes the call with a client that has no layers.
+    /// Passes a call through `layers`. Whenever they ask for it, `attempt` makes the call with a
+    /// client that has no layers.
     pub(super) async fn through<'a, T>(
         &self,
         layers: &CallService,
@@ -145,10 +153,15 @@ impl Client {
         let start = executor.now();
         let CallOptions { deadline, encoding, .. } = options;
         let left_of = |deadline: Duration| deadline.saturating_sub(executor.now() - start);
-        let extensions = Inherited::current().map(|inherited| inherited.extensions).unwrap_or_default();
+        let extensions =
+            Inherited::current().map(|inherited| inherited.extensions).unwrap_or_default();
         let (attempts, mut asked) = mpsc::channel(1);
-        let call =
-            OutgoingCall { method: method.to_owned(), options, extensions, attempts: attempts.clone() };
+        let call = OutgoingCall {
+            method: method.to_owned(),
+            options,
+            extensions,
+            attempts: attempts.clone(),
+        };
 
         let mut response = None;
         let mut possible_runs = 0;
@@ -156,7 +169,8 @@ impl Client {
             while let Some(Some((options, mut report))) =
                 executor.timeout(left_of(deadline).max(GRACE), asked.recv()).await
             {
-                let options = CallOptions { deadline: left_of(options.deadline), encoding, ..options };
+                let options =
+                    CallOptions { deadline: left_of(options.deadline), encoding, ..options };
                 possible_runs += 1;
                 let outcome = tokio::select! {
                     biased;
@@ -176,8 +190,9 @@ impl Client {
             () = serving => Err(Status::new(Code::Unavailable, format!("a layer has held {method:?} beyond its deadline"))),
         };
         match outcome {
-            Ok(()) => response
-                .ok_or_else(|| Status::new(Code::Internal, "a layer has succeeded without a response")),
+            Ok(()) => response.ok_or_else(|| {
+                Status::new(Code::Internal, "a layer has succeeded without a response")
+            }),
             Err(status) if possible_runs > 0 => Err(status.after_start()),
             Err(status) => Err(status.nested()),
         }

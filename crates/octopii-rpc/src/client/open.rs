@@ -53,12 +53,14 @@ impl Client {
         let attempt = Attempt { client: self, method, request, prepared, types };
         let (send, reading, server, lease) = match &servers.0 {
             Target::One(addr) => {
-                let (send, reading) =
-                    prepared.within(self.endpoint.executor(), method, attempt.open(addr, shape)).await?;
+                let (send, reading) = prepared
+                    .within(self.endpoint.executor(), method, attempt.open(addr, shape))
+                    .await?;
                 (send, reading, addr.clone(), None)
             }
             Target::Several(set) => {
-                let opening = set.call(attempt, true, |choice| attempt.open_confirmed(choice, shape));
+                let opening =
+                    set.call(attempt, true, |choice| attempt.open_confirmed(choice, shape));
                 let ((send, reading), lease) = opening.boxed().await?;
                 (send, reading, lease.addr().into(), Some(Arc::new(lease)))
             }
@@ -85,15 +87,18 @@ impl Client {
         shape: Shape,
         options: CallOptions,
     ) -> BoxFuture<'a, Result<Opened, Status>> {
-        let attempt =
-            move |client: Self, options| async move { client.open_raw(call, shape, options).await }.boxed();
+        let attempt = move |client: Self, options| {
+            async move { client.open_raw(call, shape, options).await }.boxed()
+        };
         self.through(layers, call.method, options, attempt).boxed()
     }
 
     /// Waits for the deadline of a stream, or until the balancer has found its server dead.
     fn interruption(&self, end: Instant, lease: Option<Arc<Lease>>) -> BoxFuture<'static, Status> {
-        // One timer for the whole stream. It runs on the endpoint's executor, because any runtime can poll the stream.
-        let timer = self.endpoint.executor().run(async move { tokio::time::sleep_until(end).await });
+        // One timer for the whole stream. It runs on the endpoint's executor, because any runtime
+        // can poll the stream.
+        let timer =
+            self.endpoint.executor().run(async move { tokio::time::sleep_until(end).await });
 
         Box::pin(async move {
             tokio::select! {
@@ -111,17 +116,31 @@ impl Attempt<'_> {
         let received = prepared.fresh_metadata().cloned();
         let (connection, agreement, named) = self.connect(addr).await.map_err(Status::declined)?;
         prepared.progress.may_be_sent();
-        let (send, recv) =
-            client.open(&connection, method, shape, named.as_ref().unwrap_or(request), prepared).await?;
+        let (send, recv) = client
+            .open(&connection, method, shape, named.as_ref().unwrap_or(request), prepared)
+            .await?;
         let is_single = !shape.streams_responses();
         Ok((
             send,
-            Reading { client: client.clone(), connection, recv, first: None, received, is_single, agreement },
+            Reading {
+                client: client.clone(),
+                connection,
+                recv,
+                first: None,
+                received,
+                is_single,
+                agreement,
+            },
         ))
     }
 
-    /// Also waits until the server has taken the call. Afterwards, no other server could get the requests of a stream.
-    async fn open_confirmed(self, choice: Choice, shape: Shape) -> Result<(SendStream, Reading), Status> {
+    /// Also waits until the server has taken the call. Afterwards, no other server could get the
+    /// requests of a stream.
+    async fn open_confirmed(
+        self,
+        choice: Choice,
+        shape: Shape,
+    ) -> Result<(SendStream, Reading), Status> {
         self.prepared.wants_confirmation.store(choice.confirms_streams, Ordering::Relaxed);
         let (send, mut reading) = self.open(&choice.addr.into(), shape).await?;
         if choice.confirms_streams {
@@ -148,19 +167,20 @@ struct Reading {
 
 impl Reading {
     fn until(self, interruption: BoxFuture<'static, Status>) -> ResponseStream<Bytes> {
-        let responses = futures_util::stream::unfold(Some((self, interruption)), |state| async move {
-            let (mut reading, mut interruption) = state?;
-            let next = tokio::select! {
-                biased;
-                next = reading.next() => next,
-                status = &mut interruption => Err(status),
-            };
-            match next.transpose()? {
-                Ok(body) if reading.is_single => Some((Ok(body), None)),
-                Ok(body) => Some((Ok(body), Some((reading, interruption)))),
-                Err(status) => Some((Err(status.nested()), None)),
-            }
-        });
+        let responses =
+            futures_util::stream::unfold(Some((self, interruption)), |state| async move {
+                let (mut reading, mut interruption) = state?;
+                let next = tokio::select! {
+                    biased;
+                    next = reading.next() => next,
+                    status = &mut interruption => Err(status),
+                };
+                match next.transpose()? {
+                    Ok(body) if reading.is_single => Some((Ok(body), None)),
+                    Ok(body) => Some((Ok(body), Some((reading, interruption)))),
+                    Err(status) => Some((Err(status.nested()), None)),
+                }
+            });
         responses.fuse().boxed()
     }
 

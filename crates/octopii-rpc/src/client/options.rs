@@ -7,16 +7,18 @@ use crate::{Encoding, Metadata, ResponseMetadata, TraceContext};
 /// Limits and policies of a [`Client`](crate::Client).
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
-    /// Maximum length of a response, and of each message in a stream of responses, in bytes. Default: 16 MiB.
+    /// Maximum length of a response, and of each message in a stream of responses, in bytes.
+    /// Default: 16 MiB.
     pub max_response: usize,
     /// Policy for retries of idempotent calls.
     pub retry: RetryPolicy,
-    /// Whether unary calls with requests of at most 4 KiB share one stream to each peer, a lane. Default:
-    /// `true`.
+    /// Whether unary calls with requests of at most 4 KiB share one stream to each peer, a lane.
+    /// Default: `true`.
     ///
-    /// With many concurrent calls, a lane allows several times as many calls per second. A lost packet delays
-    /// all calls on it, however. While [`Connection::is_lossy`](octopii_transport::Connection::is_lossy)
-    /// returns `true`, each call therefore uses its own stream.
+    /// With many concurrent calls, a lane allows several times as many calls per second. A lost
+    /// packet delays all calls on it, however. While
+    /// [`Connection::is_lossy`](octopii_transport::Connection::is_lossy) returns `true`, each call
+    /// therefore uses its own stream.
     pub lanes: bool,
 }
 
@@ -28,15 +30,17 @@ impl Default for ClientOptions {
 
 /// Policy for automatic retries of idempotent calls.
 ///
-/// The client retries after [`Code::Unavailable`](crate::Code), `ResourceExhausted` and `Unknown` (a lost
-/// connection). It does not retry beyond the deadline of the call, or against the advice of the status.
+/// The client retries after [`Code::Unavailable`](crate::Code), `ResourceExhausted` and `Unknown`
+/// (a lost connection). It does not retry beyond the deadline of the call, or against the advice of
+/// the status.
 ///
-/// All calls of a client share a budget of tokens, so that retries cannot make an overload worse. Each
-/// successful call adds a part of a token, and each retry takes a whole one. gRPC's retry throttling
-/// (proposal A6) and Finagle's retry budgets use the same method.
+/// All calls of a client share a budget of tokens, so that retries cannot make an overload worse.
+/// Each successful call adds a part of a token, and each retry takes a whole one. gRPC's retry
+/// throttling (proposal A6) and Finagle's retry budgets use the same method.
 #[derive(Debug, Clone)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts for one call, including the first one. 1 disables retries. Default: 4.
+    /// Maximum number of attempts for one call, including the first one. 1 disables retries.
+    /// Default: 4.
     pub max_attempts: u32,
     /// Wait before the second attempt. It doubles with each attempt. A random part of up to half is
     /// subtracted. A wait that the status advises is added. Default: 25 ms.
@@ -45,10 +49,11 @@ pub struct RetryPolicy {
     pub max_backoff: Duration,
     /// Capacity of the budget in tokens. A new client starts with a full budget. Default: 50.
     pub budget: u32,
-    /// Part of a token that each successful idempotent call adds. With 0.1, retries add a tenth to the load.
-    /// Default: 0.1.
+    /// Part of a token that each successful idempotent call adds. With 0.1, retries add a tenth to
+    /// the load. Default: 0.1.
     pub deposit: f64,
-    /// Tokens that are added each second, so that a client with few calls can retry too. Default: 1.
+    /// Tokens that are added each second, so that a client with few calls can retry too.
+    /// Default: 1.
     pub refill_per_second: f64,
 }
 
@@ -68,16 +73,16 @@ impl Default for RetryPolicy {
 /// Options of a single call. A [`Duration`] converts to options with this deadline.
 #[derive(Debug, Clone)]
 pub struct CallOptions {
-    /// Maximum duration of the call. A call made by a handler also ends at the deadline of the call that the
-    /// handler answers.
+    /// Maximum duration of the call. A call made by a handler also ends at the deadline of the call
+    /// that the handler answers.
     pub deadline: Duration,
     /// Metadata for the handler.
     pub metadata: Metadata,
-    /// Trace of the call. With `None`, the default, a call made by a handler continues the trace of the call
-    /// that the handler answers.
+    /// Trace of the call. With `None`, the default, a call made by a handler continues the trace of
+    /// the call that the handler answers.
     pub trace: Option<TraceContext>,
-    /// Whether the peer can execute the request twice without harm. The client retries only such calls.
-    /// Default: `false`.
+    /// Whether the peer can execute the request twice without harm. The client retries only such
+    /// calls. Default: `false`.
     pub idempotent: bool,
     /// Encoding of the bodies. Default: [`Encoding::Native`].
     pub encoding: Encoding,

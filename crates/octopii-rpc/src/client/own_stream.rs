@@ -33,12 +33,14 @@ impl Client {
             _ => connection.open_lasting(self.kind, &first).await,
         };
         let (mut send, recv) = opened.map_err(|e| match e {
-            StreamError::TooMany { .. } => Status::new(Code::ResourceExhausted, e.to_string()).declined(),
+            StreamError::TooMany { .. } => {
+                Status::new(Code::ResourceExhausted, e.to_string()).declined()
+            }
             _ => Status::new(Code::Unavailable, e.to_string()).declined(),
         })?;
         if !rest.is_empty() {
-            // The call can succeed even if this write fails: the peer may have answered before it read
-            // everything.
+            // The call can succeed even if this write fails: the peer may have answered before it
+            // read everything.
             let _ = send.write_chunk(rest).await;
         }
         if shape.streams_requests() {
@@ -75,17 +77,26 @@ impl Client {
     ) -> Result<Response, Status> {
         match frame {
             Ok(Some(frame)) => Ok(Response::decode(frame)),
-            Ok(None) => Err(Status::new(Code::Unknown, "the peer ended the call without a response")),
-            Err(_) if self.kind == StreamKind::Rpc && connection.was_unserved(recv) => Err(drained()),
+            Ok(None) => {
+                Err(Status::new(Code::Unknown, "the peer ended the call without a response"))
+            }
+            Err(_) if self.kind == StreamKind::Rpc && connection.was_unserved(recv) => {
+                Err(drained())
+            }
             Err(e) => Err(unreadable(e, self.kind)),
         }
     }
 }
 
 /// Stores the metadata of a response if the caller has asked for it.
-pub(super) fn take_extras(extras: Bytes, received: Option<&ResponseMetadata>) -> Result<(), Status> {
+pub(super) fn take_extras(
+    extras: Bytes,
+    received: Option<&ResponseMetadata>,
+) -> Result<(), Status> {
     match received {
-        Some(received) if !read_response_extras(extras, |name, value| received.add(name, value)) => {
+        Some(received)
+            if !read_response_extras(extras, |name, value| received.add(name, value)) =>
+        {
             Err(Status::new(Code::Unknown, "malformed response"))
         }
         _ => Ok(()),
@@ -97,14 +108,18 @@ pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Stat
     match error {
         StreamError::Reset(REFUSED) => Status::new(
             Code::Unavailable,
-            format!("the peer accepts no {kind:?} calls now; it may be starting or stopping: try again"),
+            format!(
+                "the peer accepts no {kind:?} calls now; it may be starting or stopping: try again"
+            ),
         )
         .declined(),
 
         // Not `ResourceExhausted`, because that code permits a retry.
         StreamError::FrameTooLarge { len, limit } => Status::new(
             Code::Internal,
-            format!("the response has {len} bytes, over the limit of {limit}: request less data, or a chunk"),
+            format!(
+                "the response has {len} bytes, over the limit of {limit}: request less data, or a chunk"
+            ),
         ),
         e => Status::new(Code::Unknown, e.to_string()),
     }

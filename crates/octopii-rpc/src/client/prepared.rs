@@ -18,7 +18,12 @@ use crate::{Code, Metadata, ResponseMetadata, Shape, Status};
 
 impl Client {
     /// Determines the end and the trace of a call.
-    pub(super) fn prepare(&self, method: &str, options: CallOptions, progress: Progress) -> PreparedCall {
+    pub(super) fn prepare(
+        &self,
+        method: &str,
+        options: CallOptions,
+        progress: Progress,
+    ) -> PreparedCall {
         let executor = self.endpoint.executor();
         let now = executor.now();
         let mut end = Executor::after(now, options.deadline);
@@ -31,9 +36,16 @@ impl Client {
         let mut span = Span::none();
         // A log must not change the random numbers of a simulation.
         if span::is_enabled() && self.kind == StreamKind::Rpc && !executor.is_simulated() {
-            span = span::of_caller(method, *trace.get_or_insert_with(|| TraceContext::begin(true)), parent);
+            span = span::of_caller(
+                method,
+                *trace.get_or_insert_with(|| TraceContext::begin(true)),
+                parent,
+            );
         }
-        PreparedCall { span, ..PreparedCall::new(now, end, CallOptions { trace, ..options }, progress) }
+        PreparedCall {
+            span,
+            ..PreparedCall::new(now, end, CallOptions { trace, ..options }, progress)
+        }
     }
 }
 
@@ -79,7 +91,8 @@ impl PreparedCall {
 
     /// Converts the status of a failed attempt to that of the call.
     pub(super) fn failed(&self, status: Status) -> Status {
-        // A server that names the type of its caller has at least 0.1.1, so it passes on no refusal of a nested call.
+        // A server that names the type of its caller has at least 0.1.1, so it passes on no refusal
+        // of a nested call.
         self.progress.failed(if self.reader().is_some() { status.believed() } else { status })
     }
 
@@ -146,11 +159,14 @@ impl PreparedCall {
         method: &str,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let outcome = if self.limit.is_zero() { None } else { executor.timeout(self.limit, call).await };
+        let outcome =
+            if self.limit.is_zero() { None } else { executor.timeout(self.limit, call).await };
         let late = || match self.late(method) {
             late if executor.now() < self.end => Status::new(
                 late.code,
-                format!("the runtime has shut down during the call of {method:?}, or was dropped before it"),
+                format!(
+                    "the runtime has shut down during the call of {method:?}, or was dropped before it"
+                ),
             ),
             late => late,
         };
@@ -160,7 +176,8 @@ impl PreparedCall {
             .inspect_err(|status| span::record_failure(&self.span, status))
     }
 
-    /// Returns the status after the deadline. Its code states whether the peer can have executed the call.
+    /// Returns the status after the deadline. Its code states whether the peer can have executed
+    /// the call.
     fn late(&self, method: &str) -> Status {
         let Self { limit, progress, .. } = self;
         if progress.was_refused() {
@@ -171,7 +188,8 @@ impl PreparedCall {
         }
         if progress.is_surely_unsent() && !limit.is_zero() {
             // A connected client first requests the types of the method.
-            let missing = if progress.connected.load(Ordering::Relaxed) { "answer" } else { "connection" };
+            let missing =
+                if progress.connected.load(Ordering::Relaxed) { "answer" } else { "connection" };
             let message = format!("no {missing} within {limit:?}, so {method:?} was not called");
             return Status::new(Code::Unavailable, message);
         }
@@ -179,7 +197,8 @@ impl PreparedCall {
     }
 }
 
-/// Progress of a call over all its attempts. Determines whether the peer can have executed a failed call.
+/// Progress of a call over all its attempts. Determines whether the peer can have executed a failed
+/// call.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     connected: AtomicBool,
@@ -230,8 +249,8 @@ impl Progress {
         self.failed(status)
     }
 
-    /// Converts the status of a failed attempt to that of the call. If the outcome of an earlier attempt is
-    /// unknown, so is that of the call.
+    /// Converts the status of a failed attempt to that of the call. If the outcome of an earlier
+    /// attempt is unknown, so is that of the call.
     pub(super) fn failed(&self, mut status: Status) -> Status {
         if status.code.is_outcome_unknown() {
             self.unknown.store(true, Ordering::Relaxed);

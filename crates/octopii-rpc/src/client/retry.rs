@@ -65,7 +65,8 @@ impl RetryBudget {
 }
 
 impl Attempt<'_> {
-    /// Repeats the attempt until it succeeds, or the retry policy ends the call. Also returns the address that has answered.
+    /// Repeats the attempt until it succeeds, or the retry policy ends the call. Also returns the
+    /// address that has answered.
     pub(super) async fn with_retries(self, named: &Address) -> Result<(Bytes, Address), Status> {
         let Self { client, method, prepared, .. } = self;
         let mut addr = named.clone();
@@ -82,7 +83,8 @@ impl Attempt<'_> {
             attempt += 1;
             let may_move = status.advice == Advice::Elsewhere && status.is_declined();
             if may_move && named.host().is_some() && left_behind.len() < MAX_MOVES {
-                left_behind.push(client.endpoint.cached_connection(&addr).map(|left| left.remote_addr()));
+                left_behind
+                    .push(client.endpoint.cached_connection(&addr).map(|left| left.remote_addr()));
                 if let Some(other) = self.other_address(named, &left_behind).boxed().await {
                     addr = other.into();
                     continue;
@@ -96,7 +98,11 @@ impl Attempt<'_> {
     }
 
     /// Returns another address of a host name that accepts a connection.
-    async fn other_address(&self, host: &Address, left_behind: &[Option<SocketAddr>]) -> Option<SocketAddr> {
+    async fn other_address(
+        &self,
+        host: &Address,
+        left_behind: &[Option<SocketAddr>],
+    ) -> Option<SocketAddr> {
         let endpoint = &self.client.endpoint;
         let searching = async {
             let others = endpoint
@@ -105,8 +111,9 @@ impl Attempt<'_> {
                 .ok()?
                 .into_iter()
                 .filter(|addr| !left_behind.contains(&Some(*addr)));
-            let mut dials =
-                FuturesUnordered::from_iter(others.map(|addr| endpoint.connect(addr).map_ok(move |_| addr)));
+            let mut dials = FuturesUnordered::from_iter(
+                others.map(|addr| endpoint.connect(addr).map_ok(move |_| addr)),
+            );
             loop {
                 if let Ok(addr) = dials.next().await? {
                     return Some(addr);
@@ -132,7 +139,8 @@ impl Attempt<'_> {
         let wait = wait(policy, status, attempts);
         let now = client.endpoint.executor().now();
         // If the wait would exceed the deadline, the call fails at once.
-        (wait < prepared.end.saturating_duration_since(now) && client.shared.budget.take(now)).then_some(wait)
+        (wait < prepared.end.saturating_duration_since(now) && client.shared.budget.take(now))
+            .then_some(wait)
     }
 }
 
@@ -157,8 +165,12 @@ mod tests {
     #[test]
     fn successful_calls_pay_for_retries() {
         let now = Instant::now();
-        let policy =
-            RetryPolicy { budget: 3, deposit: 0.5, refill_per_second: 0.0, ..RetryPolicy::default() };
+        let policy = RetryPolicy {
+            budget: 3,
+            deposit: 0.5,
+            refill_per_second: 0.0,
+            ..RetryPolicy::default()
+        };
         let budget = RetryBudget::new(&policy, now);
         assert_eq!((0..10).filter(|_| budget.take(now)).count(), 3);
         budget.deposit();

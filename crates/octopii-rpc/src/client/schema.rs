@@ -19,8 +19,8 @@ use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, Status};
 
 impl Client {
-    /// Returns whether the types of a call need a check. JSON contains its types, and consensus has its own
-    /// formats.
+    /// Returns whether the types of a call need a check. JSON contains its types, and consensus has
+    /// its own formats.
     pub(super) fn checks(&self, encoding: Encoding) -> bool {
         encoding == Encoding::Native && self.kind == StreamKind::Rpc
     }
@@ -48,7 +48,9 @@ impl Client {
             None => {
                 let exchange = Exchange { client: self, connection, method, prepared };
                 let cell = agreements.cell(method, self.versions(response));
-                Arc::clone(Box::pin(cell.get_or_try_init(|| exchange.agree(agreements, response))).await?)
+                Arc::clone(
+                    Box::pin(cell.get_or_try_init(|| exchange.agree(agreements, response))).await?,
+                )
             }
         };
         prepared.set_reader(agreement.reader);
@@ -64,16 +66,25 @@ struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    async fn agree(&self, agreements: &Agreements, response: ProbeFn) -> Result<Arc<Agreement>, Status> {
+    async fn agree(
+        &self,
+        agreements: &Agreements,
+        response: ProbeFn,
+    ) -> Result<Arc<Agreement>, Status> {
         let (layout, needs_names) = Layout::explore(response);
         let described = Some(Bincode::encode(&layout)?).filter(|bytes| bytes.len() <= MAX_LAYOUT);
         let request = (self.method, described.unwrap_or_default());
         type Types = (Option<MethodInfo>, Option<ReaderId>);
-        let (schema, reader) = match self.ask::<Types>(TYPES, &request, &agreements.lacks_types).await? {
-            Some(types) => types,
-            None => (self.ask(SCHEMA, &self.method, &agreements.lacks_schema).await?.flatten(), None),
-        };
-        let mismatch = schema.as_ref().and_then(|schema| self.mismatch(&layout, schema, reader.is_some()));
+        let (schema, reader) =
+            match self.ask::<Types>(TYPES, &request, &agreements.lacks_types).await? {
+                Some(types) => types,
+                None => (
+                    self.ask(SCHEMA, &self.method, &agreements.lacks_schema).await?.flatten(),
+                    None,
+                ),
+            };
+        let mismatch =
+            schema.as_ref().and_then(|schema| self.mismatch(&layout, schema, reader.is_some()));
         let refusal = match mismatch {
             Some(message) => Some(Status::new(Code::InvalidArgument, message)),
             // An unknown method reports its own error.
@@ -92,7 +103,8 @@ impl Exchange<'_> {
         Ok(Arc::new(Agreement { schema, reader, refusal, older_request }))
     }
 
-    /// Returns why the `own` response type can read the method's neither from bincode nor with names.
+    /// Returns why the `own` response type can read the method's neither from bincode nor with
+    /// names.
     fn mismatch(&self, own: &Layout, schema: &MethodInfo, has_names: bool) -> Option<String> {
         let mut mismatch = own.compare(schema).err()?;
         if has_names
@@ -136,7 +148,8 @@ impl Exchange<'_> {
                 return Ok(None);
             }
         };
-        let message = format!("{:?} was not called, because its types did not arrive: {cause}", self.method);
+        let message =
+            format!("{:?} was not called, because its types did not arrive: {cause}", self.method);
         Err(Status::new(Code::Unavailable, message))
     }
 }

@@ -27,11 +27,12 @@ use crate::wire::body::Format;
 use crate::{Code, Encoding, Shape, Status};
 
 impl Client {
-    /// Calls a method with a stream of responses. Returns after the request was sent. If the method does not
-    /// exist or refuses the call, the first response is an error.
+    /// Calls a method with a stream of responses. Returns after the request was sent. If the method
+    /// does not exist or refuses the call, the first response is an error.
     ///
-    /// Calls with streams never wait for room. At the limit of the connection or of the peer, they fail with
-    /// [`Code::ResourceExhausted`]. Dropping the future or the responses cancels the handler.
+    /// Calls with streams never wait for room. At the limit of the connection or of the peer, they
+    /// fail with [`Code::ResourceExhausted`]. Dropping the future or the responses cancels the
+    /// handler.
     ///
     /// By default, the limit is 1,040 such calls to one peer.
     pub async fn server_stream<Req, Resp>(
@@ -50,13 +51,21 @@ impl Client {
         let body = self.first_body(options.encoding, &encoded)?;
         let typed = TypedRequest { value: &request, bincode: &encoded };
         let (mut sender, responses) = self
-            .open_typed::<(), Resp>(addr.into(), method, Shape::ServerStream, body, options, Some(typed))
+            .open_typed::<(), Resp>(
+                addr.into(),
+                method,
+                Shape::ServerStream,
+                body,
+                options,
+                Some(typed),
+            )
             .await?;
         sender.inner.end();
         Ok(responses)
     }
 
-    /// Calls a method with a stream of requests and one response. Dropping the future cancels the handler.
+    /// Calls a method with a stream of requests and one response. Dropping the future cancels the
+    /// handler.
     pub async fn client_stream<Req, Resp>(
         &self,
         addr: impl Into<Servers>,
@@ -68,15 +77,22 @@ impl Client {
         Resp: DeserializeOwned,
     {
         let (sender, responses) = self
-            .open_typed(addr.into(), method, Shape::ClientStream, &Bytes::new(), options.into(), None)
+            .open_typed(
+                addr.into(),
+                method,
+                Shape::ClientStream,
+                &Bytes::new(),
+                options.into(),
+                None,
+            )
             .await?;
         Ok(Upload { sender, responses })
     }
 
     /// Calls a method with a stream of requests and a stream of responses.
     ///
-    /// Use the two halves from different tasks. In a single task, both peers can block: each waits to write,
-    /// and neither reads. Dropping the future cancels the handler.
+    /// Use the two halves from different tasks. In a single task, both peers can block: each waits
+    /// to write, and neither reads. Dropping the future cancels the handler.
     pub async fn bidirectional<Req, Resp>(
         &self,
         addr: impl Into<Servers>,
@@ -87,7 +103,15 @@ impl Client {
         Req: Serialize + Sync,
         Resp: DeserializeOwned,
     {
-        self.open_typed(addr.into(), method, Shape::Bidirectional, &Bytes::new(), options.into(), None).await
+        self.open_typed(
+            addr.into(),
+            method,
+            Shape::Bidirectional,
+            &Bytes::new(),
+            options.into(),
+            None,
+        )
+        .await
     }
 
     async fn open_typed<Req, Resp: DeserializeOwned>(
@@ -100,12 +124,14 @@ impl Client {
         request: Option<TypedRequest<'_>>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status> {
         let encoding = options.encoding;
-        let types = self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
+        let types =
+            self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
         let call = Outbound { servers: &servers, method, request: body, types };
         let Opened { send, responses, end, lease, agreement, inquiry } =
             self.open_raw(call, shape, options).await?;
         let executor = self.endpoint.executor().clone();
-        let sender = RawSender { send, batch: BytesMut::new(), broken: false, executor, end, lease };
+        let sender =
+            RawSender { send, batch: BytesMut::new(), broken: false, executor, end, lease };
         let reader = agreement.as_ref().and_then(|agreement| agreement.reader);
         Ok((
             Sender { inner: sender, agreement, encoding, encoded: PhantomData },
@@ -122,11 +148,12 @@ impl Client {
 
 /// Responses of a call with a stream of responses. Dropping it cancels the handler.
 ///
-/// An error ends the stream and is the status of the call. After `None`, all responses have arrived and the
-/// handler has succeeded. Only after a response that `T` cannot decode, further ones can follow.
+/// An error ends the stream and is the status of the call. After `None`, all responses have arrived
+/// and the handler has succeeded. Only after a response that `T` cannot decode, further ones can
+/// follow.
 ///
-/// Unread responses stay in the flow-control windows of the connection, so a slow reader slows the handler
-/// down.
+/// Unread responses stay in the flow-control windows of the connection, so a slow reader slows the
+/// handler down.
 pub struct Responses<T> {
     inner: BoxStream<'static, Result<Bytes, Status>>,
     format: Format,
@@ -152,17 +179,28 @@ impl<T: DeserializeOwned> Responses<T> {
 impl<T: DeserializeOwned> Stream for Responses<T> {
     type Item = Result<T, Status>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Result<T, Status>>> {
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        cx: &mut TaskContext<'_>,
+    ) -> Poll<Option<Result<T, Status>>> {
         loop {
             if let Some(reducing) = &mut self.reducing {
                 let reduced = ready!(reducing.as_mut().poll(cx));
                 self.reducing = None;
-                return Poll::Ready(Some(self.format.decode(&reduced?).map_err(|error| malformed(&error))));
+                return Poll::Ready(Some(
+                    self.format.decode(&reduced?).map_err(|error| malformed(&error)),
+                ));
             }
-            let Some(body) = ready!(self.inner.poll_next_unpin(cx)?) else { return Poll::Ready(None) };
+            let Some(body) = ready!(self.inner.poll_next_unpin(cx)?) else {
+                return Poll::Ready(None);
+            };
             match (self.format.decode(&body), &self.inquiry) {
-                (Err(error), Some(inquiry)) => self.reducing = Some(inquiry.clone().reduce(body, error)),
-                (decoded, _) => return Poll::Ready(Some(decoded.map_err(|error| malformed(&error)))),
+                (Err(error), Some(inquiry)) => {
+                    self.reducing = Some(inquiry.clone().reduce(body, error))
+                }
+                (decoded, _) => {
+                    return Poll::Ready(Some(decoded.map_err(|error| malformed(&error))));
+                }
             }
         }
     }
@@ -170,8 +208,8 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
 
 /// Sending half of a call with a stream of requests.
 ///
-/// If it is dropped before [`finish`](Self::finish), the handler receives an error, not a truncated stream
-/// that looks complete.
+/// If it is dropped before [`finish`](Self::finish), the handler receives an error, not a truncated
+/// stream that looks complete.
 pub struct Sender<T> {
     inner: RawSender,
     /// `None` if the requests need no check.
@@ -189,18 +227,19 @@ impl<T> std::fmt::Debug for Sender<T> {
 impl<T: Serialize> Sender<T> {
     /// Sends a request. Waits while the handler is behind.
     ///
-    /// Fails with [`Code::Cancelled`] if the peer accepts no more requests. The response of the call, or the
-    /// end of its responses, contains the reason.
+    /// Fails with [`Code::Cancelled`] if the peer accepts no more requests. The response of the
+    /// call, or the end of its responses, contains the reason.
     ///
-    /// Not cancel-safe: a dropped or failed call may have sent a part of the request. After that, this half
-    /// sends nothing more, and the handler receives an error.
+    /// Not cancel-safe: a dropped or failed call may have sent a part of the request. After that,
+    /// this half sends nothing more, and the handler receives an error.
     pub async fn send(&mut self, request: &T) -> Result<(), Status> {
         self.feed(request).await?;
         self.inner.flush().await
     }
 
     /// Buffers small requests, up to 32 KiB, so that they are sent together. Otherwise like
-    /// [`send`](Self::send). [`flush`](Self::flush) and [`finish`](Self::finish) send the buffered requests.
+    /// [`send`](Self::send). [`flush`](Self::flush) and [`finish`](Self::finish) send the buffered
+    /// requests.
     pub async fn feed(&mut self, request: &T) -> Result<(), Status> {
         let encoded = self.encoding.encode(request);
         let body = match &self.agreement {
@@ -210,13 +249,14 @@ impl<T: Serialize> Sender<T> {
         self.inner.feed(body).await
     }
 
-    /// Sends the requests that [`feed`](Self::feed) has buffered. Not cancel-safe, like [`send`](Self::send).
+    /// Sends the requests that [`feed`](Self::feed) has buffered. Not cancel-safe, like
+    /// [`send`](Self::send).
     pub async fn flush(&mut self) -> Result<(), Status> {
         self.inner.flush().await
     }
 
-    /// Ends the stream of requests. The remaining responses still arrive. If the future is dropped, the handler
-    /// receives an error instead of the end.
+    /// Ends the stream of requests. The remaining responses still arrive. If the future is dropped,
+    /// the handler receives an error instead of the end.
     pub async fn finish(mut self) -> Result<(), Status> {
         self.inner.flush().await?;
         self.inner.end();
@@ -232,8 +272,8 @@ pub struct Upload<Req, Resp> {
 }
 
 impl<Req: Serialize, Resp: DeserializeOwned> Upload<Req, Resp> {
-    /// Sends a request, like [`Sender::send`]. After [`Code::Cancelled`], [`finish`](Self::finish) returns
-    /// the response.
+    /// Sends a request, like [`Sender::send`]. After [`Code::Cancelled`], [`finish`](Self::finish)
+    /// returns the response.
     pub async fn send(&mut self, request: &Req) -> Result<(), Status> {
         self.sender.send(request).await
     }
@@ -243,21 +283,22 @@ impl<Req: Serialize, Resp: DeserializeOwned> Upload<Req, Resp> {
         self.sender.feed(request).await
     }
 
-    /// Splits the call into its two halves, for use in different tasks. The single response can arrive before
-    /// all requests were sent.
+    /// Splits the call into its two halves, for use in different tasks. The single response can
+    /// arrive before all requests were sent.
     pub fn split(self) -> (Sender<Req>, Responses<Resp>) {
         (self.sender, self.responses)
     }
 
-    /// Ends the stream of requests and waits for the response. Dropping the future cancels the handler.
+    /// Ends the stream of requests and waits for the response. Dropping the future cancels the
+    /// handler.
     pub async fn finish(self) -> Result<Resp, Status> {
         let Self { sender, mut responses } = self;
         let sent = sender.finish().await;
         match responses.next().await {
             Some(response) => response,
-            None => {
-                Err(sent.err().unwrap_or_else(|| Status::new(Code::Unknown, "the peer sent no response")))
-            }
+            None => Err(sent
+                .err()
+                .unwrap_or_else(|| Status::new(Code::Unknown, "the peer sent no response"))),
         }
     }
 }
@@ -268,7 +309,8 @@ const BATCH: usize = 32 << 10;
 struct RawSender {
     send: SendStream,
     batch: BytesMut,
-    /// A write may be incomplete. Nothing may follow it, and above all not the regular end of the stream.
+    /// A write may be incomplete. Nothing may follow it, and above all not the regular end of the
+    /// stream.
     broken: bool,
     executor: Executor,
     end: Instant,

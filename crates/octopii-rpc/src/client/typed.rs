@@ -1,7 +1,7 @@
 //! Compares the Rust types of a call with those of the peer's method.
 //!
-//! bincode does not encode types. If a method takes a `u64`, it decodes the bytes of an `i32` as another
-//! number.
+//! bincode does not encode types. If a method takes a `u64`, it decodes the bytes of an `i32` as
+//! another number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,14 +43,18 @@ impl CallTypes<'_> {
     /// Returns the self-describing body of the request, if it needs one.
     pub(super) fn named(self, agreement: &Agreement) -> Result<Option<Bytes>, Status> {
         let needs_names = self.needs_names(agreement)?;
-        self.request.filter(|_| needs_names).map(|request| agreement.named(request.value)).transpose()
+        self.request
+            .filter(|_| needs_names)
+            .map(|request| agreement.named(request.value))
+            .transpose()
     }
 
     pub(super) fn needs_names(self, agreement: &Agreement) -> Result<bool, Status> {
         if let Some(refusal) = &agreement.refusal {
             return Err(refusal.clone());
         }
-        self.request.map_or(Ok(false), |request| agreement.needs_names(request.value, request.bincode))
+        self.request
+            .map_or(Ok(false), |request| agreement.needs_names(request.value, request.bincode))
     }
 }
 
@@ -91,7 +95,9 @@ impl Agreement {
             (Ok(body), Some(schema)) => match request_fits(schema, value) {
                 Ok(fit) => return Ok(has_names && (fit != Fit::Exact || is_marked(body))),
                 Err(mismatch) if mismatch.names_help => mismatch.message(schema),
-                Err(mismatch) => return Err(Status::new(Code::InvalidArgument, mismatch.message(schema))),
+                Err(mismatch) => {
+                    return Err(Status::new(Code::InvalidArgument, mismatch.message(schema)));
+                }
             },
             (Err(e), _) => e.to_string(),
         };
@@ -103,8 +109,8 @@ impl Agreement {
         Err(only_bincode(&cause))
     }
 
-    /// Returns whether a typed method knows only bincode, and has a type that may need names. A description does not
-    /// say why a type is opaque, so only the peer can tell.
+    /// Returns whether a typed method knows only bincode, and has a type that may need names. A
+    /// description does not say why a type is opaque, so only the peer can tell.
     pub(super) fn is_doubtful(&self) -> bool {
         let is_opaque = |info: &TypeInfo| matches!(info, TypeInfo::Opaque(_));
         let is_doubtful =
@@ -112,7 +118,8 @@ impl Agreement {
         self.reader.is_none() && self.schema.as_ref().is_some_and(is_doubtful)
     }
 
-    /// Adds the remedy to the refusal of a [doubtful](Self::is_doubtful) method. A peer of 0.1.0 names none.
+    /// Adds the remedy to the refusal of a [doubtful](Self::is_doubtful) method. A peer of 0.1.0
+    /// names none.
     pub(super) fn explain(agreement: Option<&Self>, mut status: Status) -> Status {
         if status.code == Code::InvalidArgument && agreement.is_some_and(Self::is_doubtful) {
             status.message = format!(
@@ -128,7 +135,8 @@ pub(super) fn only_bincode(cause: &str) -> Status {
     Status::new(Code::InvalidArgument, format!("{cause}. {ONLY_BINCODE}"))
 }
 
-/// The versions of the types of a call, as the addresses of their probes. Names of types are not unique.
+/// The versions of the types of a call, as the addresses of their probes. Names of types are not
+/// unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Versions {
     pub(super) request: Option<usize>,

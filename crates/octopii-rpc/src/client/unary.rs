@@ -36,7 +36,11 @@ pub(super) struct Answered {
 }
 
 impl Client {
-    pub(super) async fn unary(&self, call: Outbound<'_>, options: CallOptions) -> Result<Answered, Status> {
+    pub(super) async fn unary(
+        &self,
+        call: Outbound<'_>,
+        options: CallOptions,
+    ) -> Result<Answered, Status> {
         if let Some(layers) = &self.layers {
             return self.layered_unary(layers, call, options).await;
         }
@@ -45,18 +49,21 @@ impl Client {
         let attempt = Attempt { client: self, method, request, prepared, types };
         let (body, server) = match &servers.0 {
             Target::One(addr) => {
-                // Pinned here, because `timeout` takes the future by value and would copy it several times.
+                // Pinned here, because `timeout` takes the future by value and would copy it
+                // several times.
                 let calling = pin!(attempt.with_retries(addr));
                 prepared.within(self.endpoint.executor(), method, calling).await?
             }
             Target::Several(set) => {
-                let send =
-                    |choice: Choice| async move { attempt.run(&choice.addr.into(), choice.is_first).await };
+                let send = |choice: Choice| async move {
+                    attempt.run(&choice.addr.into(), choice.is_first).await
+                };
                 let (body, lease) = set.call(attempt, false, send).await?;
                 (body, Address::from(lease.addr()))
             }
         };
-        let inquiry = if is_marked(&body) { Inquiry::new(self, &server, method, prepared) } else { None };
+        let inquiry =
+            if is_marked(&body) { Inquiry::new(self, &server, method, prepared) } else { None };
         Ok(Answered { body, reader: prepared.reader(), inquiry })
     }
 
@@ -66,7 +73,8 @@ impl Client {
         call: Outbound<'a>,
         options: CallOptions,
     ) -> BoxFuture<'a, Result<Answered, Status>> {
-        let attempt = move |client: Self, options| async move { client.unary(call, options).await }.boxed();
+        let attempt =
+            move |client: Self, options| async move { client.unary(call, options).await }.boxed();
         self.through(layers, call.method, options, attempt).boxed()
     }
 }

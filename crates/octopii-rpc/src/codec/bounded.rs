@@ -1,6 +1,7 @@
 //! A wrapper for deserializers. It limits the depth and the memory of the decoded value.
 //!
-//! It sees no allocations, so it counts the sizes of the types that a collection or a `Box` requests.
+//! It sees no allocations, so it counts the sizes of the types that a collection or a `Box`
+//! requests.
 
 use std::fmt;
 
@@ -32,7 +33,8 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Bounded<'_, S> {
 struct Source<'a, D> {
     inner: D,
     level: Level<'a>,
-    /// Size of the place for the value. A larger value is behind a pointer, so it is not counted yet.
+    /// Size of the place for the value. A larger value is behind a pointer, so it is not counted
+    /// yet.
     counted: usize,
 }
 
@@ -132,7 +134,8 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Owned<V> {
     }
 }
 
-/// A visitor. `HEAP` is true if the elements of the value lie outside of it, as those of a `Vec` do.
+/// A visitor. `HEAP` is true if the elements of the value lie outside of it, as those of a `Vec`
+/// do.
 struct Visit<'a, V, const HEAP: bool> {
     inner: V,
     level: Level<'a>,
@@ -214,8 +217,8 @@ struct Parts<'a, A, const HEAP: bool> {
 }
 
 impl<A, const HEAP: bool> Parts<'_, A, HEAP> {
-    /// Counts `count` elements of a collection. An element can take neither input nor memory, so a minimum
-    /// limits the time.
+    /// Counts `count` elements of a collection. An element can take neither input nor memory, so a
+    /// minimum limits the time.
     #[inline]
     fn charge<T, E: Error>(&self, count: usize) -> Result<(), E> {
         let size = const {
@@ -247,7 +250,10 @@ impl<'de, A: SeqAccess<'de>, const HEAP: bool> SeqAccess<'de> for Parts<'_, A, H
     type Error = A::Error;
 
     #[inline]
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<Option<S::Value>, A::Error> {
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        inner: S,
+    ) -> Result<Option<S::Value>, A::Error> {
         let element = self.inner.next_element_seed(Bounded { inner, level: self.level });
         if let Ok(Some(_)) = element {
             self.charge::<S::Value, A::Error>(1)?;
@@ -265,7 +271,10 @@ impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for Parts<'_, A, H
     type Error = A::Error;
 
     #[inline]
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<Option<S::Value>, A::Error> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        inner: S,
+    ) -> Result<Option<S::Value>, A::Error> {
         let key = self.inner.next_key_seed(Bounded { inner, level: self.level });
         if let Ok(Some(_)) = key {
             self.entries += 1;
@@ -291,7 +300,10 @@ impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Bounded<'a, A> {
     type Variant = Bounded<'a, A::Variant>;
 
     #[inline]
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, Self::Variant), A::Error> {
         let (variant, inner) = self.inner.variant_seed(seed)?;
         Ok((variant, Bounded { inner, level: self.level }))
     }

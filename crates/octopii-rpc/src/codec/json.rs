@@ -1,11 +1,13 @@
-//! Writes the parts of a value as JSON. This module sets brackets and separators, and serde_json writes the rest.
+//! Writes the parts of a value as JSON. This module sets brackets and separators, and serde_json
+//! writes the rest.
 
 use serde::ser::{Error, Serialize, SerializeStruct, Serializer};
 use serde_json::Result;
 
 use super::part::{Name, Part};
 
-/// serde_json writes the content of a struct with one of these names verbatim. Its only field has the same name.
+/// serde_json writes the content of a struct with one of these names verbatim. Its only field has
+/// the same name.
 const VERBATIM: [&str; 2] = ["$serde_json::private::RawValue", "$serde_json::private::Number"];
 
 #[derive(Default)]
@@ -53,14 +55,18 @@ impl JsonEncoder {
         match part {
             Part::Plain(_) | Part::Some => Ok(()),
             Part::Unit(_) | Part::None => self.scalar(()),
-            Part::Field(_) if matches!(self.open.last(), Some((Container::Verbatim(_), _))) => Ok(()),
+            Part::Field(_) if matches!(self.open.last(), Some((Container::Verbatim(_), _))) => {
+                Ok(())
+            }
             Part::Field(name) | Part::UnitVariant(_, name) => self.scalar(name),
             Part::Variant(_, name) => {
                 self.begin(Container::Variant, Some(b'{')).and_then(|()| self.scalar(name))
             }
             Part::List | Part::Tuple(..) => self.begin(Container::List, Some(b'[')),
             Part::Map => self.begin(Container::Map, Some(b'{')),
-            Part::Struct(name, _) if VERBATIM.contains(&name) => self.begin(Container::Verbatim(name), None),
+            Part::Struct(name, _) if VERBATIM.contains(&name) => {
+                self.begin(Container::Verbatim(name), None)
+            }
             Part::Struct(..) => self.begin(Container::Struct, Some(b'{')),
             Part::End => {
                 match self.open.pop() {
@@ -88,7 +94,11 @@ impl JsonEncoder {
     fn separate(&mut self) -> Option<(Container, usize)> {
         let (container, count) = self.open.last_mut()?;
         if *count > 0 {
-            self.out.push(if *count % 2 == 0 || matches!(container, Container::List) { b',' } else { b':' });
+            self.out.push(if *count % 2 == 0 || matches!(container, Container::List) {
+                b','
+            } else {
+                b':'
+            });
         }
         *count += 1;
         Some((*container, *count - 1))

@@ -11,7 +11,8 @@ const MAX_MEMORY: usize = 256 << 20;
 
 /// Up to this depth, nothing measures the stack.
 const SHALLOW: usize = 8;
-/// Sizes of the stacks for values that are too deep for the stack of their thread. Only used pages take memory.
+/// Sizes of the stacks for values that are too deep for the stack of their thread. Only used pages
+/// take memory.
 const STACKS: [usize; 3] = [64 << 20, 256 << 20, 1 << 30];
 
 /// Limits for one value.
@@ -25,12 +26,16 @@ impl Limits {
     pub(crate) const UNTRUSTED: Self = Self { depth: MAX_DEPTH, memory: MAX_MEMORY };
     pub(crate) const STORED: Self = Self { depth: MAX_STORED_DEPTH, memory: usize::MAX };
 
-    /// Runs `work` within the limits. If the stack gets short, runs it again on a larger one. The result
-    /// therefore depends neither on the thread nor on the build.
+    /// Runs `work` within the limits. If the stack gets short, runs it again on a larger one. The
+    /// result therefore depends neither on the thread nor on the build.
     #[inline]
     pub(crate) fn run<T>(self, work: impl Fn(Level<'_>) -> T) -> Result<T, Refusal> {
         let attempt = || {
-            let usage = Usage { depth: self.depth, memory: Cell::new(self.memory), refusal: Cell::new(None) };
+            let usage = Usage {
+                depth: self.depth,
+                memory: Cell::new(self.memory),
+                refusal: Cell::new(None),
+            };
             let result = work(Level { usage: &usage, depth: 0 });
             // A type can ignore an error and continue with a default.
             usage.refusal.get().map_or(Ok(result), Err)
@@ -57,7 +62,9 @@ pub(crate) enum Refusal {
     Memory,
     #[error("the value needs more than 1 GiB of stack: put its large parts in a `Box`")]
     Stack,
-    #[error("bincode cannot omit the field `{0}`: remove `skip_serializing_if`, or use `SelfDescribing`")]
+    #[error(
+        "bincode cannot omit the field `{0}`: remove `skip_serializing_if`, or use `SelfDescribing`"
+    )]
     Omitted(&'static str),
     #[error(
         "bincode needs the length of a list or map in advance: remove `flatten`, or use `SelfDescribing`"
@@ -99,8 +106,8 @@ impl Level<'_> {
         if self.depth > self.usage.depth {
             return Err(self.refuse(Refusal::Depth(self.usage.depth)));
         }
-        // serde buffers tagged, untagged and flattened parts. It then descends through them again, without a
-        // call to the codec. The reserve for each level is for that descent.
+        // serde buffers tagged, untagged and flattened parts. It then descends through them again,
+        // without a call to the codec. The reserve for each level is for that descent.
         let reserve = (128 << 10) + (self.depth * (32 << 10)).min(128 << 20);
         if stacker::remaining_stack().is_none_or(|left| left < reserve) {
             return Err(self.refuse(Refusal::Stack));
@@ -118,8 +125,8 @@ impl Level<'_> {
         Ok(())
     }
 
-    /// Returns the number of elements that a collection may reserve before they have arrived. It halves with
-    /// each level, so nested collections with false lengths reserve little together.
+    /// Returns the number of elements that a collection may reserve before they have arrived. It
+    /// halves with each level, so nested collections with false lengths reserve little together.
     #[inline]
     pub(super) fn max_reserved(self) -> usize {
         (1 << 21) >> self.depth.min(17)

@@ -117,7 +117,9 @@ impl<'a> Types<'a> {
                     Some(&TypeInfo::Map { key, value }) => {
                         return Kind::Sequence(At::Parts(Parts::Entry(key, value)));
                     }
-                    Some(TypeInfo::Enum { variants, open, .. }) => return Kind::Enum(variants, *open),
+                    Some(TypeInfo::Enum { variants, open, .. }) => {
+                        return Kind::Enum(variants, *open);
+                    }
                     Some(plain) => return Kind::Plain(plain),
                 },
             };

@@ -1,7 +1,7 @@
 //! A binary format with the names of fields and variants, as described in `docs/formats/values.md`.
 //!
-//! The self-describing format is our own. The serde crates for CBOR and MessagePack write `Some(None)` as `None`,
-//! and repeat the names of fields in every element of a list.
+//! The self-describing format is our own. The serde crates for CBOR and MessagePack write
+//! `Some(None)` as `None`, and repeat the names of fields in every element of a list.
 
 mod decoder;
 mod encoder;

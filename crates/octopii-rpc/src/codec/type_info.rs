@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 /// Structure of a type. It refers to other types by their index in
 /// [`MethodInfo::types`](crate::MethodInfo::types), so a type can contain itself.
 ///
-/// A list from a peer is untrusted: indices can lie beyond its end, and chains of types can be endless.
+/// A list from a peer is untrusted: indices can lie beyond its end, and chains of types can be
+/// endless.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -40,8 +41,8 @@ pub enum TypeInfo {
     F64,
     /// A string with one character.
     Char,
-    /// A string. The text names its required content, such as `socket address`. It is empty if any string is
-    /// valid.
+    /// A string. The text names its required content, such as `socket address`. It is empty if any
+    /// string is valid.
     Text(String),
     /// An array of numbers up to 255, or a string.
     Bytes,

@@ -1,7 +1,8 @@
-//! The only serializer. It limits the depth of a value, and passes its parts to a format or to a check.
+//! The only serializer. It limits the depth of a value, and passes its parts to a format or to a
+//! check.
 //!
-//! The compiler generates the `Serialize` of a type again for each serializer. This one is not generic, and serves
-//! all formats, so a program contains that code once.
+//! The compiler generates the `Serialize` of a type again for each serializer. This one is not
+//! generic, and serves all formats, so a program contains that code once.
 
 use std::any::type_name;
 use std::fmt::Display;
@@ -36,7 +37,8 @@ pub(crate) enum Sink<'a> {
     Bincode(&'a mut Vec<u8>),
     Named(&'a mut Encoder<Name>),
     Json(&'a mut JsonEncoder),
-    /// Gets the parts that bincode would write. Of a list of numbers, it gets only the first. Returns false to stop.
+    /// Gets the parts that bincode would write. Of a list of numbers, it gets only the first.
+    /// Returns false to stop.
     Check(&'a mut dyn FnMut(&Part) -> bool),
 }
 
@@ -60,9 +62,13 @@ impl<'a, 'b> Writer<'a, 'b> {
                 bincode::encode_into_writer(value, Append(out), standard()).map_err(Error::new)
             }
             Sink::Named(encoder) => named(encoder),
-            Sink::Json(json) if matches!(part, Part::Plain(_)) => json.scalar(value).map_err(Error::new),
+            Sink::Json(json) if matches!(part, Part::Plain(_)) => {
+                json.scalar(value).map_err(Error::new)
+            }
             Sink::Json(json) => json.put(part).map_err(Error::new),
-            Sink::Check(check) => check(&part).then_some(()).ok_or_else(|| Error::new("the check has ended")),
+            Sink::Check(check) => {
+                check(&part).then_some(()).ok_or_else(|| Error::new("the check has ended"))
+            }
         }
     }
 
@@ -130,12 +136,23 @@ impl<'a, 'b> Writer<'a, 'b> {
         Ok(parts)
     }
 
-    /// Returns how many elements of a list the sink needs. All values of a number's type fit if one does.
+    /// Returns how many elements of a list the sink needs. All values of a number's type fit if one
+    /// does.
     #[inline]
     fn needed(&self, element: &str) -> usize {
         let is_uniform = matches!(
             element.strip_prefix('&').unwrap_or(element),
-            "u8" | "u16" | "u32" | "u64" | "usize" | "i8" | "i16" | "i32" | "i64" | "f32" | "f64" | "bool"
+            "u8" | "u16"
+                | "u32"
+                | "u64"
+                | "usize"
+                | "i8"
+                | "i16"
+                | "i32"
+                | "i64"
+                | "f32"
+                | "f64"
+                | "bool"
         );
         if is_uniform && matches!(self.sink, Sink::Check(_)) { 1 } else { usize::MAX }
     }
@@ -217,7 +234,11 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
     }
 
     fn serialize_unit_variant(self, _: Name, number: u32, name: Name) -> Done {
-        self.put(number, |named| named.variant(token::UNIT_VARIANT, name), Part::UnitVariant(number, name))
+        self.put(
+            number,
+            |named| named.variant(token::UNIT_VARIANT, name),
+            Part::UnitVariant(number, name),
+        )
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Done {
@@ -248,12 +269,16 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
         if type_name::<I::Item>() == "&u8"
             && let Sink::Bincode(out) = &mut parts.writer.sink
         {
-            // With a local writer and buffer, the compiler reduces this loop to a copy of each byte.
+            // With a local writer and buffer, the compiler reduces this loop to a copy of each
+            // byte.
             let mut local = std::mem::take(*out);
             let start = local.len();
             local.reserve(least);
             for byte in elements {
-                byte.serialize(&mut Writer { sink: Sink::Bincode(&mut local), level: parts.level })?;
+                byte.serialize(&mut Writer {
+                    sink: Sink::Bincode(&mut local),
+                    level: parts.level,
+                })?;
             }
             parts.count = local.len() - start;
             **out = local;
@@ -303,8 +328,8 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
         self.serialize_struct("", len)
     }
 
-    /// serde's buffer for tagged, untagged and flattened parts is always human-readable. An `IpAddr` in it
-    /// expects a string.
+    /// serde's buffer for tagged, untagged and flattened parts is always human-readable. An
+    /// `IpAddr` in it expects a string.
     #[inline]
     fn is_human_readable(&self) -> bool {
         matches!(self.sink, Sink::Named(_) | Sink::Json(_))

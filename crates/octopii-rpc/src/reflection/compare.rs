@@ -1,7 +1,8 @@
 //! Compares types by their bincode encoding.
 //!
-//! Type names and newtypes do not change the encoding. Integers of more than one byte have a variable length,
-//! so a `u32` decodes as the same number of type `u64`. Types without a full description fit every type.
+//! Type names and newtypes do not change the encoding. Integers of more than one byte have a
+//! variable length, so a `u32` decodes as the same number of type `u64`. Types without a full
+//! description fit every type.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -34,7 +35,12 @@ impl TypeMismatch {
         given: impl Into<String>,
         expected: impl Into<String>,
     ) -> Self {
-        Self { place: place.into(), given: given.into(), expected: expected.into(), names_help: false }
+        Self {
+            place: place.into(),
+            given: given.into(),
+            expected: expected.into(),
+            names_help: false,
+        }
     }
 
     pub(super) fn of_field(name: &str, place: &str, given: &str, expected: &str) -> Self {
@@ -42,7 +48,8 @@ impl TypeMismatch {
     }
 
     pub(super) fn of_rename(place: String, given: &str, expected: &str) -> Self {
-        let expected = format!("{} (a new name needs `#[serde(alias)]`)", shown(expected, MAX_NAME));
+        let expected =
+            format!("{} (a new name needs `#[serde(alias)]`)", shown(expected, MAX_NAME));
         Self::new(place, shown(given, MAX_NAME), expected)
     }
 
@@ -62,7 +69,9 @@ impl Parts<'_> {
     pub(super) fn position(self, name: &str) -> Option<usize> {
         let Self::Fields(fields) = self else { return None };
         let exact = fields.iter().position(|field| field.name == name);
-        exact.or_else(|| fields.iter().position(|field| field.names().any(|known| same_name(known, name))))
+        exact.or_else(|| {
+            fields.iter().position(|field| field.names().any(|known| same_name(known, name)))
+        })
     }
 
     /// Returns the name of the first field that `other` lacks.
@@ -81,12 +90,16 @@ impl Parts<'_> {
         }
         match self.position(name) {
             Some(position) if position == part => Ok(()),
-            Some(_) => {
-                Err(TypeMismatch::new(format!("the field {name}"), "at one position", "at another one"))
-            }
+            Some(_) => Err(TypeMismatch::new(
+                format!("the field {name}"),
+                "at one position",
+                "at another one",
+            )),
             None => {
-                let expected =
-                    format!("{} (a renamed field needs `#[serde(alias)]`)", shown(&field.name, MAX_NAME));
+                let expected = format!(
+                    "{} (a renamed field needs `#[serde(alias)]`)",
+                    shown(&field.name, MAX_NAME)
+                );
                 Err(TypeMismatch::new(format!("field {part}"), name, expected))
             }
         }
@@ -113,7 +126,9 @@ impl<'a> Types<'a> {
     pub(super) fn name(self, at: At<'a>) -> String {
         if let At::Type(number) = at
             && let Some(
-                TypeInfo::Struct { name, .. } | TypeInfo::Enum { name, .. } | TypeInfo::Newtype { name, .. },
+                TypeInfo::Struct { name, .. }
+                | TypeInfo::Enum { name, .. }
+                | TypeInfo::Newtype { name, .. },
             ) = self.0.get(number as usize)
         {
             return shown(name, MAX_NAME);
@@ -149,9 +164,14 @@ pub(super) fn same(given: &TypeInfo, expected: &TypeInfo) -> bool {
 }
 
 /// Compares the caller's response type with the method's.
-pub(super) fn compare(given: Types<'_>, root: u32, method: &MethodInfo) -> Result<(), TypeMismatch> {
+pub(super) fn compare(
+    given: Types<'_>,
+    root: u32,
+    method: &MethodInfo,
+) -> Result<(), TypeMismatch> {
     let expected = method.response.map_or(At::Unknown, At::Type);
-    let mut comparison = Comparison { given, expected: Types(&method.types), seen: BTreeSet::new() };
+    let mut comparison =
+        Comparison { given, expected: Types(&method.types), seen: BTreeSet::new() };
     comparison.compare(At::Type(root), expected, "the response", 0)
 }
 
@@ -178,7 +198,8 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
         let depth = depth + 1;
-        if let (Some(given), Some(expected)) = (self.given.fields(given), self.expected.fields(expected))
+        if let (Some(given), Some(expected)) =
+            (self.given.fields(given), self.expected.fields(expected))
             && given.len() == expected.len()
         {
             return self.parts(given, expected, place, depth);
@@ -189,7 +210,9 @@ impl<'a> Comparison<'a> {
             (Kind::Sequence(At::Byte(_)), Kind::Sequence(element)) => {
                 self.expected.encoding(element).is_byte()
             }
-            (Kind::Sequence(element), Kind::Sequence(At::Byte(_))) => self.given.encoding(element).is_byte(),
+            (Kind::Sequence(element), Kind::Sequence(At::Byte(_))) => {
+                self.given.encoding(element).is_byte()
+            }
             (Kind::Optional(given), Kind::Optional(expected))
             | (Kind::Sequence(given), Kind::Sequence(expected)) => {
                 return self.compare(given, expected, place, depth);
@@ -217,7 +240,9 @@ impl<'a> Comparison<'a> {
         if fits {
             return Ok(());
         }
-        if let (Some(given), Some(expected)) = (self.given.fields(given), self.expected.fields(expected)) {
+        if let (Some(given), Some(expected)) =
+            (self.given.fields(given), self.expected.fields(expected))
+        {
             if let Some(name) = given.first_missing_in(expected) {
                 return Err(TypeMismatch::of_field(name, place, "present", "missing"));
             }

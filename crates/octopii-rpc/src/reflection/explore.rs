@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use super::run::{Goal, Observation, ProbeError, ProbeFn, Run, Step};
 use super::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
-/// Maximum number of fields in a struct, or of variants in an enum. Larger types are described by their name.
+/// Maximum number of fields in a struct, or of variants in an enum. Larger types are described by
+/// their name.
 pub(super) const MAX_PARTS: usize = 128;
 /// Maximum number of attempts to reach a position, each with other values before it.
 const ATTEMPTS: usize = 4;
@@ -35,7 +36,8 @@ pub(super) struct TypeList {
     readable: bool,
     /// `None` while the type is being explored.
     types: Vec<Option<TypeInfo>>,
-    /// Named types and their indices. Each is described once, so the exploration of a recursive type ends.
+    /// Named types and their indices. Each is described once, so the exploration of a recursive
+    /// type ends.
     named: Vec<(&'static str, u32)>,
     entries: usize,
     /// Number of calls to deserializers so far.
@@ -46,8 +48,8 @@ pub(super) struct TypeList {
 }
 
 impl TypeList {
-    /// Creates an empty list. Its exploration uses at most `steps` calls to deserializers, and at most the
-    /// limit for one method.
+    /// Creates an empty list. Its exploration uses at most `steps` calls to deserializers, and at
+    /// most the limit for one method.
     pub(super) fn new(readable: bool, steps: u32) -> Self {
         let most = Extent { steps: steps.min(METHOD.steps), ..METHOD };
         Self {
@@ -75,7 +77,8 @@ impl TypeList {
         self.types.into_iter().map(|info| info.unwrap_or(TypeInfo::Opaque(String::new()))).collect()
     }
 
-    /// Returns whether every value of a type has a part that only a self-describing format can decode.
+    /// Returns whether every value of a type has a part that only a self-describing format can
+    /// decode.
     pub(super) fn needs_names(&self, root: u32) -> bool {
         let mut open = vec![root];
         let mut seen = BTreeSet::new();
@@ -150,8 +153,12 @@ impl Explorer<'_> {
         match seen {
             Observation::Plain(TypeInfo::Opaque(expected)) => self.types.dynamic(expected),
             Observation::Plain(info) => self.types.plain(info),
-            Observation::Optional => self.holding(None, |it| TypeInfo::Optional(it.at(Step::Inside))),
-            Observation::Sequence => self.holding(None, |it| TypeInfo::Sequence(it.at(Step::Inside))),
+            Observation::Optional => {
+                self.holding(None, |it| TypeInfo::Optional(it.at(Step::Inside)))
+            }
+            Observation::Sequence => {
+                self.holding(None, |it| TypeInfo::Sequence(it.at(Step::Inside)))
+            }
             Observation::Tuple(len) if len <= self.types.most.parts => {
                 self.holding(None, |it| TypeInfo::Tuple(it.elements(len)))
             }
@@ -164,7 +171,10 @@ impl Explorer<'_> {
                     // A struct with a flattened one inside: their fields cannot be distinguished.
                     return self.types.dynamic(expected);
                 }
-                self.holding(None, |it| TypeInfo::Map { key: it.at(Step::Key), value: it.at(Step::Value) })
+                self.holding(None, |it| TypeInfo::Map {
+                    key: it.at(Step::Key),
+                    value: it.at(Step::Value),
+                })
             }
             // Formats use such names for types that only they understand.
             Observation::Newtype { name, .. }
@@ -178,17 +188,21 @@ impl Explorer<'_> {
                 let inner = it.at(Step::Inside);
                 TypeInfo::Newtype { name: name.to_owned(), inner }
             }),
-            Observation::Struct { name, key, fields } if fields.len() <= self.types.most.parts => self
-                .holding(Some(key), |it| match it.fields(fields) {
+            Observation::Struct { name, key, fields } if fields.len() <= self.types.most.parts => {
+                self.holding(Some(key), |it| match it.fields(fields) {
                     Some(fields) => TypeInfo::Struct { name: name.to_owned(), fields },
                     None => TypeInfo::Opaque(format!("struct {name}")),
-                }),
-            Observation::Enum { name, key, variants } if variants.len() <= self.types.most.parts => self
-                .holding(Some(key), |it| {
+                })
+            }
+            Observation::Enum { name, key, variants }
+                if variants.len() <= self.types.most.parts =>
+            {
+                self.holding(Some(key), |it| {
                     let open = it.is_open();
                     let variants = it.variants(variants, open);
                     TypeInfo::Enum { name: name.to_owned(), variants, open }
-                }),
+                })
+            }
             Observation::Struct { name, .. } => self.types.opaque(format!("struct {name}")),
             Observation::Enum { name, .. } => self.types.opaque(format!("enum {name}")),
             Observation::Identifier
@@ -200,9 +214,13 @@ impl Explorer<'_> {
         }
     }
 
-    /// Adds a type that contains others. It receives its index before they are explored, because it can be
-    /// one of them.
-    fn holding(&mut self, key: Option<&'static str>, info: impl FnOnce(&mut Self) -> TypeInfo) -> u32 {
+    /// Adds a type that contains others. It receives its index before they are explored, because it
+    /// can be one of them.
+    fn holding(
+        &mut self,
+        key: Option<&'static str>,
+        info: impl FnOnce(&mut Self) -> TypeInfo,
+    ) -> u32 {
         if let Some(key) = key
             && let Some((_, known)) = self.types.named.iter().find(|(known, _)| *known == key)
         {
@@ -226,23 +244,26 @@ impl Explorer<'_> {
         (0..len).map(|element| self.at(Step::Element(element))).collect()
     }
 
-    /// Determines the fields of a struct. `names` contains their aliases. Returns `None` if it is unknown in
-    /// bincode, which encodes fields by position, how many fields there are.
+    /// Determines the fields of a struct. `names` contains their aliases. Returns `None` if it is
+    /// unknown in bincode, which encodes fields by position, how many fields there are.
     fn fields(&mut self, names: &'static [&'static str]) -> Option<Vec<FieldInfo>> {
         self.types.entries += names.len();
         let known: Vec<_> = names.iter().map(|name| (*name, self.known_as(name))).collect();
         // The aliases of a field are next to each other, and have the same type.
-        if !self.types.readable && known.windows(2).any(|pair| pair.iter().all(|(_, known)| known.is_none()))
+        if !self.types.readable
+            && known.windows(2).any(|pair| pair.iter().all(|(_, known)| known.is_none()))
         {
             return None;
         }
-        let known: Vec<_> = known.into_iter().map(|(name, known)| (name, known.unwrap_or(name))).collect();
+        let known: Vec<_> =
+            known.into_iter().map(|(name, known)| (name, known.unwrap_or(name))).collect();
         let names: Vec<_> =
             known.iter().filter(|(name, known_as)| name == known_as).map(|(n, _)| *n).collect();
         let mut fields = Vec::with_capacity(names.len());
         for name in &names {
             let others: Vec<_> = names.iter().copied().filter(|other| other != name).collect();
-            let aliases = known.iter().filter(|(alias, known_as)| known_as == name && alias != name);
+            let aliases =
+                known.iter().filter(|(alias, known_as)| known_as == name && alias != name);
             fields.push(FieldInfo {
                 name: (*name).to_owned(),
                 aliases: aliases.map(|(alias, _)| (*alias).to_owned()).collect(),
@@ -253,8 +274,8 @@ impl Explorer<'_> {
         Some(fields)
     }
 
-    /// Returns the field that `name` refers to. Aliases refer to a field with another name. `None` if this is
-    /// unknown, because the field accepts none of the supplied values.
+    /// Returns the field that `name` refers to. Aliases refer to a field with another name. `None`
+    /// if this is unknown, because the field accepts none of the supplied values.
     fn known_as(&self, name: &'static str) -> Option<&'static str> {
         self.attempts(Goal::Give(&[name, name])).find_map(|seen| match seen {
             Some(Observation::Given(Err(ProbeError::Duplicate(field)))) => Some(field),
@@ -294,7 +315,9 @@ impl Explorer<'_> {
                 Some(Observation::TupleVariant(len)) if len <= self.types.most.parts => {
                     VariantContent::Tuple(self.elements(len))
                 }
-                Some(Observation::StructVariant(fields)) if fields.len() <= self.types.most.parts => {
+                Some(Observation::StructVariant(fields))
+                    if fields.len() <= self.types.most.parts =>
+                {
                     self.fields(fields).map_or(VariantContent::Opaque, VariantContent::Struct)
                 }
                 _ => VariantContent::Opaque,
@@ -303,8 +326,8 @@ impl Explorer<'_> {
             variants.push(VariantInfo { name: (*name).to_owned(), content });
         }
         if !self.types.readable && (open || !all_found) {
-            // If `names` contains aliases, the position of a name is not the number of its variant. Then the
-            // last numbers do not exist, but an open enum accepts them.
+            // If `names` contains aliases, the position of a name is not the number of its variant.
+            // Then the last numbers do not exist, but an open enum accepts them.
             variants.iter_mut().for_each(|variant| variant.name.clear());
         }
         variants
@@ -322,7 +345,8 @@ impl Explorer<'_> {
         self.attempts(Goal::Look).flatten().next()
     }
 
-    /// Returns the results of successive attempts, as long as another attempt can have another result.
+    /// Returns the results of successive attempts, as long as another attempt can have another
+    /// result.
     fn attempts(&self, goal: Goal<'_>) -> impl Iterator<Item = Option<Observation>> {
         let mut next = Some(0);
         std::iter::from_fn(move || {

@@ -1,7 +1,9 @@
-//! Compares two versions of a type by the names of their parts, as the self-describing format carries them.
+//! Compares two versions of a type by the names of their parts, as the self-describing format
+//! carries them.
 //!
-//! One of the two versions can have more fields or variants, at any place. If each has a name that the other lacks, that may be
-//! a renamed field, whose value the reader would replace with a default. Such versions do not fit.
+//! One of the two versions can have more fields or variants, at any place. If each has a name that
+//! the other lacks, that may be a renamed field, whose value the reader would replace with a
+//! default. Such versions do not fit.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +21,8 @@ pub(super) struct Growth<'a> {
     may_skip: bool,
     /// Whether the writer has a field that the reader lacks.
     has_new_fields: bool,
-    /// Whether only the reader has the names of some part, so that a renamed field there would pass for a new one.
+    /// Whether only the reader has the names of some part, so that a renamed field there would pass
+    /// for a new one.
     has_unchecked_names: bool,
     seen: BTreeSet<(u32, u32)>,
 }
@@ -41,7 +44,13 @@ impl<'a> Growth<'a> {
         self.has_new_fields && !(self.may_skip && self.has_unchecked_names)
     }
 
-    pub(super) fn compare(&mut self, read: At<'a>, written: At<'a>, place: &str, depth: usize) -> Checked {
+    pub(super) fn compare(
+        &mut self,
+        read: At<'a>,
+        written: At<'a>,
+        place: &str,
+        depth: usize,
+    ) -> Checked {
         if let (At::Type(read), At::Type(written)) = (read, written)
             && !self.seen.insert((read, written))
         {
@@ -65,7 +74,9 @@ impl<'a> Growth<'a> {
             {
                 self.compare(read, written, place, depth)
             }
-            (Kind::Enum(read, _), Kind::Enum(written, _)) => self.variants(read, written, place, depth),
+            (Kind::Enum(read, _), Kind::Enum(written, _)) => {
+                self.variants(read, written, place, depth)
+            }
             (Kind::Parts(Parts::Fields(read)), Kind::Parts(Parts::Fields(written))) => {
                 self.fields(read, written, place, depth)
             }
@@ -73,8 +84,9 @@ impl<'a> Growth<'a> {
             | (Kind::Parts(read @ Parts::Entry(..)), Kind::Parts(written @ Parts::Entry(..)))
                 if read.len() == written.len() =>
             {
-                (0..read.len())
-                    .try_for_each(|part| self.compare(read.get(part), written.get(part), place, depth))
+                (0..read.len()).try_for_each(|part| {
+                    self.compare(read.get(part), written.get(part), place, depth)
+                })
             }
             _ => Err(TypeMismatch::new(place, self.reader.name(read), self.writer.name(written))),
         }
@@ -87,20 +99,31 @@ impl<'a> Growth<'a> {
         place: &str,
         depth: usize,
     ) -> Checked {
-        let reads = |field: &FieldInfo, other: &FieldInfo| field.names().any(|name| *name == other.name);
+        let reads =
+            |field: &FieldInfo, other: &FieldInfo| field.names().any(|name| *name == other.name);
         let mut unread = Vec::new();
         for other in written {
             match read.iter().find(|field| reads(field, other)) {
                 Some(field) => {
-                    self.compare(At::Type(field.type_index), At::Type(other.type_index), &field.name, depth)?;
+                    self.compare(
+                        At::Type(field.type_index),
+                        At::Type(other.type_index),
+                        &field.name,
+                        depth,
+                    )?;
                 }
                 None => unread.push(other),
             }
         }
-        let unwritten =
-            Vec::from_iter(read.iter().filter(|field| !written.iter().any(|other| reads(field, other))));
+        let unwritten = Vec::from_iter(
+            read.iter().filter(|field| !written.iter().any(|other| reads(field, other))),
+        );
         if let (Some(field), Some(other)) = (unwritten.first(), unread.first()) {
-            return Err(TypeMismatch::of_rename(format!("a field of {place}"), &field.name, &other.name));
+            return Err(TypeMismatch::of_rename(
+                format!("a field of {place}"),
+                &field.name,
+                &other.name,
+            ));
         }
         if let Some(field) = unwritten.iter().find(|field| field.required == Some(true)) {
             return Err(TypeMismatch::of_field(&field.name, place, "without a default", "missing"));
@@ -136,11 +159,14 @@ impl<'a> Growth<'a> {
                 None => unread = Some(other),
             }
         }
-        let unwritten = read.iter().find(|variant| written.iter().all(|other| other.name != variant.name));
+        let unwritten =
+            read.iter().find(|variant| written.iter().all(|other| other.name != variant.name));
         match unwritten.zip(unread) {
-            Some((variant, other)) => {
-                Err(TypeMismatch::of_rename(format!("a variant of {place}"), &variant.name, &other.name))
-            }
+            Some((variant, other)) => Err(TypeMismatch::of_rename(
+                format!("a variant of {place}"),
+                &variant.name,
+                &other.name,
+            )),
             None => Ok(()),
         }
     }

@@ -1,9 +1,9 @@
 //! A deserializer that contains no data, and records the parts that a type requests.
 //!
-//! A type reveals its structure only by requesting its parts, one after the other. It requests the next part
-//! only if it accepts the value of the previous one. Each [`Run`] therefore follows one path, from a type to
-//! a single position inside it. It supplies arbitrary values for the parts beside the path, records the
-//! request at the position, and then fails.
+//! A type reveals its structure only by requesting its parts, one after the other. It requests the
+//! next part only if it accepts the value of the previous one. Each [`Run`] therefore follows one
+//! path, from a type to a single position inside it. It supplies arbitrary values for the parts
+//! beside the path, records the request at the position, and then fails.
 
 use std::any::type_name;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -55,8 +55,8 @@ impl<'a> Probe<'a> {
         Self { place, ..self }
     }
 
-    /// Records an observation at the end of the path, and ends the run. Before the end, the type behaves
-    /// differently than in the earlier runs, so this records nothing.
+    /// Records an observation at the end of the path, and ends the run. Before the end, the type
+    /// behaves differently than in the earlier runs, so this records nothing.
     fn end<T>(self, seen: Observation) -> Probed<T> {
         if let (Place::Path([]), Goal::Look) = (self.place, self.run.goal) {
             self.run.seen.replace(Some(seen));
@@ -84,7 +84,11 @@ impl<'a> Probe<'a> {
 
     fn deeper(self, depth: usize) -> Probed<Self> {
         self.run.step()?;
-        if depth == MAX_DEPTH { Err(ProbeError::Other) } else { Ok(self.at(Place::Beside(depth + 1))) }
+        if depth == MAX_DEPTH {
+            Err(ProbeError::Other)
+        } else {
+            Ok(self.at(Place::Beside(depth + 1)))
+        }
     }
 
     /// Returns the elements of a tuple.
@@ -96,12 +100,19 @@ impl<'a> Probe<'a> {
                 last: Some(self.at(Place::Path(rest))),
             }),
             Place::Path(_) => self.end(seen),
-            Place::Beside(depth) => Ok(Elements { before: len, beside: self.deeper(depth)?, last: None }),
+            Place::Beside(depth) => {
+                Ok(Elements { before: len, beside: self.deeper(depth)?, last: None })
+            }
         }
     }
 
     /// Supplies fields to a struct: those of the goal, the one on the path, or all.
-    fn fields<'de, V: Visitor<'de>>(self, seen: Observation, len: usize, visitor: V) -> Probed<V::Value> {
+    fn fields<'de, V: Visitor<'de>>(
+        self,
+        seen: Observation,
+        len: usize,
+        visitor: V,
+    ) -> Probed<V::Value> {
         let (names, place) = match (self.place, self.run.goal) {
             // By position, because several names can refer to the same field.
             (Place::Beside(_), _) => return visitor.visit_seq(self.elements(seen, len)?),
@@ -133,15 +144,16 @@ impl<'a> Probe<'a> {
             }
             Place::Path(_) => self.end(seen),
             Place::Beside(depth) => {
-                let number = if names.len() > 1 { self.run.attempt().min(names.len() - 1) } else { 0 };
+                let number =
+                    if names.len() > 1 { self.run.attempt().min(names.len() - 1) } else { 0 };
                 let name = names.get(number).ok_or(ProbeError::Other)?;
                 Ok(Variant { name, number: number as u32, content: self.deeper(depth)? })
             }
         }
     }
 
-    /// Returns a string that the type may accept. The formats of the standard library are known. For other types,
-    /// each attempt supplies another string.
+    /// Returns a string that the type may accept. The formats of the standard library are known.
+    /// For other types, each attempt supplies another string.
     fn text(self, visitor: &dyn Expected) -> Name {
         match expected(visitor).as_str() {
             "a string" | "a borrowed string" | "path string" => "",
@@ -154,8 +166,8 @@ impl<'a> Probe<'a> {
     }
 
     fn string(self, visitor: &dyn Expected) -> Probed<Name> {
-        let content =
-            Some(expected(visitor)).filter(|text| text != "a string" && text != "a borrowed string");
+        let content = Some(expected(visitor))
+            .filter(|text| text != "a string" && text != "a borrowed string");
         self.scalar(Observation::Plain(TypeInfo::Text(content.unwrap_or_default())))
             .map(|()| self.text(visitor))
     }
@@ -229,14 +241,20 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor.visit_some(self.inside(Observation::Optional)?)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: Name, visitor: V) -> Probed<V::Value> {
-        visitor.visit_newtype_struct(self.inside(Observation::Newtype { name, key: type_name::<V>() })?)
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: Name,
+        visitor: V,
+    ) -> Probed<V::Value> {
+        visitor.visit_newtype_struct(
+            self.inside(Observation::Newtype { name, key: type_name::<V>() })?,
+        )
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
         // An arbitrary list is empty.
-        let last =
-            Some(self.inside(Observation::Sequence)?).filter(|last| matches!(last.place, Place::Path(_)));
+        let last = Some(self.inside(Observation::Sequence)?)
+            .filter(|last| matches!(last.place, Place::Path(_)));
         visitor.visit_seq(Elements { before: 0, beside: self, last })
     }
 
@@ -244,7 +262,12 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor.visit_seq(self.elements(Observation::Tuple(len), len)?)
     }
 
-    fn deserialize_tuple_struct<V: Visitor<'de>>(self, _: Name, len: usize, visitor: V) -> Probed<V::Value> {
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        len: usize,
+        visitor: V,
+    ) -> Probed<V::Value> {
         self.deserialize_tuple(len, visitor)
     }
 
@@ -259,7 +282,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         fields: &'static [Name],
         visitor: V,
     ) -> Probed<V::Value> {
-        self.fields(Observation::Struct { name, key: type_name::<V>(), fields }, fields.len(), visitor)
+        self.fields(
+            Observation::Struct { name, key: type_name::<V>(), fields },
+            fields.len(),
+            visitor,
+        )
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -268,8 +295,9 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         variants: &'static [Name],
         visitor: V,
     ) -> Probed<V::Value> {
-        visitor
-            .visit_enum(self.variant(Observation::Enum { name, key: type_name::<V>(), variants }, variants)?)
+        visitor.visit_enum(
+            self.variant(Observation::Enum { name, key: type_name::<V>(), variants }, variants)?,
+        )
     }
 
     fn is_human_readable(&self) -> bool {
@@ -292,7 +320,8 @@ impl<'de> MapAccess<'de> for Fields<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<S::Value> {
-        // A field can be missing in a value inside this struct. That does not mean that it is missing in this struct.
+        // A field can be missing in a value inside this struct. That does not mean that it is
+        // missing in this struct.
         seed.deserialize(self.value).map_err(|_| ProbeError::Other)
     }
 }
@@ -308,7 +337,8 @@ impl<'de> SeqAccess<'de> for Elements<'_> {
     type Error = ProbeError;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<Option<S::Value>> {
-        let Some(next) = (if self.before > 0 { Some(self.beside) } else { self.last.take() }) else {
+        let Some(next) = (if self.before > 0 { Some(self.beside) } else { self.last.take() })
+        else {
             return Ok(None);
         };
         self.before = self.before.saturating_sub(1);
@@ -372,7 +402,11 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
         visitor.visit_seq(self.elements(Observation::TupleVariant(len), len)?)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [Name], visitor: V) -> Probed<V::Value> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Probed<V::Value> {
         self.fields(Observation::StructVariant(fields), fields.len(), visitor)
     }
 }

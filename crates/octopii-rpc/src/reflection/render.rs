@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::explore::MAX_PARTS;
 use super::{FieldInfo, MethodInfo, TypeInfo, VariantContent};
 
-/// Maximum length of the text for one method, in bytes. A description from a peer can be endless, because its
-/// types can refer to each other.
+/// Maximum length of the text for one method, in bytes. A description from a peer can be endless,
+/// because its types can refer to each other.
 const MAX_TEXT: usize = 64 << 10;
 /// Maximum length of a name in the text, in characters.
 const MAX_NAME: usize = 80;
@@ -17,17 +17,18 @@ const MAX_DEPTH: usize = 24;
 
 impl MethodInfo {
     /// Returns the signature of the method in terms of JSON:
-    /// `kv.put(key: string, ttl_ms: u64 | null) -> Reply`. [`json_types`](Self::json_types) returns the
-    /// definitions of the named types.
+    /// `kv.put(key: string, ttl_ms: u64 | null) -> Reply`. [`json_types`](Self::json_types) returns
+    /// the definitions of the named types.
     ///
-    /// The result is a single line of limited length without control characters, even if the description
-    /// comes from a hostile peer.
+    /// The result is a single line of limited length without control characters, even if the
+    /// description comes from a hostile peer.
     pub fn json_signature(&self) -> String {
         Renderer::new(self).signature()
     }
 
-    /// Returns the definitions of the types named in [`json_signature`](Self::json_signature), one per line:
-    /// `Reply = {index: u64, node?: string}`. A question mark follows the name of an optional field.
+    /// Returns the definitions of the types named in [`json_signature`](Self::json_signature), one
+    /// per line: `Reply = {index: u64, node?: string}`. A question mark follows the name of an
+    /// optional field.
     ///
     /// The lines have limited lengths and no control characters, as in the signature.
     pub fn json_types(&self) -> Vec<String> {
@@ -72,7 +73,9 @@ impl<'a> Renderer<'a> {
         match (method.arguments.as_slice(), self.get(request)) {
             ([], Some(TypeInfo::Unit)) => {}
             ([name], _) => self.argument(name, method.streams_requests, request),
-            (names @ [_, _, ..], Some(TypeInfo::Tuple(elements))) if names.len() == elements.len() => {
+            (names @ [_, _, ..], Some(TypeInfo::Tuple(elements)))
+                if names.len() == elements.len() =>
+            {
                 for (at, (name, element)) in names.iter().zip(elements).enumerate() {
                     self.put(if at == 0 { "" } else { ", " });
                     self.argument(name, false, *element);
@@ -84,7 +87,8 @@ impl<'a> Renderer<'a> {
         match method.response {
             Some(response) => self.streamed(method.streams_responses, response),
             None => {
-                let response = method.signature.rsplit_once("-> ").map_or("?", |(_, response)| response);
+                let response =
+                    method.signature.rsplit_once("-> ").map_or("?", |(_, response)| response);
                 self.put(&shown(response, MAX_SIGNATURE));
             }
         }
@@ -187,7 +191,9 @@ impl<'a> Renderer<'a> {
                 "}"
             }
             Some(
-                TypeInfo::Newtype { name, .. } | TypeInfo::Struct { name, .. } | TypeInfo::Enum { name, .. },
+                TypeInfo::Newtype { name, .. }
+                | TypeInfo::Struct { name, .. }
+                | TypeInfo::Enum { name, .. },
             ) => {
                 let label = self.label(number, name);
                 return self.put(&label);
@@ -201,7 +207,8 @@ impl<'a> Renderer<'a> {
         self.put("[");
         match elements {
             [first, rest @ ..]
-                if (3..MAX_PARTS).contains(&rest.len()) && rest.iter().all(|other| other == first) =>
+                if (3..MAX_PARTS).contains(&rest.len())
+                    && rest.iter().all(|other| other == first) =>
             {
                 self.kind(*first, depth);
                 self.put(&format!("; {}", elements.len()));
@@ -234,7 +241,8 @@ impl<'a> Renderer<'a> {
         self.put("}");
     }
 
-    /// Returns the name of a type in the text. If several types have the same name, numbers distinguish them.
+    /// Returns the name of a type in the text. If several types have the same name, numbers
+    /// distinguish them.
     fn label(&mut self, number: u32, name: &str) -> String {
         if let Some(label) = self.labels.get(&number) {
             return label.clone();

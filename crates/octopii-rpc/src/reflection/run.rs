@@ -91,8 +91,8 @@ impl de::Error for ProbeError {
     }
 }
 
-/// Maximum number of calls to deserializers in one run. A run through deeply nested structs exceeds it and
-/// fails.
+/// Maximum number of calls to deserializers in one run. A run through deeply nested structs exceeds
+/// it and fails.
 const MAX_STEPS: u32 = 4096;
 /// Maximum length of the description of an expected value, in bytes.
 const MAX_EXPECTED: usize = 80;
@@ -121,7 +121,15 @@ pub(crate) type ProbeFn = fn(&Run<'_>);
 impl<'a> Run<'a> {
     pub(super) fn new(readable: bool, path: &'a [Step], goal: Goal<'a>, attempt: usize) -> Self {
         let steps = Cell::new(path.len() as u32 + 1);
-        Self { readable, path, goal, attempt, steps, varies: Cell::new(false), seen: RefCell::default() }
+        Self {
+            readable,
+            path,
+            goal,
+            attempt,
+            steps,
+            varies: Cell::new(false),
+            seen: RefCell::default(),
+        }
     }
 
     /// Returns the number of the attempt. Records that another attempt would supply another value.

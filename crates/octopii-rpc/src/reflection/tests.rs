@@ -48,7 +48,10 @@ fn is<T: DeserializeOwned>(expected: &str) {
 }
 
 fn is_named<T: DeserializeOwned>(expected: &str, types: &[&str]) {
-    assert_eq!(shape::<T>(), (expected.to_owned(), types.iter().map(|t| (*t).to_owned()).collect()));
+    assert_eq!(
+        shape::<T>(),
+        (expected.to_owned(), types.iter().map(|t| (*t).to_owned()).collect())
+    );
 }
 
 #[test]
@@ -83,7 +86,9 @@ fn types_of_the_standard_library_are_described() {
     is::<BTreeMap<u64, Vec<String>>>("{[u64]: string[]}");
     is::<SocketAddr>("string<socket address>");
     // Types that follow one that accepts only certain strings.
-    is::<(SocketAddr, IpAddr, NonZeroU16, u8)>("[string<socket address>, string<IP address>, u16, u8]");
+    is::<(SocketAddr, IpAddr, NonZeroU16, u8)>(
+        "[string<socket address>, string<IP address>, u16, u8]",
+    );
     is::<PathBuf>("string<path string>");
     is::<Box<u8>>("u8");
     is_named::<Duration>("Duration", &["Duration = {secs: u64, nanos: u32}"]);
@@ -167,10 +172,12 @@ fn required_fields_match_json_decoding() {
         "fullName": "x", "other": 1, "maybe": null, "retries": 1, "at": "1.2.3.4:5", "kind": "Plain", "id": 7
     });
     let info = described::<Entry, ()>();
-    let Some(TypeInfo::Struct { fields, .. }) = info.types.get(info.request.unwrap() as usize) else {
+    let Some(TypeInfo::Struct { fields, .. }) = info.types.get(info.request.unwrap() as usize)
+    else {
         panic!("{info:?}")
     };
-    let decodes = |value: &Value| Encoding::Json.decode::<Entry>(value.to_string().as_bytes()).is_ok();
+    let decodes =
+        |value: &Value| Encoding::Json.decode::<Entry>(value.to_string().as_bytes()).is_ok();
     assert!(decodes(&whole));
     assert_eq!(fields.len(), whole.as_object().unwrap().len());
     assert_eq!(fields[1].aliases, ["alternative", "zebra"]);
@@ -280,9 +287,12 @@ fn unknown_types_are_opaque() {
         "Adjacent",
         &["Adjacent = {t: Adjacent#2, c: <any value>}", r#"Adjacent#2 = "Nothing" | "Something""#],
     );
-    is_named::<Listening>("Listening", &["Listening = {at: string<a host and a port>, name?: string}"]);
-    // The first field accepts no value, so it is unknown which of the other fields are required. Their types
-    // are still known.
+    is_named::<Listening>(
+        "Listening",
+        &["Listening = {at: string<a host and a port>, name?: string}"],
+    );
+    // The first field accepts no value, so it is unknown which of the other fields are required.
+    // Their types are still known.
     is_named::<Hard>("Hard", &["Hard = {picky: string, after: u8, maybe: u8 | null}"]);
     let info = described::<Hard, Adjacent>();
     let required: Vec<_> = info
@@ -320,8 +330,8 @@ enum Level {
     Else,
 }
 
-/// A field of an inner struct is independent of an outer one with the same name. An enum can also accept
-/// names that none of its variants has.
+/// A field of an inner struct is independent of an outer one with the same name. An enum can also
+/// accept names that none of its variants has.
 #[test]
 fn nested_fields_do_not_affect_outer_ones() {
     let info = described::<Outer, Level>();
@@ -343,7 +353,11 @@ fn the_descriptions_of_all_methods_are_limited() {
     }
     let infos = router.infos();
     assert!(infos.len() == 200 && infos.iter().filter(|info| info.request.is_some()).count() < 100);
-    assert!(infos[199].json_signature().starts_with("m99(Wide<"), "{}", infos[199].json_signature());
+    assert!(
+        infos[199].json_signature().starts_with("m99(Wide<"),
+        "{}",
+        infos[199].json_signature()
+    );
 }
 
 #[derive(Deserialize)]
@@ -361,7 +375,8 @@ fn the_description_of_a_type_is_limited() {
     assert_eq!((description.as_str(), types.len()), ("Wide", 4), "{types:?}");
     assert_eq!(types[3], "Wide#4 = {a: u8, b: u8, c: u8, d: u8}");
     // A value of this type has more than a million parts.
-    let (description, types) = shape::<Wide<Wide<Wide<Wide<Wide<Wide<Wide<Wide<Wide<Wide<u8>>>>>>>>>>>();
+    let (description, types) =
+        shape::<Wide<Wide<Wide<Wide<Wide<Wide<Wide<Wide<Wide<Wide<u8>>>>>>>>>>>();
     assert!(description == "Wide" && !types.is_empty(), "{types:?}");
     type Four<T> = (T, T, T, T);
     let info = described_request::<Four<Four<Four<Four<Four<Four<u8>>>>>>>();
@@ -404,7 +419,10 @@ fn hostile_descriptions_render_safely() {
                 name: evil.to_owned(),
                 open: true,
                 variants: (0..9)
-                    .map(|n| VariantInfo { name: evil.to_owned(), content: VariantContent::Newtype(n) })
+                    .map(|n| VariantInfo {
+                        name: evil.to_owned(),
+                        content: VariantContent::Newtype(n),
+                    })
                     .collect(),
             },
             TypeInfo::Tuple(vec![1; 100_000]),
@@ -416,7 +434,10 @@ fn hostile_descriptions_render_safely() {
         for request in 0..12 {
             info.request = Some(request);
             let lines = [vec![info.json_signature()], info.json_types()].concat();
-            assert!(lines.iter().map(String::len).sum::<usize>() < 2 * (64 << 10), "{number} {request}");
+            assert!(
+                lines.iter().map(String::len).sum::<usize>() < 2 * (64 << 10),
+                "{number} {request}"
+            );
             assert!(!lines.iter().any(|line| line.chars().any(char::is_control)), "{lines:?}");
         }
     }

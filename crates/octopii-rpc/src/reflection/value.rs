@@ -36,7 +36,8 @@ pub(super) fn fit(
         };
         let mut found = None;
         let mut next = |part: &Part| {
-            found.is_none() && (check.is_usual(part) || check.part(part).map_err(|e| found = Some(e)).is_ok())
+            found.is_none()
+                && (check.is_usual(part) || check.part(part).map_err(|e| found = Some(e)).is_ok())
         };
         let written = value.write(Sink::Check(&mut next), level);
         // The value can be too deep, or fail to serialize. Encoding it reports the cause.
@@ -57,7 +58,8 @@ struct Check<'a> {
     container: Option<Container<'a>>,
     outer: Vec<Container<'a>>,
     fit: Fit,
-    /// Whether a struct had another number of fields than the peer's. One of the two then counts as a wrapper of the other.
+    /// Whether a struct had another number of fields than the peer's. One of the two then counts as
+    /// a wrapper of the other.
     has_other_fields: bool,
 }
 
@@ -80,7 +82,8 @@ enum Inner<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Accepts a field or primitive that the peer has in the same place. Most parts are, and every call checks them.
+    /// Accepts a field or primitive that the peer has in the same place. Most parts are, and every
+    /// call checks them.
     #[inline(always)]
     fn is_usual(&mut self, part: &Part) -> bool {
         match (part, &mut self.container, &self.at) {
@@ -99,7 +102,8 @@ impl<'a> Check<'a> {
                 true
             }
             (Part::Plain(given), _, At::Type(number)) if self.has_moved => {
-                self.has_moved = !self.types.0.get(*number as usize).is_some_and(|found| same(given, found));
+                self.has_moved =
+                    !self.types.0.get(*number as usize).is_some_and(|found| same(given, found));
                 !self.has_moved
             }
             _ => false,
@@ -144,7 +148,9 @@ impl<'a> Check<'a> {
     /// Moves to the next value of the innermost container.
     #[inline(always)]
     fn advance(&mut self, field: Option<Name>) -> Checked<()> {
-        let Some(container) = &mut self.container else { return self.mismatch("a broken value", false) };
+        let Some(container) = &mut self.container else {
+            return self.mismatch("a broken value", false);
+        };
         let Container { inner, name, count } = *container;
         container.count += 1;
         self.name = name;
@@ -263,7 +269,8 @@ impl<'a> Check<'a> {
 
     #[cold]
     fn refuse<T>(&self, mismatch: TypeMismatch, names_help: bool) -> Checked<T> {
-        // After an unproven part or a supposed wrapper, the comparison can be at the wrong position.
+        // After an unproven part or a supposed wrapper, the comparison can be at the wrong
+        // position.
         let names_help = names_help || self.fit == Fit::Unproven || self.has_other_fields;
         Err(Box::new(TypeMismatch { names_help, ..mismatch }))
     }

@@ -14,9 +14,9 @@ const MAX_SCORE: u32 = 128;
 
 /// Score of a method, based on the computing time of its calls.
 ///
-/// A call that takes longer than [`BRIEF`] adds its time to the score, in multiples of `BRIEF`. Each brief
-/// call subtracts one. A method that computes for long is therefore detected at once. If the operating system
-/// has only interrupted a brief method, its score soon falls again.
+/// A call that takes longer than [`BRIEF`] adds its time to the score, in multiples of `BRIEF`.
+/// Each brief call subtracts one. A method that computes for long is therefore detected at once. If
+/// the operating system has only interrupted a brief method, its score soon falls again.
 #[derive(Debug, Default)]
 pub(crate) struct ComputeScore(AtomicU32);
 
@@ -26,13 +26,14 @@ impl ComputeScore {
         self.0.load(Ordering::Relaxed) >= LONG_SCORE
     }
 
-    /// Records the time that a call took before it first waited. Concurrent calls can overwrite each other's
-    /// changes, which is acceptable for an estimate.
+    /// Records the time that a call took before it first waited. Concurrent calls can overwrite
+    /// each other's changes, which is acceptable for an estimate.
     pub(crate) fn record(&self, time: Duration) {
         let before = self.0.load(Ordering::Relaxed);
         if time > BRIEF {
-            let times =
-                u32::try_from(time.as_micros() / BRIEF.as_micros()).unwrap_or(MAX_PER_CALL).min(MAX_PER_CALL);
+            let times = u32::try_from(time.as_micros() / BRIEF.as_micros())
+                .unwrap_or(MAX_PER_CALL)
+                .min(MAX_PER_CALL);
             self.0.store((before + times).min(MAX_SCORE), Ordering::Relaxed);
         } else if before > 0 {
             self.0.store(before - 1, Ordering::Relaxed);

@@ -15,20 +15,27 @@ use crate::wire::body::ReaderId;
 use crate::{Context, METHODS, MethodInfo, Router};
 
 impl Router {
-    /// Sets signature, documentation and idempotence of a registered method. The default signature contains
-    /// only the names of the types. Does nothing if there is no such method.
-    pub fn describe(&mut self, method: &str, signature: &str, doc: &str, idempotent: bool) -> &mut Self {
+    /// Sets signature, documentation and idempotence of a registered method. The default signature
+    /// contains only the names of the types. Does nothing if there is no such method.
+    pub fn describe(
+        &mut self,
+        method: &str,
+        signature: &str,
+        doc: &str,
+        idempotent: bool,
+    ) -> &mut Self {
         if let Some(info) = self.info_mut(method) {
             // Normalizes the output of `stringify!` and of doc comments.
-            info.signature = signature.split_whitespace().collect::<Vec<_>>().join(" ").replace(" : ", ": ");
+            info.signature =
+                signature.split_whitespace().collect::<Vec<_>>().join(" ").replace(" : ", ": ");
             info.doc = doc.lines().map(str::trim).collect::<Vec<_>>().join("\n").trim().to_owned();
             info.idempotent = idempotent;
         }
         self
     }
 
-    /// Sets the names of the arguments of a registered method. Several names belong to the elements of the
-    /// tuple that the method takes. Does nothing if there is no such method.
+    /// Sets the names of the arguments of a registered method. Several names belong to the elements
+    /// of the tuple that the method takes. Does nothing if there is no such method.
     pub fn describe_arguments(&mut self, method: &str, names: &[&str]) -> &mut Self {
         if let Some(info) = self.info_mut(method) {
             info.arguments = names.iter().map(|name| (*name).to_owned()).collect();
@@ -36,8 +43,8 @@ impl Router {
         self
     }
 
-    /// Sets the type that a registered method returns, so that its fields can be described. By default, only
-    /// the name of the type is known. Does nothing if there is no such method.
+    /// Sets the type that a registered method returns, so that its fields can be described. By
+    /// default, only the name of the type is known. Does nothing if there is no such method.
     pub fn describe_response<Resp: DeserializeOwned>(&mut self, method: &str) -> &mut Self {
         self.set_response(method, explore::<Resp>)
     }
@@ -50,7 +57,8 @@ impl Router {
         self
     }
 
-    /// For fetches. Exempts a method from the maximum deadline of the server. Its handler must detect stalls itself.
+    /// For fetches. Exempts a method from the maximum deadline of the server. Its handler must
+    /// detect stalls itself.
     #[doc(hidden)]
     pub fn allow_any_deadline(&mut self, method: &str) -> &mut Self {
         if let Some(method) = self.methods.get_mut(method) {
@@ -59,7 +67,8 @@ impl Router {
         self
     }
 
-    /// For `service!`. With types that it can both write and read, a method can tell whether another version loses a field.
+    /// For `service!`. With types that it can both write and read, a method can tell whether
+    /// another version loses a field.
     #[doc(hidden)]
     pub fn declare_types(&mut self, method: &str, types: &'static MethodTypes) -> &mut Self {
         if let Some(bodies) = self.methods.get(method).and_then(|method| method.bodies.as_ref()) {
@@ -68,49 +77,61 @@ impl Router {
         self.set_response(method, types.response.probe)
     }
 
-    /// Returns the descriptions of all methods, sorted by name. Takes some microseconds for each part of
-    /// their types.
+    /// Returns the descriptions of all methods, sorted by name. Takes some microseconds for each
+    /// part of their types.
     pub fn infos(&self) -> Vec<MethodInfo> {
         describe_methods(self.methods.values().map(|method| (method.info.clone(), method.probes)))
     }
 
-    /// Registers [`METHODS`], which describes itself and every method registered so far. Clients check their
-    /// types before they call one of these methods, and can send the values that bincode cannot carry.
+    /// Registers [`METHODS`], which describes itself and every method registered so far. Clients
+    /// check their types before they call one of these methods, and can send the values that
+    /// bincode cannot carry.
     ///
     /// # The check of types
     ///
-    /// Before the first call of a method on a connection, client and server exchange their types, which takes one
-    /// round trip. If the exchange fails, the call fails with `Unavailable`. Each side then compares every value with
-    /// the type of its receiver.
+    /// Before the first call of a method on a connection, client and server exchange their types,
+    /// which takes one round trip. If the exchange fails, the call fails with `Unavailable`. Each
+    /// side then compares every value with the type of its receiver.
     ///
-    /// - The check accepts other type names, `u16` to `u128` for each other, `i16` to `i128` for each other, and
-    ///   strings, bytes and lists of `u8` for each other. It also accepts a missing field that has a
-    ///   default, and variants at other positions. With [`service!`](crate::service!), a field that the receiver lacks
-    ///   passes while it has its default.
-    /// - The check refuses other types, a field with data or a variant that the receiver does not have, a new name
-    ///   without `#[serde(alias)]`, moved fields of a request, and an omitted field of a tuple.
+    /// - The check accepts other type names, `u16` to `u128` for each other, `i16` to `i128` for
+    ///   each other, and strings, bytes and lists of `u8` for each other. It also accepts a missing
+    ///   field that has a default, and variants at other positions. With
+    ///   [`service!`](crate::service!), a field that the receiver lacks passes while it has its
+    ///   default.
+    /// - The check refuses other types, a field with data or a variant that the receiver does not
+    ///   have, a new name without `#[serde(alias)]`, moved fields of a request, and an omitted
+    ///   field of a tuple.
     /// - The check skips raw bytes, JSON, and peers without reflection.
     ///
-    /// Without [`service!`](crate::service!) or [`describe_response`](Self::describe_response), a client does not
-    /// know the type of the response in advance. A response that does not fit then fails with `DataLoss`, after the
-    /// handler has run. So does a response with an unknown variant, or with an unknown field in a tagged enum.
+    /// Without [`service!`](crate::service!) or [`describe_response`](Self::describe_response), a
+    /// client does not know the type of the response in advance. A response that does not fit then
+    /// fails with `DataLoss`, after the handler has run. So does a response with an unknown
+    /// variant, or with an unknown field in a tagged enum.
     ///
-    /// Reflection does not see into internally tagged enums, untagged enums and flattened structs, so serde decides
-    /// there:
+    /// Reflection does not see into internally tagged enums, untagged enums and flattened structs,
+    /// so serde decides there:
     ///
     /// - An untagged enum arrives as the first variant that accepts its content.
     /// - serde drops unknown fields. `service!` detects the loss and fails the call. With
-    ///   [`register`](Self::register), add `#[serde(deny_unknown_fields)]` to get the same protection.
+    ///   [`register`](Self::register), add `#[serde(deny_unknown_fields)]` to get the same
+    ///   protection.
     pub fn with_reflection(&mut self) -> &mut Self {
         // Every typed call begins with the check of its types.
-        self.require(METHODS, Right::Connect).require(SCHEMA, Right::Connect).require(TYPES, Right::Connect);
+        self.require(METHODS, Right::Connect)
+            .require(SCHEMA, Right::Connect)
+            .require(TYPES, Right::Connect);
         let listed: Arc<OnceLock<Listed>> = Arc::default();
         let methods = Arc::clone(&listed);
         self.register(METHODS, move |_: Context, (): ()| {
             let methods = Arc::clone(&methods);
             async move { Ok(methods.get().map(Listed::infos).unwrap_or_default()) }
         });
-        self.describe(METHODS, "() -> Vec<MethodInfo>", "Lists the methods that can be called here.", true);
+        self.describe(
+            METHODS,
+            "() -> Vec<MethodInfo>",
+            "Lists the methods that can be called here.",
+            true,
+        );
         self.describe_response::<Vec<MethodInfo>>(METHODS);
         let methods = self.methods.values().map(|method| ListedMethod {
             info: method.info.clone(),
@@ -122,7 +143,8 @@ impl Router {
         // Not in the list: only clients of this library call these.
         let of_one = Arc::clone(&listed);
         self.register(SCHEMA, move |_: Context, method: String| {
-            let schema = of_one.get().and_then(|listed| listed.method(&method)).map(ListedMethod::schema);
+            let schema =
+                of_one.get().and_then(|listed| listed.method(&method)).map(ListedMethod::schema);
             async move { Ok(schema) }
         });
         let of_one = Arc::clone(&listed);
@@ -134,11 +156,16 @@ impl Router {
         self.require(KEEPS, Right::Connect).register(
             KEEPS,
             move |_: Context, (method, whole, kept): (String, Vec<u8>, Vec<u8>)| {
-                let types =
-                    listed.get().and_then(|listed| listed.method(&method)?.bodies.as_ref()?.declared.get());
+                let types = listed
+                    .get()
+                    .and_then(|listed| listed.method(&method)?.bodies.as_ref()?.declared.get());
                 std::future::ready(match types {
-                    Some(types) => types.check_response(&whole, &kept).map(|()| types.is_extensible),
-                    None => Err(Status::new(Code::Unimplemented, "the method belongs to no service")),
+                    Some(types) => {
+                        types.check_response(&whole, &kept).map(|()| types.is_extensible)
+                    }
+                    None => {
+                        Err(Status::new(Code::Unimplemented, "the method belongs to no service"))
+                    }
                 })
             },
         )
@@ -178,7 +205,8 @@ impl ListedMethod {
         let Some(bodies) = &self.bodies else { return (Some(schema), None) };
         let (reader, is_version) = bodies.add_reader(response);
         if is_version {
-            // The caller need not compare the types again. Before 0.1.3, it would refuse any other number of fields.
+            // The caller need not compare the types again. Before 0.1.3, it would refuse any other
+            // number of fields.
             schema.response = None;
         }
         (Some(schema), Some(reader))

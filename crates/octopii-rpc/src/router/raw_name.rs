@@ -1,6 +1,7 @@
 //! The two names of a method that is called like a keyword.
 //!
-//! `service!` registers `files.r#move`, which released callers and middleware know. People type `files.move`.
+//! `service!` registers `files.r#move`, which released callers and middleware know. People type
+//! `files.move`.
 
 pub(super) fn add(plain: &str) -> Option<String> {
     let (service, method) = plain.rsplit_once('.')?;

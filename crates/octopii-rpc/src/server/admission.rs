@@ -1,11 +1,11 @@
-//! Admission of calls and memory for requests: limits for all peers together and for each peer, with fair
-//! shares.
+//! Admission of calls and memory for requests: limits for all peers together and for each peer,
+//! with fair shares.
 //!
-//! A call counts as active only when its request is complete. Before that, it only uses memory from its sender's
-//! share.
+//! A call counts as active only when its request is complete. Before that, it only uses memory from
+//! its sender's share.
 //!
-//! Counting a call takes no extra lock. The server counts under the lock of its admission, and times only a sample
-//! of many calls.
+//! Counting a call takes no extra lock. The server counts under the lock of its admission, and
+//! times only a sample of many calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,12 +31,13 @@ pub struct ServerStats {
     pub active: usize,
     /// The calls in progress that have a stream.
     pub streams: usize,
-    /// Time from the admission of a unary call until its response is written. Beyond 1,000 calls per second, the server
-    /// measures a sample of them.
+    /// Time from the admission of a unary call until its response is written. Beyond 1,000 calls
+    /// per second, the server measures a sample of them.
     pub latency: Histogram,
 }
 
-/// Counts calls and request bytes by peer. A peer is a node id, so more connections do not raise its limits.
+/// Counts calls and request bytes by peer. A peer is a node id, so more connections do not raise
+/// its limits.
 #[derive(Debug)]
 pub(crate) struct Admission {
     state: Mutex<Usages>,
@@ -107,18 +108,18 @@ struct ShareLimit {
 }
 
 impl ShareLimit {
-    /// Returns the part of the limit for calls with streams. They can last for a day, and must leave room for
-    /// unary calls.
+    /// Returns the part of the limit for calls with streams. They can last for a day, and must
+    /// leave room for unary calls.
     fn for_streams(self) -> Self {
         let part = |limit: usize| limit - limit.saturating_mul(3) / 8;
         Self { all: part(self.all), each: part(self.each) }
     }
 
-    /// Returns whether a peer may receive `more`, in addition to its `own` part of the `total`. `peers` is
-    /// the number of active peers, including this one.
+    /// Returns whether a peer may receive `more`, in addition to its `own` part of the `total`.
+    /// `peers` is the number of active peers, including this one.
     ///
-    /// From three quarters of the limit on, only peers with less than an equal share receive more. A peer
-    /// with many early calls can therefore not exclude the others.
+    /// From three quarters of the limit on, only peers with less than an equal share receive more.
+    /// A peer with many early calls can therefore not exclude the others.
     fn allows(self, own: usize, total: usize, more: usize, peers: usize) -> bool {
         let own = own.saturating_add(more);
         let total = total.saturating_add(more);
@@ -158,8 +159,14 @@ impl Admission {
             idle: Notify::new(),
             freed: Notify::new(),
             stopped: Notify::new(),
-            calls: ShareLimit { all: options.concurrent_calls, each: options.concurrent_calls_per_peer },
-            bytes: ShareLimit { all: options.request_memory, each: options.request_memory_per_peer },
+            calls: ShareLimit {
+                all: options.concurrent_calls,
+                each: options.concurrent_calls_per_peer,
+            },
+            bytes: ShareLimit {
+                all: options.request_memory,
+                each: options.request_memory_per_peer,
+            },
         }
     }
 
@@ -184,11 +191,16 @@ impl Admission {
             self.monitor.hit("calls");
             return Err(Status::new(
                 Code::ResourceExhausted,
-                format!("too many active calls, {} of them from this peer: try again later", own.calls),
+                format!(
+                    "too many active calls, {} of them from this peer: try again later",
+                    own.calls
+                ),
             )
             .with_advice(Advice::WhenFree));
         }
-        if has_stream && !self.calls.for_streams().allows(own.streams, state.total.streams, 1, peers) {
+        if has_stream
+            && !self.calls.for_streams().allows(own.streams, state.total.streams, 1, peers)
+        {
             let message = format!(
                 "too many calls with streams, {} of them from this peer: end some of them, or raise the server's \
                  rpc.concurrent_calls and rpc.concurrent_calls_per_peer",
@@ -208,7 +220,12 @@ impl Admission {
         self.reserve_of(self.bytes, peer, bytes).inspect_err(|_| self.monitor.hit("request_memory"))
     }
 
-    fn reserve_of(self: &Arc<Self>, share: ShareLimit, peer: NodeId, bytes: usize) -> Result<Memory, Status> {
+    fn reserve_of(
+        self: &Arc<Self>,
+        share: ShareLimit,
+        peer: NodeId,
+        bytes: usize,
+    ) -> Result<Memory, Status> {
         let bytes = bytes.max(1);
         if bytes > self.bytes.all {
             let all = self.bytes.all;
@@ -233,8 +250,8 @@ impl Admission {
         Ok(Memory { admission: Arc::clone(self), peer, bytes })
     }
 
-    /// Reserves memory for a request of a call in progress. Waits for free memory, at most for `limit`.
-    /// Cancel-safe.
+    /// Reserves memory for a request of a call in progress. Waits for free memory, at most for
+    /// `limit`. Cancel-safe.
     pub(crate) async fn reserve_within(
         self: &Arc<Self>,
         peer: NodeId,
@@ -251,11 +268,14 @@ impl Admission {
                 freed.await;
             }
         };
-        // Not `ResourceExhausted`, because that code means that nothing was executed, and this call is
-        // already in progress.
+        // Not `ResourceExhausted`, because that code means that nothing was executed, and this call
+        // is already in progress.
         timeout(limit, waiting).await.map_err(|_| {
             self.monitor.hit("request_memory");
-            Status::new(Code::Aborted, "there was no memory for a message of the stream for too long")
+            Status::new(
+                Code::Aborted,
+                "there was no memory for a message of the stream for too long",
+            )
         })
     }
 
@@ -287,7 +307,11 @@ impl Admission {
 
     pub(crate) fn stats(&self) -> ServerStats {
         let state = self.state.lock();
-        ServerStats { active: state.total.calls, streams: state.total.streams, ..state.stats.clone() }
+        ServerStats {
+            active: state.total.calls,
+            streams: state.total.streams,
+            ..state.stats.clone()
+        }
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
@@ -441,12 +465,16 @@ mod tests {
         drop(other);
         // A single request can exceed the limit for one peer, but not the limit for all.
         assert!(admission.reserve(1, 90).is_ok());
-        assert_eq!(admission.reserve(1, 101).unwrap_err().advice, Advice::Never, "a retry cannot help");
+        assert_eq!(
+            admission.reserve(1, 101).unwrap_err().advice,
+            Advice::Never,
+            "a retry cannot help"
+        );
         assert_eq!(admission.state.lock().active, 0);
     }
 
-    /// The handler may already have processed earlier messages of the stream. The status must not claim that
-    /// nothing was executed.
+    /// The handler may already have processed earlier messages of the stream. The status must not
+    /// claim that nothing was executed.
     #[tokio::test]
     async fn a_started_call_waits_for_memory_and_never_fails_as_not_executed() {
         let admission = admission(8, 8);

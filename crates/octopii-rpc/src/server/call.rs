@@ -7,7 +7,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::FutureExt;
 use futures_util::stream::{BoxStream, StreamExt};
 use octopii_transport::StreamKind;
-use octopii_transport::{Connection, Executor, Incoming, NodeId, RecvStream, SendStream, StreamError};
+use octopii_transport::{
+    Connection, Executor, Incoming, NodeId, RecvStream, SendStream, StreamError,
+};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::EndOnDrop;
@@ -51,7 +53,9 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
         Ok((frame, memory)) if memory.is_none() && wire::opens_lane(&frame) => {
             return lane::serve(shared, connection, send, recv, flushing, is_served).await;
         }
-        Ok((frame, _memory)) => run(&shared, &connection, &mut send, recv, frame, &mut deadline).await,
+        Ok((frame, _memory)) => {
+            run(&shared, &connection, &mut send, recv, frame, &mut deadline).await
+        }
         Err(Ending::Failed(status)) => Err(status.declined().into()),
         Err(ending) => Err(ending),
     };
@@ -63,7 +67,8 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
         // Dropping the stream resets it. If the caller still reads, it receives an unknown outcome.
         Err(Ending::Gone) => return,
         Err(Ending::Failed(status)) => {
-            // An error means that the caller is gone or does not read, so it cannot receive the failure.
+            // An error means that the caller is gone or does not read, so it cannot receive the
+            // failure.
             if let Ok(Ok(())) = timeout_at(last, send.write_chunk(failure_frame(&status))).await {
                 let _ = send.finish();
             }
@@ -109,8 +114,10 @@ async fn run(
     let cancellation = ended.0.clone();
     let answer = async {
         let mut handling = pin!(handle(&method.handler, Request { context, body }));
-        // A check refuses at once. The confirmation waits no longer, because middleware may wait for the first request.
-        let early = if wants_confirmation { handling.as_mut().now_or_never().transpose()? } else { None };
+        // A check refuses at once. The confirmation waits no longer, because middleware may wait
+        // for the first request.
+        let early =
+            if wants_confirmation { handling.as_mut().now_or_never().transpose()? } else { None };
         if wants_confirmation {
             confirm(send, granted).await?;
         }
@@ -159,7 +166,11 @@ async fn confirm(send: &mut SendStream, deadline: Instant) -> Result<(), Ending>
 }
 
 /// Waits for the work of a handler, as long as the caller waits and the deadline has not passed.
-async fn until<F: Future>(deadline: Instant, send: &mut SendStream, work: F) -> Result<F::Output, Ending> {
+async fn until<F: Future>(
+    deadline: Instant,
+    send: &mut SendStream,
+    work: F,
+) -> Result<F::Output, Ending> {
     tokio::select! {
         biased;
         output = timeout_at(deadline, work) => output.map_err(|_| late().into()),
@@ -187,7 +198,8 @@ async fn read_first(
         }
     };
     timeout(shared.options.request_timeout, reading).await.unwrap_or_else(|_| {
-        Err(Status::new(Code::DeadlineExceeded, "the request did not arrive completely in time").into())
+        Err(Status::new(Code::DeadlineExceeded, "the request did not arrive completely in time")
+            .into())
     })
 }
 
@@ -238,7 +250,8 @@ async fn next_request(
             Status::new(Code::DeadlineExceeded, "the stream of requests was idle for too long")
         })?
     };
-    let Some(len) = len.inspect_err(|e| shared.admission.count_oversized(e)).map_err(cut_off)? else {
+    let Some(len) = len.inspect_err(|e| shared.admission.count_oversized(e)).map_err(cut_off)?
+    else {
         return Ok(None);
     };
     let memory = if len > INLINE {
@@ -249,7 +262,10 @@ async fn next_request(
     let item = timeout(options.request_timeout, recv.read_frame(options.max_request))
         .await
         .map_err(|_| {
-            Status::new(Code::DeadlineExceeded, "a request of the stream did not arrive completely in time")
+            Status::new(
+                Code::DeadlineExceeded,
+                "a request of the stream did not arrive completely in time",
+            )
         })?
         .map_err(cut_off)?;
     Ok(item.map(|item| (item, memory)))
@@ -259,9 +275,13 @@ fn cut_off(error: StreamError) -> Status {
     match error {
         StreamError::FrameTooLarge { len, limit } => Status::new(
             Code::InvalidArgument,
-            format!("a request of {len} bytes is too large, the limit is {limit}: send it as a chunk"),
+            format!(
+                "a request of {len} bytes is too large, the limit is {limit}: send it as a chunk"
+            ),
         ),
-        other => Status::new(Code::Cancelled, format!("the stream of requests is incomplete: {other}")),
+        other => {
+            Status::new(Code::Cancelled, format!("the stream of requests is incomplete: {other}"))
+        }
     }
 }
 
@@ -338,7 +358,12 @@ async fn respond_with_stream(
         }
         let last = end.is_some();
         let mut parts = [batch.split().freeze(), large.or(end).unwrap_or_default()];
-        match timeout_at(deadline, timeout(shared.options.stream_idle, send.write_chunks(&mut parts))).await {
+        match timeout_at(
+            deadline,
+            timeout(shared.options.stream_idle, send.write_chunks(&mut parts)),
+        )
+        .await
+        {
             Ok(Ok(Ok(()))) => {}
             // A caller that does not read cannot receive the reason.
             Ok(Ok(Err(_)) | Err(_)) | Err(_) => return Err(Ending::Gone),

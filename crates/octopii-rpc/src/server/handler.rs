@@ -1,8 +1,9 @@
-//! Steps of every call, on its own stream or on a lane: decodes the request, admits the call and runs its
-//! handler.
+//! Steps of every call, on its own stream or on a lane: decodes the request, admits the call and
+//! runs its handler.
 //!
-//! Most handlers run without a task of their own. A handler starts in the task that read its request. If it has to
-//! wait, it continues as a separate task. A method with long computations starts as one.
+//! Most handlers run without a task of their own. A handler starts in the task that read its
+//! request. If it has to wait, it continues as a separate task. A method with long computations
+//! starts as one.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -29,8 +30,8 @@ pub(super) struct AdmittedCall<'a> {
     pub(super) method: &'a Method,
     pub(super) head: Head<String, Metadata>,
     pub(super) body: Bytes,
-    /// Held until the caller has taken the response. Unread responses therefore count as calls, which limits
-    /// their memory.
+    /// Held until the caller has taken the response. Unread responses therefore count as calls,
+    /// which limits their memory.
     pub(super) permit: Permit,
     pub(super) deadline: Instant,
 }
@@ -50,10 +51,14 @@ pub(super) fn begin<'a>(
     shared.router.check_rights(&head.method, connection.rights())?;
     let admission = &shared.admission;
     let peer = connection.peer().node_id;
-    let permit =
-        if head.shape == Shape::Unary { admission.begin(peer) } else { admission.begin_stream(peer) }?;
+    let permit = if head.shape == Shape::Unary {
+        admission.begin(peer)
+    } else {
+        admission.begin_stream(peer)
+    }?;
     let options = &shared.options;
-    let longest = if head.shape == Shape::Unary { options.max_deadline } else { options.max_stream_deadline };
+    let longest =
+        if head.shape == Shape::Unary { options.max_deadline } else { options.max_stream_deadline };
     let deadline = now + if method.is_long { head.deadline } else { head.deadline.min(longest) };
     Ok(AdmittedCall { method, head, body, permit, deadline })
 }
@@ -89,12 +94,19 @@ pub(super) fn context(
 }
 
 /// Runs the handler of a call, and converts its failure to the status for the caller.
-pub(super) fn handle(handler: &Handler, request: Request) -> impl Future<Output = Result<Reply, Status>> {
+pub(super) fn handle(
+    handler: &Handler,
+    request: Request,
+) -> impl Future<Output = Result<Reply, Status>> {
     let span = request.context.span.clone();
     let call = request.context.cancellation.clone();
     let judge = move |status: Status| {
         let is_refusal = status.is_declined() || status.code.is_retryable();
-        if is_refusal && !call.decide_effect(false) { status.declined() } else { status.not_declined() }
+        if is_refusal && !call.decide_effect(false) {
+            status.declined()
+        } else {
+            status.not_declined()
+        }
     };
     // The handler function can panic as well as its future.
     let caught = catch_panic(async move { handler(request).await }).instrument(span.clone());

@@ -31,8 +31,8 @@ const BATCH_CALLS: usize = 256;
 
 /// Serves a lane until it ends, and then cancels its calls in progress.
 ///
-/// `flushing` makes a shutdown wait for the lane. The lane can then refuse requests that have already
-/// arrived, instead of cutting them off.
+/// `flushing` makes a shutdown wait for the lane. The lane can then refuse requests that have
+/// already arrived, instead of cutting them off.
 pub(super) async fn serve(
     shared: Arc<ServerShared>,
     connection: Connection,
@@ -47,7 +47,8 @@ pub(super) async fn serve(
     let mut lane = LaneServer { shared: &shared, connection, remote_addr, out, running };
     let mut stopping = std::pin::pin!(shared.admission.stopping());
     let mut stopped = false;
-    // The end of the connection vouches only for a lane that was never served. Any other needs its regular end.
+    // The end of the connection vouches only for a lane that was never served. Any other needs its
+    // regular end.
     let mut written = is_served.then(Instant::now);
     let mut held = Held::default();
     loop {
@@ -87,7 +88,8 @@ pub(super) async fn serve(
             }
         };
         let Ok(Some(frame)) = frame else { return };
-        // The address can change. Reading it for each call would need the lock of the connection each time.
+        // The address can change. Reading it for each call would need the lock of the connection
+        // each time.
         lane.remote_addr = lane.connection.remote_addr();
         if !lane.take(frame) || !lane.take_received(&mut recv) {
             return;
@@ -105,8 +107,12 @@ pub(super) async fn serve(
 /// Time after which a written response has arrived, or the caller is gone.
 const SURELY_ARRIVED: Duration = Duration::from_secs(3);
 
-/// Returns the next frame. Waits for its start without limit, but its rest has a timeout. Cancel-safe.
-async fn next_frame(shared: &ServerShared, recv: &mut RecvStream) -> Result<Option<Bytes>, StreamError> {
+/// Returns the next frame. Waits for its start without limit, but its rest has a timeout.
+/// Cancel-safe.
+async fn next_frame(
+    shared: &ServerShared,
+    recv: &mut RecvStream,
+) -> Result<Option<Bytes>, StreamError> {
     if recv.frame_len(MAX_LANE_REQUEST).await?.is_none() {
         return Ok(None);
     }
@@ -123,8 +129,8 @@ struct LaneServer<'a> {
 }
 
 impl LaneServer<'_> {
-    /// Processes the frames that have arrived, as long as there is room for responses. Returns `false` if the
-    /// lane must end.
+    /// Processes the frames that have arrived, as long as there is room for responses. Returns
+    /// `false` if the lane must end.
     fn take_received(&mut self, recv: &mut RecvStream) -> bool {
         while self.out.has_room() {
             match recv.read_frame(MAX_LANE_REQUEST).now_or_never() {
@@ -172,7 +178,14 @@ impl LaneServer<'_> {
         }
         let ended = EndOnDrop(Cancellation::default());
         let request = Request {
-            context: context(self.shared, &self.connection, self.remote_addr, head, deadline, &ended),
+            context: context(
+                self.shared,
+                &self.connection,
+                self.remote_addr,
+                head,
+                deadline,
+                &ended,
+            ),
             body: Body::Whole(body),
         };
         let handler = Arc::clone(&method.handler);
@@ -181,9 +194,10 @@ impl LaneServer<'_> {
         let call = async move {
             let result = handle(&handler, request).await.and_then(|reply| match reply {
                 Reply::Whole(body) => Ok(body),
-                Reply::Stream(_) => {
-                    Err(Status::new(Code::Internal, "the handler returned a stream for a unary call"))
-                }
+                Reply::Stream(_) => Err(Status::new(
+                    Code::Internal,
+                    "the handler returned a stream for a unary call",
+                )),
             });
             (result, ended.0.take_metadata())
         };
@@ -220,7 +234,8 @@ impl LaneServer<'_> {
     }
 }
 
-/// Calls in tasks of their own, until their responses are taken for writing. Dropping this cancels them.
+/// Calls in tasks of their own, until their responses are taken for writing. Dropping this cancels
+/// them.
 #[derive(Default)]
 struct Running {
     tasks: BTreeMap<u32, AbortHandle>,
@@ -245,8 +260,8 @@ struct Out {
 #[derive(Default)]
 struct OutState {
     small: BytesMut,
-    /// Permits of the responses in `small`. Unread responses therefore count as calls, which limits their
-    /// memory.
+    /// Permits of the responses in `small`. Unread responses therefore count as calls, which limits
+    /// their memory.
     permits: Vec<Permit>,
     /// Long responses. Each write contains one part of one of them, in turn.
     large: VecDeque<Large>,
@@ -273,13 +288,20 @@ impl Out {
         state.small.len() < BATCH && state.permits.len() < BATCH_CALLS
     }
 
-    fn respond(&self, id: u32, (result, extras): MadeResponse, mut permit: Option<Permit>, task: bool) {
+    fn respond(
+        &self,
+        id: u32,
+        (result, extras): MadeResponse,
+        mut permit: Option<Permit>,
+        task: bool,
+    ) {
         let mut state = self.state.lock();
         if let Some(extras) = extras {
             put_lane_extras(id, &extras, &mut state.small);
         }
         if task {
-            // Under the same lock as the response, because a caller that has read it can reuse the number.
+            // Under the same lock as the response, because a caller that has read it can reuse the
+            // number.
             state.ended.push(id);
         }
         match result {

@@ -14,7 +14,9 @@ use crate::call::context::EndOnDrop;
 use crate::call::late;
 use crate::server::handler::{catch_panic, handle};
 use crate::server::{Server, ServerShared};
-use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, ResponseStream, Shape, Status};
+use crate::{
+    Body, Code, Context, Encoding, MethodInfo, Reply, Request, ResponseStream, Shape, Status,
+};
 
 /// A call in JSON for [`Server::call_local`].
 #[derive(Debug, Clone)]
@@ -34,10 +36,17 @@ pub struct LocalCall {
 impl LocalCall {
     /// Creates a call of `method`.
     pub fn new(method: &MethodInfo, requests: Vec<Bytes>, timeout: Duration) -> Self {
-        Self { method: method.name.clone(), shape: method.shape(), requests, timeout, started: None }
+        Self {
+            method: method.name.clone(),
+            shape: method.shape(),
+            requests,
+            timeout,
+            started: None,
+        }
     }
 
-    /// Notifies `started` when the limits, the middleware and the decoder have let the call through to its handler.
+    /// Notifies `started` when the limits, the middleware and the decoder have let the call through
+    /// to its handler.
     #[doc(hidden)]
     #[must_use]
     pub fn notify_start(self, started: Arc<Notify>) -> Self {
@@ -54,13 +63,19 @@ impl Server {
         self.shared.upgrade().map(|shared| shared.router.infos()).unwrap_or_default()
     }
 
-    /// Runs a handler, with its middleware and within the limits of this server, as if `peer` had called it from `addr`.
-    /// The caller must have authenticated `peer`.
+    /// Runs a handler, with its middleware and within the limits of this server, as if `peer` had
+    /// called it from `addr`. The caller must have authenticated `peer`.
     ///
     /// Returns the responses. An error ends them. Dropping the stream cancels the call.
-    pub fn call_local(&self, peer: PeerIdentity, addr: SocketAddr, call: LocalCall) -> ResponseStream<Bytes> {
+    pub fn call_local(
+        &self,
+        peer: PeerIdentity,
+        addr: SocketAddr,
+        call: LocalCall,
+    ) -> ResponseStream<Bytes> {
         let Some(shared) = self.shared.upgrade() else {
-            return stream::iter([Err(Status::new(Code::Unavailable, "this node has shut down"))]).boxed();
+            return stream::iter([Err(Status::new(Code::Unavailable, "this node has shut down"))])
+                .boxed();
         };
         let (responses, received) = mpsc::channel(1);
         let closed = self.endpoint.closed();
@@ -76,7 +91,8 @@ impl Server {
         });
         let next = async |received: Option<mpsc::Receiver<Option<Result<Bytes, Status>>>>| {
             let mut received = received?;
-            let cut_off = || Some(Err(Status::new(Code::Unknown, "this node has shut down during the call")));
+            let cut_off =
+                || Some(Err(Status::new(Code::Unknown, "this node has shut down during the call")));
             let item = received.recv().await.unwrap_or_else(cut_off)?;
             let rest = item.is_ok().then_some(received);
             Some((item, rest))
@@ -96,12 +112,19 @@ async fn run(
     let options = &shared.options;
     if requests.iter().any(|request| request.len() > options.max_request) {
         let message = format!("a request has at most {} bytes: send less", options.max_request);
-        return Err(Status::new(Code::InvalidArgument, message).with_details(Status::TOO_LARGE.into()));
+        return Err(
+            Status::new(Code::InvalidArgument, message).with_details(Status::TOO_LARGE.into())
+        );
     }
     let body = match requests.len() {
         _ if shape.streams_requests() => Body::Stream(stream::iter(requests).map(Ok).boxed()),
         1 => Body::Whole(requests.remove(0)),
-        _ => return Err(Status::new(Code::InvalidArgument, "this method takes exactly one request")),
+        _ => {
+            return Err(Status::new(
+                Code::InvalidArgument,
+                "this method takes exactly one request",
+            ));
+        }
     };
     let (mut permit, longest) = match shape {
         Shape::Unary => (shared.admission.begin(peer.node_id)?, options.max_deadline),
@@ -128,6 +151,7 @@ async fn run(
         }
         Ok(())
     };
-    let outcome = timeout_at(deadline, inherited.scope(answering)).await.unwrap_or_else(|_| Err(late()));
+    let outcome =
+        timeout_at(deadline, inherited.scope(answering)).await.unwrap_or_else(|_| Err(late()));
     outcome.inspect_err(|_| permit.fail())
 }

@@ -1,7 +1,7 @@
 //! Marks a status as that of a nested operation, without a change of its value.
 //!
-//! A `Status` has only public fields, and programs compare them. The mark is therefore the address of its
-//! details. It survives clones, moves to other tasks and changes of the other fields.
+//! A `Status` has only public fields, and programs compare them. The mark is therefore the address
+//! of its details. It survives clones, moves to other tasks and changes of the other fields.
 
 use std::collections::BTreeSet;
 

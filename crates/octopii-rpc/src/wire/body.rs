@@ -1,7 +1,8 @@
 //! Bodies of typed calls: bincode where it is exact, and otherwise [`SelfDescribing`].
 //!
-//! The sender of a value compares it with the receiver's type, and chooses for each body. A mark at the start
-//! tells the formats apart, so a body in bincode has the same bytes for every peer and middleware.
+//! The sender of a value compares it with the receiver's type, and chooses for each body. A mark at
+//! the start tells the formats apart, so a body in bincode has the same bytes for every peer and
+//! middleware.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU64;
@@ -22,7 +23,8 @@ const MAX_READERS: usize = 16;
 /// Maximum length of the description of such a type, in bytes.
 pub(crate) const MAX_LAYOUT: usize = 128 << 10;
 
-/// Id of a caller's response type at the server. Only a call with such an id can have self-describing bodies.
+/// Id of a caller's response type at the server. Only a call with such an id can have
+/// self-describing bodies.
 pub(crate) type ReaderId = NonZeroU64;
 
 /// Encodes a self-describing body.
@@ -44,7 +46,8 @@ pub(crate) fn unmarked(body: &[u8]) -> Option<&[u8]> {
     body.strip_prefix(MARK)
 }
 
-/// Returns whether a receiver would take `body` for self-describing. bincode can begin with any bytes.
+/// Returns whether a receiver would take `body` for self-describing. bincode can begin with any
+/// bytes.
 pub(crate) fn is_marked(body: &[u8]) -> bool {
     body.starts_with(MARK)
 }
@@ -92,8 +95,8 @@ impl MethodBodies {
         self.own.get_or_init(|| (probe, OnceLock::new()));
     }
 
-    /// Stores the response type of a caller, and returns its id. If the type cannot be stored, the id refers to
-    /// nothing, and the caller receives self-describing responses.
+    /// Stores the response type of a caller, and returns its id. If the type cannot be stored, the
+    /// id refers to nothing, and the caller receives self-describing responses.
     ///
     /// Also returns whether the type is a version of the method's own.
     pub(crate) fn add_reader(&self, described: &[u8]) -> (ReaderId, bool) {
@@ -106,12 +109,16 @@ impl MethodBodies {
         let mut hasher = DefaultHasher::new();
         described.hash(&mut hasher);
         let id = ReaderId::MIN.saturating_add(hasher.finish().max(1));
-        let is_older =
-            self.declared.get().and_then(|types| layout.reads(self.own_layout()?, types.is_extensible).ok());
+        let is_older = self
+            .declared
+            .get()
+            .and_then(|types| layout.reads(self.own_layout()?, types.is_extensible).ok());
         let new = Reader { id, layout, is_older: is_older == Some(true) };
-        let mut readers = self.readers.iter().map(|slot| slot.get_or_init(|| Box::new(new.clone())));
-        let is_stored =
-            readers.find(|reader| reader.id == id).is_some_and(|reader| reader.layout == new.layout);
+        let mut readers =
+            self.readers.iter().map(|slot| slot.get_or_init(|| Box::new(new.clone())));
+        let is_stored = readers
+            .find(|reader| reader.id == id)
+            .is_some_and(|reader| reader.layout == new.layout);
         (if is_stored { id } else { UNKNOWN }, is_older.is_some())
     }
 
@@ -129,7 +136,8 @@ impl MethodBodies {
         }
     }
 
-    /// Encodes a response in bincode if that is exact for this reader, and otherwise with the names that the reader knows.
+    /// Encodes a response in bincode if that is exact for this reader, and otherwise with the names
+    /// that the reader knows.
     fn encode_for(&self, id: ReaderId, response: &dyn Writable) -> Result<Bytes, Status> {
         let reader = self.readers.iter().map_while(OnceLock::get).find(|reader| reader.id == id);
         if reader.is_some_and(|reader| reader.layout.fit(response) == Ok(Fit::Exact))
@@ -139,7 +147,8 @@ impl MethodBodies {
             return Ok(body);
         }
         let whole = self_describing(response).map_err(unsent)?;
-        let (Some(older), Some(types)) = (reader.filter(|reader| reader.is_older), self.declared.get())
+        let (Some(older), Some(types)) =
+            (reader.filter(|reader| reader.is_older), self.declared.get())
         else {
             return Ok(marked(&whole));
         };
@@ -169,5 +178,8 @@ pub(crate) const ONLY_BINCODE: &str = "This call can use only bincode: use `Enco
     typed method with reflection, between nodes of Octopii 0.1.1 or later";
 
 fn unsent(cause: impl std::fmt::Display) -> Status {
-    Status::new(Code::Internal, format!("the handler has run, but its response was not sent: {cause}"))
+    Status::new(
+        Code::Internal,
+        format!("the handler has run, but its response was not sent: {cause}"),
+    )
 }

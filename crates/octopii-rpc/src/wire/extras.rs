@@ -39,8 +39,8 @@ pub(super) fn read_entry(
     insert(name, value).map_err(Status::from)
 }
 
-/// Passes the metadata of a response to `insert`. Returns `false` if the metadata is malformed or exceeds the
-/// limits.
+/// Passes the metadata of a response to `insert`. Returns `false` if the metadata is malformed or
+/// exceeds the limits.
 pub(crate) fn read_response_extras(
     mut extras: Bytes,
     mut insert: impl FnMut(&str, Bytes) -> Result<(), MetadataError>,
@@ -100,10 +100,13 @@ mod tests {
         assert_eq!(on_lane, [&[24, 0, 0, 0, 7, 0, 0, 0, 253][..], entry].concat());
         let read = |bytes: &[u8]| {
             let mut metadata = Metadata::new();
-            let whole = read_response_extras(Bytes::copy_from_slice(bytes), |n, v| metadata.insert(n, v));
+            let whole =
+                read_response_extras(Bytes::copy_from_slice(bytes), |n, v| metadata.insert(n, v));
             whole.then_some(metadata)
         };
-        let Response::Extras(back) = Response::decode(frame.freeze().slice(4..)) else { panic!("others") };
+        let Response::Extras(back) = Response::decode(frame.freeze().slice(4..)) else {
+            panic!("others")
+        };
         assert_eq!(read(&back).unwrap().get_str("served-by"), Some("node 7"));
         // An unknown extra of a later release, followed by a known one.
         let later = [&[9, 1, 0, 5][..], entry].concat();

@@ -3,7 +3,9 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::request::FIXED;
-use super::{INLINE, OK, PART, REQUEST_OVERHEAD, RESPONSE_OVERHEAD, Response, VERSION, failure_frame};
+use super::{
+    INLINE, OK, PART, REQUEST_OVERHEAD, RESPONSE_OVERHEAD, Response, VERSION, failure_frame,
+};
 use crate::wire::Head;
 use crate::{Metadata, Status};
 
@@ -16,7 +18,12 @@ const LANE_HEAD: usize = 1 + 4;
 
 impl Head<&str, &Metadata> {
     /// Appends the frame of a call.
-    pub(crate) fn put_on_lane(&self, id: u32, body: &[u8], out: &mut BytesMut) -> Result<(), Status> {
+    pub(crate) fn put_on_lane(
+        &self,
+        id: u32,
+        body: &[u8],
+        out: &mut BytesMut,
+    ) -> Result<(), Status> {
         let extras = self.extras();
         let frame = self.frame_len(LANE_HEAD + FIXED + self.method.len() + extras + body.len())?;
         out.reserve(4 + frame as usize);
@@ -39,7 +46,8 @@ pub(crate) fn opens_lane(frame: &[u8]) -> bool {
 
 /// Maximum length of a frame to the server.
 pub(crate) const MAX_LANE_REQUEST: usize = LANE_HEAD + REQUEST_OVERHEAD + INLINE;
-/// Maximum length of a part of a response. Other responses can be sent between the parts of a long one.
+/// Maximum length of a part of a response. Other responses can be sent between the parts of a long
+/// one.
 pub(crate) const MAX_LANE_PART: usize = 16 << 10;
 /// Maximum length of a frame from the server.
 pub(crate) const MAX_LANE_RESPONSE: usize = 4 + MAX_LANE_PART + RESPONSE_OVERHEAD;
@@ -70,7 +78,8 @@ pub(crate) fn put_cancel(id: u32, out: &mut BytesMut) {
     out.put_u32_le(id);
 }
 
-/// Appends the head of a frame with `len` bytes of a response. `last` marks the end of the response.
+/// Appends the head of a frame with `len` bytes of a response. `last` marks the end of the
+/// response.
 pub(crate) fn put_lane_response(id: u32, last: bool, len: usize, out: &mut BytesMut) {
     out.put_u32_le((4 + 1 + len) as u32);
     out.put_u32_le(id);
@@ -91,7 +100,8 @@ pub(crate) enum LaneResponse {
     Last(Response),
 }
 
-/// Decodes a frame from the server. Returns the call number and the content, or `None` if it is invalid.
+/// Decodes a frame from the server. Returns the call number and the content, or `None` if it is
+/// invalid.
 pub(crate) fn decode_lane_response(mut frame: Bytes) -> Option<(u32, LaneResponse)> {
     let id = frame.try_get_u32_le().ok()?;
     if frame.first() == Some(&PART) {

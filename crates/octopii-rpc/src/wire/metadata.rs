@@ -9,20 +9,22 @@ use crate::status::{Code, Status};
 
 /// Maximum number of entries in the metadata of a request, or of all responses of a call.
 pub const MAX_METADATA_ENTRIES: usize = 64;
-/// Maximum length of all names and values in the metadata of a request, or of all responses of a call, in
-/// bytes.
+/// Maximum length of all names and values in the metadata of a request, or of all responses of a
+/// call, in bytes.
 pub const MAX_METADATA_BYTES: usize = 8 << 10;
 /// Maximum length of a name in bytes.
 const MAX_KEY: usize = 64;
 
-/// Names and values beside a request or a response, for example a tenant, a priority or a token of the
-/// application.
+/// Names and values beside a request or a response, for example a tenant, a priority or a token of
+/// the application.
 ///
 /// A caller sends metadata with its [`CallOptions`](crate::CallOptions). A handler sends it with
-/// [`Context::respond_with`](crate::Context::respond_with). There can be at most [`MAX_METADATA_ENTRIES`]
-/// entries and [`MAX_METADATA_BYTES`] bytes. A name can occur more than once.
+/// [`Context::respond_with`](crate::Context::respond_with). There can be at most
+/// [`MAX_METADATA_ENTRIES`] entries and [`MAX_METADATA_BYTES`] bytes. A name can occur more than
+/// once.
 ///
-/// Octopii does not forward metadata, neither to the calls that a handler makes nor from their responses.
+/// Octopii does not forward metadata, neither to the calls that a handler makes nor from their
+/// responses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Metadata {
     entries: Vec<(String, Bytes)>,
@@ -34,7 +36,9 @@ pub struct Metadata {
 #[non_exhaustive]
 pub enum MetadataError {
     /// The name is empty, too long, or contains other characters.
-    #[error("{0:?} is not a valid metadata name: use up to 64 characters of a-z, 0-9, '-', '_' and '.'")]
+    #[error(
+        "{0:?} is not a valid metadata name: use up to 64 characters of a-z, 0-9, '-', '_' and '.'"
+    )]
     Name(String),
     /// The metadata would have too many entries or bytes.
     #[error(
@@ -55,8 +59,8 @@ impl Metadata {
         Self { entries: Vec::new(), bytes: 0 }
     }
 
-    /// Adds an entry. A name has 1 to 64 characters of `a` to `z`, `0` to `9`, `-`, `_` and `.`. A value can
-    /// contain any bytes.
+    /// Adds an entry. A name has 1 to 64 characters of `a` to `z`, `0` to `9`, `-`, `_` and `.`. A
+    /// value can contain any bytes.
     pub fn insert(&mut self, name: &str, value: impl Into<Bytes>) -> Result<(), MetadataError> {
         let value = value.into();
         if !is_name(name.as_bytes()) {
@@ -111,12 +115,12 @@ impl Metadata {
 }
 
 /// Receives the metadata that a handler sends back. Pass it to
-/// [`CallOptions::response_metadata`](crate::CallOptions), and read it after the call has succeeded or
-/// failed.
+/// [`CallOptions::response_metadata`](crate::CallOptions), and read it after the call has succeeded
+/// or failed.
 ///
-/// During a stream of responses, it contains the metadata that arrived before the responses read so far. Each
-/// attempt of a call clears it, so concurrent calls need separate values. Clones are handles to the same
-/// metadata.
+/// During a stream of responses, it contains the metadata that arrived before the responses read so
+/// far. Each attempt of a call clears it, so concurrent calls need separate values. Clones are
+/// handles to the same metadata.
 #[derive(Debug, Clone, Default)]
 pub struct ResponseMetadata(Arc<Mutex<Metadata>>);
 

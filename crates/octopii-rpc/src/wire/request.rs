@@ -5,14 +5,17 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::extras::CONFIRM;
-use super::extras::{ENTRY, METADATA, READER, TRACE, malformed, put_entry, read_entry, take, take_extra};
+use super::extras::{
+    ENTRY, METADATA, READER, TRACE, malformed, put_entry, read_entry, take, take_extra,
+};
 use super::{INLINE, VERSION};
 use crate::wire::body::ReaderId;
 use crate::{Code, Encoding, Metadata, Shape, Status, TraceContext};
 
 /// Version, shape, encoding, length of the name, deadline and length of the extras.
 pub(super) const FIXED: usize = 1 + 1 + 1 + 1 + 4 + 2;
-/// Maximum length of the extras of a request: a trace context, all metadata, and extras of later releases.
+/// Maximum length of the extras of a request: a trace context, all metadata, and extras of later
+/// releases.
 const MAX_EXTRAS: usize = 16 << 10;
 /// Maximum length of a request without its body.
 pub(crate) const REQUEST_OVERHEAD: usize = FIXED + 255 + MAX_EXTRAS;
@@ -27,7 +30,8 @@ pub(crate) struct Head<S, M> {
     pub(crate) trace: Option<TraceContext>,
     pub(crate) metadata: M,
     pub(crate) reader: Option<ReaderId>,
-    /// Whether the caller of a stream waits for a first frame, to learn that the server has taken the call.
+    /// Whether the caller of a stream waits for a first frame, to learn that the server has taken
+    /// the call.
     pub(crate) wants_confirmation: bool,
 }
 
@@ -37,8 +41,8 @@ pub(crate) struct RequestFrame {
 }
 
 impl Head<&str, &Metadata> {
-    /// Encodes a frame up to its body, which has `body` bytes. The output starts with the length of the
-    /// frame.
+    /// Encodes a frame up to its body, which has `body` bytes. The output starts with the length of
+    /// the frame.
     pub(crate) fn encode(&self, body: usize) -> Result<BytesMut, Status> {
         let extras = self.extras();
         let len = FIXED + self.method.len() + extras;
@@ -57,7 +61,11 @@ impl Head<&str, &Metadata> {
         trace
             + reader
             + confirm
-            + self.metadata.iter().map(|(name, value)| ENTRY + name.len() + value.len()).sum::<usize>()
+            + self
+                .metadata
+                .iter()
+                .map(|(name, value)| ENTRY + name.len() + value.len())
+                .sum::<usize>()
     }
 
     pub(super) fn frame_len(&self, len: usize) -> Result<u32, Status> {
@@ -74,7 +82,8 @@ impl Head<&str, &Metadata> {
         out.put_u8(self.encoding.to_byte());
         out.put_u8(self.method.len() as u8);
         out.put_slice(self.method.as_bytes());
-        // Rounds up, because a caller with less than a millisecond left has not run out of time yet.
+        // Rounds up, because a caller with less than a millisecond left has not run out of time
+        // yet.
         out.put_u32_le(u32::try_from(self.deadline.as_micros().div_ceil(1000)).unwrap_or(u32::MAX));
         out.put_u16_le(extras as u16);
         if let Some(trace) = self.trace {
@@ -101,7 +110,9 @@ impl RequestFrame {
         if version != VERSION {
             return Err(Status::new(
                 Code::Unimplemented,
-                format!("unknown request version {version}: run the same version of Octopii on both nodes"),
+                format!(
+                    "unknown request version {version}: run the same version of Octopii on both nodes"
+                ),
             ));
         }
         let unknown = |what| {
@@ -111,14 +122,15 @@ impl RequestFrame {
             )
         };
         let shape = frame.try_get_u8().map_err(malformed)?;
-        let shape = Shape::from_byte(shape).ok_or_else(|| unknown(format!("call shape {shape}")))?;
+        let shape =
+            Shape::from_byte(shape).ok_or_else(|| unknown(format!("call shape {shape}")))?;
         let encoding = frame.try_get_u8().map_err(malformed)?;
         let encoding =
             Encoding::from_byte(encoding).ok_or_else(|| unknown(format!("encoding {encoding}")))?;
         let name = usize::from(frame.try_get_u8().map_err(malformed)?);
         // Copies the name from the frame. Splitting the frame first would cost one more allocation.
-        let method =
-            std::str::from_utf8(frame.get(..name).ok_or_else(|| malformed(()))?).map_err(malformed)?;
+        let method = std::str::from_utf8(frame.get(..name).ok_or_else(|| malformed(()))?)
+            .map_err(malformed)?;
         let method = method.to_owned();
         frame.advance(name);
         let deadline = Duration::from_millis(frame.try_get_u32_le().map_err(malformed)?.into());
@@ -155,7 +167,8 @@ impl Head<String, Metadata> {
             }
             CONFIRM => self.wants_confirmation = true,
             METADATA => read_entry(value, |name, value| self.metadata.insert(name, value))?,
-            // Ignores extras of later releases. Later releases may only add extras that are safe to ignore.
+            // Ignores extras of later releases. Later releases may only add extras that are safe to
+            // ignore.
             _ => {}
         }
         Ok(())
@@ -222,14 +235,18 @@ mod tests {
         assert_eq!((back.head.trace, back.head.shape), (trace, Shape::Bidirectional));
         assert_eq!(back.head.deadline, Duration::from_millis(2));
         for cut in 0..expected.len() {
-            assert!(RequestFrame::decode(Bytes::copy_from_slice(&expected[..cut])).is_err(), "{cut}");
+            assert!(
+                RequestFrame::decode(Bytes::copy_from_slice(&expected[..cut])).is_err(),
+                "{cut}"
+            );
         }
     }
 
     #[test]
     fn unknown_versions_and_garbage_are_rejected() {
         assert!(head(&"x".repeat(256)).encode(0).is_err());
-        let request = |bytes: &[u8]| RequestFrame::decode(Bytes::copy_from_slice(bytes)).map(|r| r.head);
+        let request =
+            |bytes: &[u8]| RequestFrame::decode(Bytes::copy_from_slice(bytes)).map(|r| r.head);
         let fails = |bytes: &[u8]| request(bytes).unwrap_err().code;
         assert_eq!(fails(&[9, 0, 0, 0, 0, 0, 0, 0, 0, 0]), Code::Unimplemented);
         assert_eq!(fails(&[1, 4, 0, 0, 0, 0, 0, 0, 0, 0]), Code::Unimplemented);

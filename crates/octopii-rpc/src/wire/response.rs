@@ -13,8 +13,8 @@ const MAX_DETAILS: usize = 64 << 10;
 /// Maximum length of a response without its body. A failure is the longest one.
 pub(crate) const RESPONSE_OVERHEAD: usize = 1 + 1 + 4 + 2 + MAX_MESSAGE + MAX_DETAILS;
 
-/// In place of the time of `Advice::After`, a failure with other advice says whether it has reached a handler. Released
-/// servers send `UNSAID`, and released callers ignore the number.
+/// In place of the time of `Advice::After`, a failure with other advice says whether it has reached
+/// a handler. Released servers send `UNSAID`, and released callers ignore the number.
 const UNSAID: u32 = 0;
 const DECLINED: u32 = 1;
 const HANDLED: u32 = 2;
@@ -31,10 +31,12 @@ pub(crate) enum Response {
     Failed(Status),
 }
 
-/// Encodes a frame up to its body, which has `body` bytes. The output starts with the length of the frame.
+/// Encodes a frame up to its body, which has `body` bytes. The output starts with the length of the
+/// frame.
 pub(crate) fn response_head(last: bool, body: usize) -> Result<[u8; 5], Status> {
-    let len = u32::try_from(body + 1)
-        .map_err(|_| Status::new(Code::Internal, "a response has at most 4 GiB; send it as a chunk"))?;
+    let len = u32::try_from(body + 1).map_err(|_| {
+        Status::new(Code::Internal, "a response has at most 4 GiB; send it as a chunk")
+    })?;
     let [a, b, c, d] = len.to_le_bytes();
     Ok([a, b, c, d, if last { OK } else { ITEM }])
 }
@@ -68,7 +70,8 @@ pub(crate) fn failure_frame(status: &Status) -> Bytes {
 }
 
 impl Response {
-    /// Decodes a frame without its length. A malformed frame becomes a failure with an unknown outcome.
+    /// Decodes a frame without its length. A malformed frame becomes a failure with an unknown
+    /// outcome.
     pub(crate) fn decode(mut frame: Bytes) -> Self {
         let malformed = || Self::Failed(Status::new(Code::Unknown, "malformed response"));
         let Ok(code) = frame.try_get_u8() else { return malformed() };
@@ -128,7 +131,10 @@ mod tests {
         assert_eq!(response_head(true, 4).unwrap(), [5, 0, 0, 0, 0]);
         assert_eq!(response_head(false, 4).unwrap(), [5, 0, 0, 0, 255]);
         assert_eq!(Response::decode(Bytes::from_static(b"\0fine")), Response::Done("fine".into()));
-        assert_eq!(Response::decode(Bytes::from_static(b"\xfffine")), Response::Item("fine".into()));
+        assert_eq!(
+            Response::decode(Bytes::from_static(b"\xfffine")),
+            Response::Item("fine".into())
+        );
         let brief = Status::new(Code::NotFound, "no")
             .with_details(Bytes::from_static(b"why"))
             .with_advice(Advice::After(Duration::from_millis(300)));

@@ -8,9 +8,9 @@ use rand::Rng;
 
 /// Position of a call in a distributed trace: the `traceparent` of W3C Trace Context, level 1.
 ///
-/// It travels with a request. Calls that the handler makes continue the trace, each with a new span id.
-/// If a subscriber of `tracing` enables the target `octopii::call` at the level `debug`, each call has a span with these
-/// ids on both sides, and a caller without a trace begins one.
+/// It travels with a request. Calls that the handler makes continue the trace, each with a new span
+/// id. If a subscriber of `tracing` enables the target `octopii::call` at the level `debug`, each
+/// call has a span with these ids on both sides, and a caller without a trace begins one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct TraceContext {
     trace_id: [u8; 16],
@@ -91,8 +91,8 @@ impl fmt::Display for TraceContext {
 impl FromStr for TraceContext {
     type Err = NotATraceparent;
 
-    /// Parses a `traceparent` header. Of later versions, it reads only the fields of this version, as the
-    /// recommendation requires.
+    /// Parses a `traceparent` header. Of later versions, it reads only the fields of this version,
+    /// as the recommendation requires.
     fn from_str(text: &str) -> Result<Self, NotATraceparent> {
         let bytes = text.as_bytes();
         let dashes = bytes.len() >= 55 && [2, 35, 52].iter().all(|at| bytes[*at] == b'-');
@@ -102,7 +102,9 @@ impl FromStr for TraceContext {
         // The recommendation permits only lowercase digits.
         let digits = [&bytes[..2], &bytes[3..35], &bytes[36..52], &bytes[53..55]].concat();
         match HEXLOWER.decode(&digits).as_deref() {
-            Ok([version, fields @ ..]) if *version != 0xff => Self::from_bytes(fields).ok_or(NotATraceparent),
+            Ok([version, fields @ ..]) if *version != 0xff => {
+                Self::from_bytes(fields).ok_or(NotATraceparent)
+            }
             _ => Err(NotATraceparent),
         }
     }

@@ -1,5 +1,6 @@
-//! Calls over a network with packet loss and delays, and over connections that break. Each call succeeds once
-//! or fails with a status, and none hangs. Only idempotent calls are executed more than once.
+//! Calls over a network with packet loss and delays, and over connections that break. Each call
+//! succeeds once or fails with a status, and none hangs. Only idempotent calls are executed more
+//! than once.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -101,7 +102,8 @@ async fn every_call_returns_one_response_or_a_status() {
     let calls = calls();
     let (a, b) = pair();
     let proxy = Proxy::start(b.local_addr(), 50, Duration::from_millis(50)).await;
-    let carried_out: Arc<Vec<AtomicUsize>> = Arc::new((0..calls).map(|_| AtomicUsize::new(0)).collect());
+    let carried_out: Arc<Vec<AtomicUsize>> =
+        Arc::new((0..calls).map(|_| AtomicUsize::new(0)).collect());
     let _server = serve(&b, ServerOptions::default(), |router| {
         let carried_out = Arc::clone(&carried_out);
         router.register("work", move |_: Context, (n, _ballast, answer): (u64, Vec<u8>, usize)| {
@@ -142,7 +144,8 @@ async fn every_call_returns_one_response_or_a_status() {
         let (client, finished) = (client.clone(), Arc::clone(&finished));
         running.push(tokio::spawn(async move {
             let idempotent = n % 2 == 0;
-            // Some calls use the lane and others their own streams. Some responses have several parts.
+            // Some calls use the lane and others their own streams. Some responses have several
+            // parts.
             let ballast = vec![7u8; if n % 10 == 0 { 8 << 10 } else { 10 }];
             let answer = if n % 17 == 0 { 40 << 10 } else { 10 };
             let options = CallOptions { idempotent, ..CallOptions::new(deadline) };
@@ -191,7 +194,8 @@ async fn every_call_returns_one_response_or_a_status() {
     );
 }
 
-/// On a lane, a lost packet delays all calls behind it. With frequent losses, each call uses its own stream.
+/// On a lane, a lost packet delays all calls behind it. With frequent losses, each call uses its
+/// own stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_calls_use_their_own_streams_on_lossy_paths() {
     let (a, b) = pair();
@@ -232,7 +236,10 @@ async fn compare_lanes_and_streams_on_a_lossy_path() {
             let options = ClientOptions { lanes, ..ClientOptions::default() };
             let client = Client::with_options(&a, StreamKind::Rpc, options);
             let to = proxy.addr;
-            client.call::<_, Vec<u8>>(to, "echo", &vec![0u8; 64], Duration::from_secs(60)).await.unwrap();
+            client
+                .call::<_, Vec<u8>>(to, "echo", &vec![0u8; 64], Duration::from_secs(60))
+                .await
+                .unwrap();
             let callers: Vec<_> = (0..in_flight)
                 .map(|_| {
                     let client = client.clone();
@@ -240,8 +247,12 @@ async fn compare_lanes_and_streams_on_a_lossy_path() {
                         let mut took = Vec::new();
                         let begun = tokio::time::Instant::now();
                         while begun.elapsed() < Duration::from_secs(15) {
-                            let (sent, limit) = (tokio::time::Instant::now(), Duration::from_secs(60));
-                            client.call::<_, Vec<u8>>(to, "echo", &vec![0u8; 64], limit).await.unwrap();
+                            let (sent, limit) =
+                                (tokio::time::Instant::now(), Duration::from_secs(60));
+                            client
+                                .call::<_, Vec<u8>>(to, "echo", &vec![0u8; 64], limit)
+                                .await
+                                .unwrap();
                             took.push(sent.elapsed());
                         }
                         took

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use octopii_rpc::{
-    Advice, CallOptions, Client, Code, Context, Requests, Router, Server, ServerOptions, Servers, Status,
-    StreamKind,
+    Advice, CallOptions, Client, Code, Context, Requests, Router, Server, ServerOptions, Servers,
+    Status, StreamKind,
 };
 use octopii_transport::{Endpoint, Limits};
 use tokio::time::timeout;
@@ -38,8 +38,13 @@ impl Fleet {
         };
         let running = endpoints.iter().enumerate().map(start).collect();
         let servers = Servers::new(endpoints.iter().map(Endpoint::local_addr));
-        let fleet =
-            Self { client: Client::new(&caller, StreamKind::Rpc), servers, running, caller, endpoints };
+        let fleet = Self {
+            client: Client::new(&caller, StreamKind::Rpc),
+            servers,
+            running,
+            caller,
+            endpoints,
+        };
         fleet.reach_all().await;
         fleet
     }
@@ -70,8 +75,9 @@ async fn only_an_idempotent_call_moves_after_its_handler() {
     let fleet = Fleet::start(|_, router| {
         let runs = Arc::clone(&runs);
         router.register("book", move |_: Context, (): ()| {
-            let draining = Status::new(Code::Unavailable, "this node is shutting down: call another node")
-                .with_advice(Advice::Elsewhere);
+            let draining =
+                Status::new(Code::Unavailable, "this node is shutting down: call another node")
+                    .with_advice(Advice::Elsewhere);
             ready(Some(runs.fetch_add(1, SeqCst)).filter(|earlier| *earlier >= 2).ok_or(draining))
         });
         router.intercept(|_| Ok(()));
@@ -87,7 +93,9 @@ async fn any_call_moves_after_a_refusal_before_its_handler() {
     let fleet = Fleet::start(|at, router| {
         if at > 0 {
             router.register("new", move |_: Context, (): ()| ready(Ok(at)));
-            router.register_client_stream("count", |_: Context, items: Requests<u8>| items.count().map(Ok));
+            router.register_client_stream("count", |_: Context, items: Requests<u8>| {
+                items.count().map(Ok)
+            });
         }
         if at == 1 {
             router.intercept(|_| Err(Status::new(Code::ResourceExhausted, "over the quota")));
@@ -155,13 +163,15 @@ async fn a_call_at_a_killed_server_ends_and_is_not_repeated() {
         fleet.mute(at);
         fleet.endpoints[at].close_now();
     };
-    let calling = fleet.client.call_raw(&fleet.servers, "hang", Bytes::new(), Duration::from_secs(9));
+    let calling =
+        fleet.client.call_raw(&fleet.servers, "hang", Bytes::new(), Duration::from_secs(9));
     let (outcome, ()) = tokio::join!(calling, killing);
     assert_eq!(outcome.unwrap_err().code, Code::Unknown);
     assert!(join_all((0..9).map(|_| fleet.call("who", SOON))).await.iter().all(Result::is_ok));
 }
 
-/// The requests are lost on their way, so only the end of the connection can say that they have not run.
+/// The requests are lost on their way, so only the end of the connection can say that they have not
+/// run.
 #[tokio::test]
 async fn the_end_of_a_connection_tells_which_calls_have_started() {
     let [caller, endpoint] = endpoints([(); 2].map(|()| Limits::default()));
@@ -183,7 +193,10 @@ async fn the_end_of_a_connection_tells_which_calls_have_started() {
         };
         tokio::join!(call(1), call(5000), stopping)
     };
-    assert_eq!(tokio::join!(call(5000), later), (Code::Unknown, (Code::Unavailable, Code::Unavailable, ())));
+    assert_eq!(
+        tokio::join!(call(5000), later),
+        (Code::Unknown, (Code::Unavailable, Code::Unavailable, ()))
+    );
 }
 
 #[tokio::test]
@@ -196,10 +209,11 @@ async fn a_list_that_can_never_work_fails_at_once() {
         (vec!["worker".to_owned()], "not an address"),
         (vec![stranger.local_addr().to_string()], "not a member"),
     ] {
-        let status = timeout(SOON, client.call_raw(Servers::new(list), "any", Bytes::new(), 2 * SOON))
-            .await
-            .unwrap()
-            .unwrap_err();
+        let status =
+            timeout(SOON, client.call_raw(Servers::new(list), "any", Bytes::new(), 2 * SOON))
+                .await
+                .unwrap()
+                .unwrap_err();
         assert!(status.message.contains(cause) && !status.is_retryable_here(), "{status}");
     }
 }
@@ -209,7 +223,13 @@ async fn an_unknown_method_names_the_server_that_could_not_be_asked() {
     let fleet = Fleet::start(|_, _| {}).await;
     fleet.endpoints[0].close(SOON).await;
     let asking = async {
-        while !fleet.call("new", SOON).await.unwrap_err().message.contains("is down, and was not asked") {}
+        while !fleet
+            .call("new", SOON)
+            .await
+            .unwrap_err()
+            .message
+            .contains("is down, and was not asked")
+        {}
     };
     timeout(SOON, asking).await.unwrap();
 }

@@ -20,8 +20,11 @@ struct Sum {
 async fn typed_calls_run_concurrently_and_identify_the_caller() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
-        router.register("sum", |_: Context, sum: Sum| async move { Ok(sum.numbers.iter().sum::<u64>()) });
-        router.register("whoami", |context: Context, (): ()| async move { Ok(context.peer.node_id) });
+        router.register("sum", |_: Context, sum: Sum| async move {
+            Ok(sum.numbers.iter().sum::<u64>())
+        });
+        router
+            .register("whoami", |context: Context, (): ()| async move { Ok(context.peer.node_id) });
     });
     let client = Client::new(&a, StreamKind::Rpc);
     let calls: Vec<_> = (0..200u64)
@@ -45,7 +48,8 @@ async fn failures_have_codes_and_advice() {
     let _server = serve(&b, options, |router| {
         router.register("fail", |_: Context, (): ()| async move {
             Err::<(), _>(
-                Status::new(Code::NotFound, "no such thing").with_details(Bytes::from_static(b"why")),
+                Status::new(Code::NotFound, "no such thing")
+                    .with_details(Bytes::from_static(b"why")),
             )
         });
         router.register("panic", |_: Context, (): ()| async move {
@@ -59,13 +63,23 @@ async fn failures_have_codes_and_advice() {
     let client = Client::new(&a, StreamKind::Rpc);
     let to = b.local_addr();
     let status = client.call::<_, ()>(to, "fail", &(), SOON).await.unwrap_err();
-    assert_eq!(status, Status::new(Code::NotFound, "no such thing").with_details(Bytes::from_static(b"why")));
-    assert_eq!(client.call::<_, ()>(to, "panic", &(), SOON).await.unwrap_err().code, Code::Internal);
-    assert_eq!(client.call::<_, ()>(to, "missing", &(), SOON).await.unwrap_err().code, Code::Unimplemented);
+    assert_eq!(
+        status,
+        Status::new(Code::NotFound, "no such thing").with_details(Bytes::from_static(b"why"))
+    );
+    assert_eq!(
+        client.call::<_, ()>(to, "panic", &(), SOON).await.unwrap_err().code,
+        Code::Internal
+    );
+    assert_eq!(
+        client.call::<_, ()>(to, "missing", &(), SOON).await.unwrap_err().code,
+        Code::Unimplemented
+    );
     // An invalid string: its length exceeds the remaining bytes.
     let status = client.call_raw(to, "text", Bytes::from_static(&[200]), SOON).await.unwrap_err();
     assert_eq!(status.code, Code::InvalidArgument);
-    let status = client.call_raw(to, "text", Bytes::from(vec![0; 100_000]), SOON).await.unwrap_err();
+    let status =
+        client.call_raw(to, "text", Bytes::from(vec![0; 100_000]), SOON).await.unwrap_err();
     assert_eq!(status.code, Code::InvalidArgument);
     assert!(status.message.contains("too large"), "{status}");
     // The server still answers after these failures.
@@ -110,8 +124,10 @@ async fn a_deadline_ends_the_call_on_both_sides() {
     let counts = Arc::new(Counts::default());
     let _server = serve_slow(&b, &counts);
     let client = Client::new(&a, StreamKind::Rpc);
-    let status =
-        client.call::<_, ()>(b.local_addr(), "slow", &(), Duration::from_millis(150)).await.unwrap_err();
+    let status = client
+        .call::<_, ()>(b.local_addr(), "slow", &(), Duration::from_millis(150))
+        .await
+        .unwrap_err();
     assert_eq!(status.code, Code::DeadlineExceeded);
     until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
     assert_eq!((counts.begun.load(Ordering::SeqCst), counts.ended.load(Ordering::SeqCst)), (1, 0));
@@ -120,14 +136,16 @@ async fn a_deadline_ends_the_call_on_both_sides() {
 #[tokio::test]
 async fn the_server_enforces_the_deadline() {
     let (a, b) = pair();
-    let options = ServerOptions { max_deadline: Duration::from_millis(300), ..ServerOptions::default() };
+    let options =
+        ServerOptions { max_deadline: Duration::from_millis(300), ..ServerOptions::default() };
     let _server = serve(&b, options, |router| {
         router.register("slow", |_: Context, (): ()| std::future::pending::<Result<(), Status>>());
     });
     // The deadline of the caller, and the maximum of the server.
     for deadline_ms in [100, 60_000] {
         let (_send, mut recv) = begin_call(&a, &b, Shape::Unary, "slow", deadline_ms).await;
-        let answer = tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
+        let answer =
+            tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
         assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
     }
 }
@@ -135,12 +153,14 @@ async fn the_server_enforces_the_deadline() {
 #[tokio::test]
 async fn an_incomplete_request_times_out() {
     let (a, b) = pair();
-    let options = ServerOptions { request_timeout: Duration::from_millis(100), ..ServerOptions::default() };
+    let options =
+        ServerOptions { request_timeout: Duration::from_millis(100), ..ServerOptions::default() };
     let _server = serve(&b, options, |_| {});
     let connection = a.connect(b.local_addr()).await.unwrap();
     let (mut send, mut recv) = connection.open(StreamKind::Rpc).await.unwrap();
     send.write_all(&[100, 0, 0, 0, 1]).await.unwrap();
-    let answer = tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
+    let answer =
+        tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
     assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
 }
 
@@ -155,14 +175,20 @@ async fn an_unread_response_counts_as_an_active_call() {
     };
     let _server = serve(&b, options, |router| {
         router
-            .register_raw("big", |_: Context, _: Bytes| async move { Ok(Bytes::from(vec![7; 1 << 20])) })
+            .register_raw(
+                "big",
+                |_: Context, _: Bytes| async move { Ok(Bytes::from(vec![7; 1 << 20])) },
+            )
             .register("echo", |_: Context, n: u64| async move { Ok(n) });
     });
     let (_send, mut unread) = begin_call(&a, &b, Shape::Unary, "big", 700).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     let client = Client::new(&a, StreamKind::Rpc);
     let brief = Duration::from_millis(100);
-    client.call::<_, u64>(b.local_addr(), "echo", &7u64, brief).await.expect_err("the server is full");
+    client
+        .call::<_, u64>(b.local_addr(), "echo", &7u64, brief)
+        .await
+        .expect_err("the server is full");
     // Succeeds after the server has dropped the unread response at its deadline.
     assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &7u64, SOON).await.unwrap(), 7);
     assert_eq!(unread.read_frame(2 << 20).await, Err(StreamError::Reset(0)));
@@ -205,8 +231,9 @@ async fn dropping_a_call_cancels_its_handler() {
     let _server = serve_slow(&b, &counts);
     let client = Client::new(&a, StreamKind::Rpc);
     let to = b.local_addr();
-    let call =
-        tokio::spawn(async move { client.call::<_, ()>(to, "slow", &(), Duration::from_secs(60)).await });
+    let call = tokio::spawn(async move {
+        client.call::<_, ()>(to, "slow", &(), Duration::from_secs(60)).await
+    });
     until(|| counts.begun.load(Ordering::SeqCst) == 1).await;
     call.abort();
     until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
@@ -230,13 +257,16 @@ async fn a_call_refused_until_its_deadline_was_not_executed() {
     let busy: Vec<_> = (0..2)
         .map(|_| {
             let client = client.clone();
-            tokio::spawn(async move { client.call::<_, ()>(to, "slow", &(), Duration::from_secs(60)).await })
+            tokio::spawn(async move {
+                client.call::<_, ()>(to, "slow", &(), Duration::from_secs(60)).await
+            })
         })
         .collect();
     until(|| begun.load(Ordering::SeqCst) == 2).await;
     // The outcome is unknown if the deadline passes during another attempt.
-    let codes =
-        async || client.call::<_, ()>(to, "slow", &(), Duration::from_millis(200)).await.unwrap_err().code;
+    let codes = async || {
+        client.call::<_, ()>(to, "slow", &(), Duration::from_millis(200)).await.unwrap_err().code
+    };
     let refused = async { while codes().await != Code::ResourceExhausted {} };
     tokio::time::timeout(SOON, refused).await.expect("the server refuses a call");
     assert_eq!(begun.load(Ordering::SeqCst), 2);
@@ -270,7 +300,10 @@ async fn calls_are_answered_during_bulk_transfers() {
     let client = Client::new(&a, StreamKind::Rpc);
     let mut answered = 0u64;
     while !receiving.is_finished() {
-        assert_eq!(client.call::<_, u64>(b.local_addr(), "echo", &answered, SOON).await.unwrap(), answered);
+        assert_eq!(
+            client.call::<_, u64>(b.local_addr(), "echo", &answered, SOON).await.unwrap(),
+            answered
+        );
         answered += 1;
     }
     sending.await.unwrap();

@@ -61,13 +61,22 @@ fn self_describing_bytes_are_frozen() {
         for cut in 0..bytes.len() {
             assert!(SelfDescribing::decode::<T>(&bytes[..cut]).is_err());
         }
-        assert_eq!(SelfDescribing::decode::<T>(&[bytes, &[0]].concat()), Err(CodecError::Trailing(1)));
+        assert_eq!(
+            SelfDescribing::decode::<T>(&[bytes, &[0]].concat()),
+            Err(CodecError::Trailing(1))
+        );
     }
-    golden((223u8, 224u16, 1000i32, -1i8, -129i64), b"\xec\xdf\xe0\x00\xe0\x88\x06\xe1\x00\xe1\x80\x01\xff");
+    golden(
+        (223u8, 224u16, 1000i32, -1i8, -129i64),
+        b"\xec\xdf\xe0\x00\xe0\x88\x06\xe1\x00\xe1\x80\x01\xff",
+    );
     golden(i128::MIN, &[&[0xe1][..], &[0xff; 18], &[1]].concat());
     golden((1f32, -2f64), b"\xec\xe2\0\0\x80\x3f\xe3\0\0\0\0\0\0\0\xc0\xff");
     golden((false, true, (), None::<u8>, Some(None::<u8>)), b"\xec\xe4\xe5\xe6\xe7\xe8\xe7\xff");
-    golden(('é', "é".to_owned(), c"a".to_owned()), b"\xec\xe9\xe9\x01\xea\x02\xc3\xa9\xeb\x01a\xff");
+    golden(
+        ('é', "é".to_owned(), c"a".to_owned()),
+        b"\xec\xe9\xe9\x01\xea\x02\xc3\xa9\xeb\x01a\xff",
+    );
     golden(BTreeMap::from([(1u8, vec![2u8])]), b"\xed\x01\xec\x02\xff\xff");
     golden(std::net::Ipv4Addr::LOCALHOST, b"\xea\x09127.0.0.1");
     golden(Shape::Id(7), b"\xf0\x01\x02Id\x07");
@@ -113,7 +122,10 @@ fn self_describing_converts_numbers_only_if_they_stay_the_same() {
     fn convert<T: DeserializeOwned>(value: impl Serialize) -> Option<T> {
         SelfDescribing::decode(&SelfDescribing::encode(&value).unwrap()).ok()
     }
-    assert_eq!((convert(7i8), convert(7u8), convert(0.5f64)), (Some(7u64), Some(Some(7.0f64)), Some(0.5f32)));
+    assert_eq!(
+        (convert(7i8), convert(7u8), convert(0.5f64)),
+        (Some(7u64), Some(Some(7.0f64)), Some(0.5f32))
+    );
     assert_eq!((convert::<u8>(256), convert::<u64>(-1)), (None, None));
     assert_eq!((convert::<f32>(0.1f64), convert::<f64>(u64::MAX)), (None, None));
 }
@@ -138,16 +150,26 @@ fn the_limit_of_depth_is_the_same_in_both_directions_and_on_every_stack() {
         on_stack(kib, || {
             let (deepest, deeper) = (filter(1024), filter(1025));
             assert!(Bincode::decode::<Filter>(&Bincode::encode(&deepest).unwrap()).is_ok());
-            assert!(SelfDescribing::decode::<Filter>(&SelfDescribing::encode(&deepest).unwrap()).is_ok());
-            for encoded in [Bincode::encode(&deeper), SelfDescribing::encode(&deeper), Json::encode(&deeper)]
+            assert!(
+                SelfDescribing::decode::<Filter>(&SelfDescribing::encode(&deepest).unwrap())
+                    .is_ok()
+            );
+            for encoded in
+                [Bincode::encode(&deeper), SelfDescribing::encode(&deeper), Json::encode(&deeper)]
             {
                 assert_fails(encoded, "1024 levels");
             }
-            assert_fails(Bincode::decode::<Filter>(&Bincode::encode_deep(&deeper).unwrap()), "1024 levels");
+            assert_fails(
+                Bincode::decode::<Filter>(&Bincode::encode_deep(&deeper).unwrap()),
+                "1024 levels",
+            );
             let named = SelfDescribing::encode_deep(&deeper).unwrap();
             assert_fails(SelfDescribing::decode::<Filter>(&named), "1024 levels");
             assert_fails(Bincode::decode_verified::<Filter>(&[1; 100_000]), "16384 levels");
-            assert_fails(SelfDescribing::decode::<serde::de::IgnoredAny>(&[0xec; 100_000]), "1024 levels");
+            assert_fails(
+                SelfDescribing::decode::<serde::de::IgnoredAny>(&[0xec; 100_000]),
+                "1024 levels",
+            );
             assert_fails(SelfDescribing::find_loss(&[0xec; 100_000], &[0]), "16384 levels");
         });
     }
@@ -164,8 +186,11 @@ fn a_deep_tagged_enum_does_not_overflow_the_stack() {
     }
     on_stack(512, || {
         for depth in [8, 30, 100, 1023] {
-            let value = (0..depth).fold(Tagged::All, |inner, _| Tagged::Not { inner: Box::new(inner) });
-            assert!(SelfDescribing::decode::<Tagged>(&SelfDescribing::encode(&value).unwrap()).is_ok());
+            let value =
+                (0..depth).fold(Tagged::All, |inner, _| Tagged::Not { inner: Box::new(inner) });
+            assert!(
+                SelfDescribing::decode::<Tagged>(&SelfDescribing::encode(&value).unwrap()).is_ok()
+            );
         }
     });
 }
@@ -188,7 +213,10 @@ fn few_bytes_cannot_claim_much_memory() {
     let bytes = Bincode::encode(&empty).unwrap();
     assert_fails(Bincode::decode::<Vec<Large>>(&bytes), "256 MiB");
     assert_fails(Bincode::decode::<Vec<Box<Large>>>(&bytes), "256 MiB");
-    assert_fails(SelfDescribing::decode::<Vec<Large>>(&SelfDescribing::encode(&empty).unwrap()), "256 MiB");
+    assert_fails(
+        SelfDescribing::decode::<Vec<Large>>(&SelfDescribing::encode(&empty).unwrap()),
+        "256 MiB",
+    );
     assert_fails(Json::decode::<Vec<Large>>(&Json::encode(&empty).unwrap()), "256 MiB");
     let maps = Bincode::encode(&vec![[(0u8, None::<u8>)].as_slice(); 4000]).unwrap();
     assert_fails(Bincode::decode::<Vec<BTreeMap<u8, Large>>>(&maps), "256 MiB");
@@ -200,7 +228,8 @@ fn few_bytes_cannot_claim_much_memory() {
 }
 
 fn loss(before: &impl Serialize, after: &impl Serialize) -> Option<String> {
-    let (before, after) = (SelfDescribing::encode(before).unwrap(), SelfDescribing::encode(after).unwrap());
+    let (before, after) =
+        (SelfDescribing::encode(before).unwrap(), SelfDescribing::encode(after).unwrap());
     SelfDescribing::find_loss(&before, &after).unwrap()
 }
 
@@ -273,13 +302,18 @@ fn narrowing_leaves_the_bytes_of_the_older_type() {
     /// Only the newer type has the first field. Its content has the name of the second one.
     #[derive(Serialize, Deserialize)]
     struct Inner<T> {
-        #[serde(skip_deserializing, skip_serializing_if = "Option::is_none", default = "Option::default")]
+        #[serde(
+            skip_deserializing,
+            skip_serializing_if = "Option::is_none",
+            default = "Option::default"
+        )]
         added: Option<T>,
         quantity: u8,
     }
     let (types, root) = describe::<Vec<Old>>();
-    let narrow =
-        |new: &[New]| SelfDescribing::narrow(&SelfDescribing::encode(&new).unwrap(), &types, root).unwrap();
+    let narrow = |new: &[New]| {
+        SelfDescribing::narrow(&SelfDescribing::encode(&new).unwrap(), &types, root).unwrap()
+    };
     let (old, new) = (
         || Inner { added: None, quantity: 7 },
         || Inner { added: Some(order_without_discount()), quantity: 7 },
@@ -291,7 +325,11 @@ fn narrowing_leaves_the_bytes_of_the_older_type() {
     ];
     let newer = [
         New::Pair(1, Some(new())),
-        New::Named { quantity: order_without_discount(), all: [("a".into(), vec![new()])].into(), hidden },
+        New::Named {
+            quantity: order_without_discount(),
+            all: [("a".into(), vec![new()])].into(),
+            hidden,
+        },
     ];
     assert_eq!(narrow(&newer), (SelfDescribing::encode(&older).unwrap(), None));
     assert_eq!(narrow(&[New::Added]).1.as_deref(), Some("Added"));

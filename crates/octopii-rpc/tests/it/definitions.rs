@@ -84,6 +84,7 @@ async fn a_raw_identifier_has_two_names_for_callers_and_one_for_the_server() {
 
 #[tokio::test]
 async fn a_handler_runs_without_a_server() {
-    let answer = ordinary::Service::r#move(&Client(0), Context::for_test("any"), String::new()).await;
+    let answer =
+        ordinary::Service::r#move(&Client(0), Context::for_test("any"), String::new()).await;
     assert_eq!(answer.unwrap(), "any");
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use octopii_rpc::{
-    Advice, CallOptions, Client, ClientOptions, Code, Context, HandlerService, Messenger, MessengerOptions,
-    Reply, Request, Requests, ServerOptions, Status,
+    Advice, CallOptions, Client, ClientOptions, Code, Context, HandlerService, Messenger,
+    MessengerOptions, Reply, Request, Requests, ServerOptions, Status,
 };
 use octopii_transport::{Limits, StreamKind};
 use tower::layer::layer_fn;
@@ -46,7 +46,9 @@ async fn a_nested_refusal_becomes_an_unknown_outcome() {
                 "edited" => call(client, "closed".into()).await.map_err(|status: Status| {
                     Status { message: "mail".into(), ..status.clone() }.with_details("more".into())
                 }),
-                "stream" => client.server_stream(to, "stream", &(), SOON).await?.next().await.unwrap(),
+                "stream" => {
+                    client.server_stream(to, "stream", &(), SOON).await?.next().await.unwrap()
+                }
                 "message" => messenger.send(to, Bytes::new(), SOON).await,
                 "proxy" => call(client, "closed".into()).await.map_err(Status::into_own),
                 "own" => call(client, "closed".into()).await.map_err(|_| closed()),
@@ -69,15 +71,20 @@ async fn a_nested_refusal_becomes_an_unknown_outcome() {
         router.register_server_stream("item", move |_: Context, how: String| {
             std::future::ready(Ok(stream::iter([Ok(())]).chain(stream::once(item(how)))))
         });
-        router.register_client_stream("upload", move |_: Context, mut requests: Requests<String>| {
-            let upload = upload.clone();
-            async move { upload(requests.next().await.unwrap()?).await }
-        });
+        router.register_client_stream(
+            "upload",
+            move |_: Context, mut requests: Requests<String>| {
+                let upload = upload.clone();
+                async move { upload(requests.next().await.unwrap()?).await }
+            },
+        );
     });
     let (addr, client) = (middle.local_addr(), Client::new(&caller, StreamKind::Rpc));
     let no_lanes = ClientOptions { lanes: false, ..ClientOptions::default() };
     let no_lanes = Client::with_options(&caller, StreamKind::Rpc, no_lanes);
-    for how in ["closed", "full", "spawned", "edited", "stream", "message", "missing", "proxy", "own"] {
+    for how in
+        ["closed", "full", "spawned", "edited", "stream", "message", "missing", "proxy", "own"]
+    {
         let mut statuses = Vec::new();
         for client in [&client, &no_lanes] {
             statuses.push(client.call::<_, ()>(addr, "unary", how, SOON).await.unwrap_err());
@@ -100,7 +107,10 @@ async fn a_nested_refusal_becomes_an_unknown_outcome() {
                 ),
             }
             if how == "full" {
-                assert!(status.details == "quota" && status.message.contains("resource exhausted: full"));
+                assert!(
+                    status.details == "quota"
+                        && status.message.contains("resource exhausted: full")
+                );
             }
         }
     }
@@ -131,7 +141,9 @@ async fn middleware_can_refuse_a_call_only_before_its_handler_has_run() {
                         _ => {}
                     }
                     match inner.call(request).await {
-                        Ok(Reply::Stream(items)) => Ok(Reply::Stream(items.map(|_| Err(closed())).boxed())),
+                        Ok(Reply::Stream(items)) => {
+                            Ok(Reply::Stream(items.map(|_| Err(closed())).boxed()))
+                        }
                         _ => Err(closed()),
                     }
                 }
@@ -155,7 +167,8 @@ async fn middleware_can_refuse_a_call_only_before_its_handler_has_run() {
         );
     }
     for (method, code) in [("stream own", Code::Unavailable), ("stream after", Code::Unknown)] {
-        let mut responses = client.server_stream::<_, ()>(b.local_addr(), method, &(), SOON).await.unwrap();
+        let mut responses =
+            client.server_stream::<_, ()>(b.local_addr(), method, &(), SOON).await.unwrap();
         assert_eq!(responses.next().await.unwrap().unwrap_err().code, code, "{method}");
     }
 }
@@ -181,8 +194,10 @@ async fn a_long_response_and_a_shutdown_leave_the_outcome_unknown() {
             assert_eq!(server.drain(Duration::from_millis(20)).await, 2);
             b.close(SOON).await;
         };
-        let (slow, ()) =
-            tokio::join!(client.call_raw(addr, "slow", Bytes::new(), CallOptions::new(SOON)), stopping);
+        let (slow, ()) = tokio::join!(
+            client.call_raw(addr, "slow", Bytes::new(), CallOptions::new(SOON)),
+            stopping
+        );
         for status in [long, slow.unwrap_err(), quiet.next().await.unwrap().unwrap_err()] {
             assert!(status.code.is_outcome_unknown(), "{status}");
         }

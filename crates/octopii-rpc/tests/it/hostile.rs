@@ -9,7 +9,9 @@ use crate::{SOON, begin_call, endpoints, pair, request, serve, until};
 
 fn slow_and_echo(router: &mut octopii_rpc::Router) {
     router
-        .register("slow", |_: Context, (): ()| std::future::pending::<Result<(), octopii_rpc::Status>>())
+        .register("slow", |_: Context, (): ()| {
+            std::future::pending::<Result<(), octopii_rpc::Status>>()
+        })
         .register("echo", |_: Context, n: u64| async move { Ok(n) });
 }
 
@@ -62,8 +64,11 @@ async fn incomplete_requests_do_not_count_as_calls() {
 #[tokio::test]
 async fn one_peer_cannot_use_all_calls() {
     let [evil, good, b] = endpoints([Limits::default(), Limits::default(), Limits::default()]);
-    let options =
-        ServerOptions { concurrent_calls: 16, concurrent_calls_per_peer: 12, ..ServerOptions::default() };
+    let options = ServerOptions {
+        concurrent_calls: 16,
+        concurrent_calls_per_peer: 12,
+        ..ServerOptions::default()
+    };
     let server = serve(&b, options, slow_and_echo);
     let mut held = Vec::new();
     for _ in 0..40 {
@@ -98,7 +103,8 @@ async fn oversized_and_malformed_requests_return_errors() {
     ] {
         let (mut send, mut recv) = connection.open(StreamKind::Rpc).await.unwrap();
         send.write_all(&bytes).await.unwrap();
-        let answer = tokio::time::timeout(SOON, recv.read_frame(10_000)).await.expect("the server responds");
+        let answer =
+            tokio::time::timeout(SOON, recv.read_frame(10_000)).await.expect("the server responds");
         assert_eq!(answer.unwrap().unwrap()[0], code as u8, "{:?}", &bytes[..bytes.len().min(14)]);
     }
     // An incomplete request was certainly not executed.
@@ -115,10 +121,13 @@ async fn oversized_and_malformed_requests_return_errors() {
 #[tokio::test]
 async fn an_incomplete_stream_message_times_out() {
     let (a, b) = pair();
-    let options = ServerOptions { request_timeout: Duration::from_millis(300), ..ServerOptions::default() };
+    let options =
+        ServerOptions { request_timeout: Duration::from_millis(300), ..ServerOptions::default() };
     let server = serve(&b, options, |router| {
-        router
-            .register_bidirectional("echo", |_: Context, n: octopii_rpc::Requests<u64>| async move { Ok(n) });
+        router.register_bidirectional(
+            "echo",
+            |_: Context, n: octopii_rpc::Requests<u64>| async move { Ok(n) },
+        );
     });
     let (mut send, mut recv) = begin_call(&a, &b, Shape::Bidirectional, "echo", 60_000).await;
     send.write_all(&[100, 0, 0, 0]).await.unwrap();
@@ -127,7 +136,8 @@ async fn an_incomplete_stream_message_times_out() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-    let answer = tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
+    let answer =
+        tokio::time::timeout(SOON, recv.read_frame(1000)).await.expect("the server responds");
     assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
     until(|| server.active_calls() == 0).await;
     dripping.await.unwrap();

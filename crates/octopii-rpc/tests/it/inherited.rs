@@ -1,17 +1,20 @@
-//! Metadata, traces and deadlines of calls, and their inheritance by the calls that a handler makes.
+//! Metadata, traces and deadlines of calls, and their inheritance by the calls that a handler
+//! makes.
 
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use octopii_rpc::{
-    CallOptions, Cancellation, Client, Code, Context, Metadata, Server, ServerOptions, Status, TraceContext,
+    CallOptions, Cancellation, Client, Code, Context, Metadata, Server, ServerOptions, Status,
+    TraceContext,
 };
 use octopii_transport::{Endpoint, Limits, StreamKind};
 
 use crate::{SOON, endpoints, serve, until};
 
-/// Starts a server on node 2. Its method "outer" calls "inner" on node 3, with the deadline `inner`.
+/// Starts a server on node 2. Its method "outer" calls "inner" on node 3, with the deadline
+/// `inner`.
 fn chain(b: &Endpoint, c: &Endpoint, inner: Duration, spawned: bool) -> Server {
     let (client, to) = (Client::new(b, StreamKind::Rpc), c.local_addr());
     serve(b, ServerOptions::default(), |router| {
@@ -97,7 +100,8 @@ async fn nested_calls_inherit_the_earlier_deadline() {
         });
     });
     let client = Client::new(&a, StreamKind::Rpc);
-    let own: String = client.call(b.local_addr(), "left", &(), Duration::from_secs(60)).await.unwrap();
+    let own: String =
+        client.call(b.local_addr(), "left", &(), Duration::from_secs(60)).await.unwrap();
     let own: u128 = own.parse().unwrap();
     assert!((30_000..=60_000).contains(&own), "{own} ms of a minute");
 }

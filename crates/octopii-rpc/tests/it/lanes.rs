@@ -4,7 +4,9 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_rpc::{CallOptions, Client, ClientOptions, Code, Context, Router, ServerOptions, Shape};
+use octopii_rpc::{
+    CallOptions, Client, ClientOptions, Code, Context, Router, ServerOptions, Shape,
+};
 use octopii_transport::{Address, Endpoint, Limits, RecvStream, SendStream, StreamKind};
 
 use crate::{SOON, pair, pair_with, request, serve, until};
@@ -18,7 +20,9 @@ fn methods(router: &mut Router) {
             tokio::task::yield_now().await;
             Ok(n)
         })
-        .register("never", |_: Context, (): ()| std::future::pending::<Result<(), octopii_rpc::Status>>())
+        .register("never", |_: Context, (): ()| {
+            std::future::pending::<Result<(), octopii_rpc::Status>>()
+        })
         .register_raw("big", |_: Context, size: Bytes| async move {
             let size = u32::from_le_bytes(size[..].try_into().unwrap());
             Ok((0..size).map(|n| n as u8).collect())
@@ -35,7 +39,9 @@ async fn small_calls_share_one_stream_and_large_ones_do_not() {
         .into_iter()
         .map(|size| {
             let client = client.clone();
-            tokio::spawn(async move { client.call_raw(to, "x", Bytes::from(vec![7; size]), SOON).await })
+            tokio::spawn(
+                async move { client.call_raw(to, "x", Bytes::from(vec![7; size]), SOON).await },
+            )
         })
         .collect();
     let mut streams = Vec::new();
@@ -68,14 +74,21 @@ async fn responses_of_all_sizes_reach_their_callers() {
             .map(|n| {
                 let client = client.clone();
                 let method = if n % 2 == 0 { "echo" } else { "later" };
-                tokio::spawn(async move { client.call::<_, u64>(to, method, &n, SOON).await.unwrap() })
+                tokio::spawn(
+                    async move { client.call::<_, u64>(to, method, &n, SOON).await.unwrap() },
+                )
             })
             .collect();
         let big: Vec<_> = [0, 1, 4096, 4097, 16 << 10, (16 << 10) + 1, 3 * MIB, 5 * MIB]
             .map(|size| {
                 let client = client.clone();
                 let ask = Bytes::copy_from_slice(&(size as u32).to_le_bytes());
-                (size, tokio::spawn(async move { client.call_raw(to, "big", ask, SOON).await.unwrap() }))
+                (
+                    size,
+                    tokio::spawn(
+                        async move { client.call_raw(to, "big", ask, SOON).await.unwrap() },
+                    ),
+                )
             })
             .into();
         for (n, call) in small.into_iter().enumerate() {
@@ -103,7 +116,10 @@ async fn a_response_over_the_limit_fails_alone() {
             client.call::<_, u64>(to, "later", &7u64, SOON)
         );
         let status = big.unwrap_err();
-        assert!(!status.code.is_retryable() && status.message.contains("over the limit"), "{status}");
+        assert!(
+            !status.code.is_retryable() && status.message.contains("over the limit"),
+            "{status}"
+        );
         assert_eq!(small.unwrap(), 7);
     }
     until(|| server.active_calls() == 0).await;
@@ -120,15 +136,20 @@ async fn a_lost_lane_fails_its_calls_and_is_replaced() {
             let client = client.clone();
             tokio::spawn(async move { client.call_raw(to, "echo", Bytes::new(), SOON).await })
         };
-        let lane =
-            tokio::time::timeout(SOON, acceptor.accept()).await.expect("the client opens a lane").unwrap();
+        let lane = tokio::time::timeout(SOON, acceptor.accept())
+            .await
+            .expect("the client opens a lane")
+            .unwrap();
         drop(lane);
         assert_eq!(waiting.await.unwrap().unwrap_err().code, Code::Unknown);
     }
     // An invalid frame also ends the lane.
-    let waiting = tokio::spawn(async move { client.call_raw(to, "echo", Bytes::new(), SOON).await });
-    let mut lane =
-        tokio::time::timeout(SOON, acceptor.accept()).await.expect("the client opens a lane").unwrap();
+    let waiting =
+        tokio::spawn(async move { client.call_raw(to, "echo", Bytes::new(), SOON).await });
+    let mut lane = tokio::time::timeout(SOON, acceptor.accept())
+        .await
+        .expect("the client opens a lane")
+        .unwrap();
     lane.send.write_frame(&[1, 2]).await.unwrap();
     assert_eq!(waiting.await.unwrap().unwrap_err().code, Code::Unknown);
 }
@@ -143,7 +164,8 @@ async fn a_refused_lane_executes_no_call() {
 
 /// Opens a lane without a client.
 async fn open_lane(from: &Endpoint, to: &Endpoint) -> (SendStream, RecvStream) {
-    let (mut send, recv) = from.connect(to.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
+    let (mut send, recv) =
+        from.connect(to.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
     send.write_frame(&[1, 4]).await.unwrap();
     (send, recv)
 }
@@ -189,7 +211,8 @@ async fn golden_bytes_of_a_lane() {
 #[tokio::test]
 async fn an_invalid_frame_ends_the_lane() {
     let (a, b) = pair();
-    let options = ServerOptions { request_timeout: Duration::from_millis(300), ..ServerOptions::default() };
+    let options =
+        ServerOptions { request_timeout: Duration::from_millis(300), ..ServerOptions::default() };
     let server = serve(&b, options, methods);
     let never = on_lane(1, &request(Shape::Unary, "never", 60_000, &[]));
     let frame = |bytes: &[u8]| [&(bytes.len() as u32).to_le_bytes()[..], bytes].concat();
@@ -221,7 +244,8 @@ async fn an_invalid_frame_ends_the_lane() {
 #[tokio::test]
 async fn a_lane_ends_if_the_caller_reads_nothing() {
     let (a, b) = pair_with(Limits { stream_window: 1024, ..Limits::default() }, Limits::default());
-    let options = ServerOptions { request_timeout: Duration::from_millis(300), ..ServerOptions::default() };
+    let options =
+        ServerOptions { request_timeout: Duration::from_millis(300), ..ServerOptions::default() };
     let server = serve(&b, options, methods);
     let (mut send, _unread) = open_lane(&a, &b).await;
     let mut sent = 0;
@@ -242,8 +266,8 @@ async fn a_lane_ends_if_the_caller_reads_nothing() {
     until(|| server.active_calls() == 0).await;
 }
 
-/// The client uses an existing lane without a check that its connection is open. If the connection was lost
-/// before the request was sent, the client uses another one, and the caller sees no error.
+/// The client uses an existing lane without a check that its connection is open. If the connection
+/// was lost before the request was sent, the client uses another one, and the caller sees no error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_on_a_lost_connection_uses_another() {
     let (a, b) = pair();
@@ -259,7 +283,8 @@ async fn a_call_on_a_lost_connection_uses_another() {
     }
 }
 
-/// Two handlers block until both of them run. If they ran one after the other, they would wait forever.
+/// Two handlers block until both of them run. If they ran one after the other, they would wait
+/// forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn long_computations_run_in_parallel() {
     let (a, b) = pair();
@@ -307,7 +332,9 @@ async fn unread_small_responses_count_as_calls() {
     for _ in 0..4 {
         let (mut send, unread) = open_lane(&a, &b).await;
         for id in 0..300 {
-            send.write_frame(&on_lane(id, &request(Shape::Unary, "page", 60_000, &[]))).await.unwrap();
+            send.write_frame(&on_lane(id, &request(Shape::Unary, "page", 60_000, &[])))
+                .await
+                .unwrap();
         }
         lanes.push((send, unread));
     }
@@ -315,8 +342,8 @@ async fn unread_small_responses_count_as_calls() {
     until(|| done() >= 250).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     let lying = server.active_calls();
-    // The flow-control windows take a few responses. All others wait in the server, and their number stays
-    // within the limit for one peer.
+    // The flow-control windows take a few responses. All others wait in the server, and their
+    // number stays within the limit for one peer.
     assert!(done() <= 350, "{} responses were created for a caller that reads none", done());
     assert!(lying >= 200, "{} responses were created, and {lying} of them count as calls", done());
 }

@@ -34,7 +34,8 @@ use std::time::Duration;
 
 use octopii_rpc::{Router, Server, ServerOptions, Shape};
 use octopii_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, Executor, Limits, RecvStream, SendStream, StreamKind,
+    ClusterAuthority, Endpoint, EndpointOptions, Executor, Limits, RecvStream, SendStream,
+    StreamKind,
 };
 use tokio::runtime::Handle;
 
@@ -101,7 +102,8 @@ async fn begin_call(
     method: &str,
     deadline_ms: u32,
 ) -> (SendStream, RecvStream) {
-    let (mut send, recv) = from.connect(to.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
+    let (mut send, recv) =
+        from.connect(to.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
     send.write_frame(&request(shape, method, deadline_ms, b"")).await.unwrap();
     if !shape.streams_requests() {
         send.finish().unwrap();

@@ -32,13 +32,16 @@ async fn a_cancelled_message_is_not_delivered() {
         Messenger::start(&a, MessengerOptions::default()).unwrap(),
         Messenger::start(&b, MessengerOptions::default()).unwrap(),
     );
-    let status =
-        a.send(b.local_addr(), Bytes::from_static(b"late"), Duration::from_millis(100)).await.unwrap_err();
+    let status = a
+        .send(b.local_addr(), Bytes::from_static(b"late"), Duration::from_millis(100))
+        .await
+        .unwrap_err();
     assert_eq!(status.code, Code::DeadlineExceeded);
-    let (second, taken) = tokio::join!(a.send(b.local_addr(), Bytes::from_static(b"second"), SOON), async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        at_b.recv().await
-    });
+    let (second, taken) =
+        tokio::join!(a.send(b.local_addr(), Bytes::from_static(b"second"), SOON), async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            at_b.recv().await
+        });
     second.unwrap();
     assert_eq!(taken.payload, &b"second"[..]);
 }
@@ -47,8 +50,10 @@ async fn a_cancelled_message_is_not_delivered() {
 async fn a_full_inbox_applies_backpressure() {
     let (a, b) = pair();
     let options = MessengerOptions { queue: 2, ..MessengerOptions::default() };
-    let (a, at_b) =
-        (Messenger::start(&a, MessengerOptions::default()).unwrap(), Messenger::start(&b, options).unwrap());
+    let (a, at_b) = (
+        Messenger::start(&a, MessengerOptions::default()).unwrap(),
+        Messenger::start(&b, options).unwrap(),
+    );
     let to = b.local_addr();
     let sends: Vec<_> = (0..20u8)
         .map(|n| {
@@ -75,13 +80,14 @@ async fn oversized_messages_and_missing_inboxes_return_errors() {
     let status = a.send(to, Bytes::from_static(b"x"), SOON).await.unwrap_err();
     assert_eq!(status.code, Code::Unavailable, "{status}");
     let _b =
-        Messenger::start(&b, MessengerOptions { max_message: 10, ..MessengerOptions::default() }).unwrap();
+        Messenger::start(&b, MessengerOptions { max_message: 10, ..MessengerOptions::default() })
+            .unwrap();
     let status = a.send(to, Bytes::from(vec![0; 11]), SOON).await.unwrap_err();
     assert_eq!(status.code, Code::InvalidArgument, "{status}");
 }
 
-/// A sender that does not read its acknowledgement must not occupy the place of the message, which was
-/// already taken.
+/// A sender that does not read its acknowledgement must not occupy the place of the message, which
+/// was already taken.
 #[tokio::test]
 async fn unread_acknowledgements_do_not_fill_the_inbox() {
     let (a, b) = pair_with(Limits { stream_window: 1, ..Limits::default() }, Limits::default());
@@ -98,10 +104,12 @@ async fn unread_acknowledgements_do_not_fill_the_inbox() {
     }
 }
 
-/// Otherwise, every stream of every peer could occupy memory for a whole message, in addition to the inbox.
+/// Otherwise, every stream of every peer could occupy memory for a whole message, in addition to
+/// the inbox.
 #[tokio::test]
 async fn messages_are_read_only_if_the_inbox_has_room() {
-    let (a, b) = pair_with(Limits::default(), Limits { stream_window: 64 << 10, ..Limits::default() });
+    let (a, b) =
+        pair_with(Limits::default(), Limits { stream_window: 64 << 10, ..Limits::default() });
     let options = MessengerOptions { queue: 1, ..MessengerOptions::default() };
     let at_b = Messenger::start(&b, options).unwrap();
     let connection = a.connect(b.local_addr()).await.unwrap();
@@ -143,9 +151,11 @@ async fn closing_the_inbox_fails_waiting_senders() {
 async fn an_incomplete_message_frees_its_place() {
     let (a, b) = pair();
     let receive_timeout = Duration::from_millis(100);
-    let at_b =
-        Messenger::start(&b, MessengerOptions { queue: 1, receive_timeout, ..MessengerOptions::default() })
-            .unwrap();
+    let at_b = Messenger::start(
+        &b,
+        MessengerOptions { queue: 1, receive_timeout, ..MessengerOptions::default() },
+    )
+    .unwrap();
     let connection = a.connect(b.local_addr()).await.unwrap();
     let (mut half, _recv) = connection.open(StreamKind::Message).await.unwrap();
     half.write_all(&[100, 0, 0, 0, 1]).await.unwrap();

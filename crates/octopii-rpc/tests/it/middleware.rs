@@ -57,8 +57,14 @@ async fn what_a_layer_sets_reaches_nested_calls() {
         });
     });
     let one: Seen = client.call(to, "one", &(), 10 * SOON).await.unwrap();
-    let many: Seen =
-        client.server_stream(to, "many", &(), 10 * SOON).await.unwrap().next().await.unwrap().unwrap();
+    let many: Seen = client
+        .server_stream(to, "many", &(), 10 * SOON)
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .unwrap();
     for (id, seconds, user) in [one, many] {
         assert_eq!((id, user.as_deref()), (Some(trace.trace_id()), Some("ann")));
         assert!(seconds <= SOON.as_secs());
@@ -112,9 +118,15 @@ async fn a_layer_of_a_client_can_repeat_a_call_but_not_deny_that_it_has_run() {
 
     let refuse = || Err::<(), _>(Status::new(Code::Unavailable, "no"));
     let late = renewing.layer(tower::util::MapResultLayer::new(move |_| refuse()));
-    assert_eq!(late.call::<_, String>(to, "token", &(), SOON).await.unwrap_err().code, Code::Unknown);
+    assert_eq!(
+        late.call::<_, String>(to, "token", &(), SOON).await.unwrap_err().code,
+        Code::Unknown
+    );
     let early = renewing.intercept(move |_| refuse());
-    assert_eq!(early.call::<_, String>(to, "token", &(), SOON).await.unwrap_err().code, Code::Unavailable);
+    assert_eq!(
+        early.call::<_, String>(to, "token", &(), SOON).await.unwrap_err().code,
+        Code::Unavailable
+    );
 }
 
 struct Log(Arc<Mutex<String>>);
@@ -133,19 +145,25 @@ impl std::io::Write for Log {
 async fn spans_of_both_sides_and_of_nested_calls_have_one_trace() {
     let log = Arc::<Mutex<String>>::default();
     let written = Arc::clone(&log);
-    let subscriber =
-        tracing_subscriber::fmt().with_env_filter("octopii::call=debug").with_span_events(FmtSpan::CLOSE);
-    // With a single subscriber, `tracing` would ask only the thread that first reaches a span, which can be another test's.
+    let subscriber = tracing_subscriber::fmt()
+        .with_env_filter("octopii::call=debug")
+        .with_span_events(FmtSpan::CLOSE);
+    // With a single subscriber, `tracing` would ask only the thread that first reaches a span,
+    // which can be another test's.
     let _other = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    let _default =
-        tracing::subscriber::set_default(subscriber.with_writer(move || Log(Arc::clone(&written))).finish());
+    let _default = tracing::subscriber::set_default(
+        subscriber.with_writer(move || Log(Arc::clone(&written))).finish(),
+    );
     let Link { client, to, .. } = &edge(|_| ());
     let (id, ..): Seen = client.call(to, "one", &(), SOON).await.unwrap();
     let trace = format!("trace_id={:032x}", u128::from_be_bytes(id.unwrap()));
     until(|| log.lock().lines().filter(|line| line.contains(&trace)).count() == 4).await;
     let log = log.lock();
     let (_, rest) = log.split_once("parent_id=").unwrap();
-    assert!(log.contains(&format!("call{{method=\"one\" {trace} span_id={}", &rest[..16])), "{log}");
+    assert!(
+        log.contains(&format!("call{{method=\"one\" {trace} span_id={}", &rest[..16])),
+        "{log}"
+    );
 }
 
 #[tokio::test]
@@ -161,7 +179,10 @@ async fn a_call_that_a_layer_has_refused_never_starts_later() {
             })
         }));
     });
-    assert_eq!(client.call::<_, ()>(to, "book", &(), SOON).await.unwrap_err().code, Code::Unavailable);
+    assert_eq!(
+        client.call::<_, ()>(to, "book", &(), SOON).await.unwrap_err().code,
+        Code::Unavailable
+    );
     let (mut inner, request) = queued.recv().await.unwrap();
     assert_eq!(inner.call(request).await.unwrap_err().code, Code::Cancelled);
 }

@@ -26,10 +26,13 @@ async fn unread_streams_in_both_directions_stop_no_other_call() {
     let _server = serve(&b, ServerOptions::default(), |router| {
         let pages = Arc::clone(&pages);
         router.register_raw("echo", |_, body| async { Ok(body) });
-        router.register_client_stream("ignore", |_: Context, requests: Requests<String>| async move {
-            let _unread = requests;
-            std::future::pending::<Result<(), Status>>().await
-        });
+        router.register_client_stream(
+            "ignore",
+            |_: Context, requests: Requests<String>| async move {
+                let _unread = requests;
+                std::future::pending::<Result<(), Status>>().await
+            },
+        );
         router.register_server_stream("export", move |_: Context, (): ()| {
             let pages = Arc::clone(&pages);
             std::future::ready(Ok(stream::repeat_with(move || {

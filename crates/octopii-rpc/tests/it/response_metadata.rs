@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use octopii_rpc::{
-    CallOptions, Client, ClientOptions, Code, Context, MAX_METADATA_ENTRIES, MetadataError, ResponseMetadata,
-    ResponseStream, Router, ServerOptions, Status,
+    CallOptions, Client, ClientOptions, Code, Context, MAX_METADATA_ENTRIES, MetadataError,
+    ResponseMetadata, ResponseStream, Router, ServerOptions, Status,
 };
 use octopii_transport::StreamKind;
 use tokio::time::timeout;
@@ -26,7 +26,11 @@ impl shop::Service for Shop {
     async fn price(&self, context: Context, name: String) -> Result<u64, Status> {
         context.respond_with("served-by", "node 7").unwrap();
         context.respond_with("currency", vec![0xff, 0]).unwrap();
-        if name.is_empty() { Err(Status::new(Code::NotFound, "no name")) } else { Ok(name.len() as u64) }
+        if name.is_empty() {
+            Err(Status::new(Code::NotFound, "no name"))
+        } else {
+            Ok(name.len() as u64)
+        }
     }
 
     async fn count(&self, context: Context, n: u64) -> Result<ResponseStream<u64>, Status> {
@@ -43,10 +47,14 @@ fn shop_and_more(router: &mut Router) {
     shop::register(router, Shop);
     router.register("later", |context: Context, (): ()| async move {
         tokio::task::yield_now().await;
-        context.respond_with("served-by", "a task").map_err(|e| Status::new(Code::Internal, e.to_string()))
+        context
+            .respond_with("served-by", "a task")
+            .map_err(|e| Status::new(Code::Internal, e.to_string()))
     });
     router.register("never", |context: Context, (): ()| async move {
-        context.respond_with("so_far", "begun").map_err(|e| Status::new(Code::Internal, e.to_string()))?;
+        context
+            .respond_with("so_far", "begun")
+            .map_err(|e| Status::new(Code::Internal, e.to_string()))?;
         std::future::pending::<Result<(), Status>>().await
     });
     router.register("large", |context: Context, size: usize| async move {
@@ -66,7 +74,8 @@ fn shop_and_more(router: &mut Router) {
 #[tokio::test]
 async fn responses_and_failures_carry_metadata() {
     let (a, b) = pair();
-    let options = ServerOptions { max_deadline: Duration::from_millis(300), ..ServerOptions::default() };
+    let options =
+        ServerOptions { max_deadline: Duration::from_millis(300), ..ServerOptions::default() };
     let _server = serve(&b, options, shop_and_more);
     for lanes in [true, false] {
         let options = ClientOptions { lanes, ..ClientOptions::default() };
@@ -84,10 +93,16 @@ async fn responses_and_failures_carry_metadata() {
         assert_eq!(received.get().iter().count(), 1);
         // The server has a shorter limit than the caller.
         let status = client.call::<_, ()>(to, "never", &(), options()).await.unwrap_err();
-        assert_eq!((status.code, received.get().get_str("so_far")), (Code::DeadlineExceeded, Some("begun")));
+        assert_eq!(
+            (status.code, received.get().get_str("so_far")),
+            (Code::DeadlineExceeded, Some("begun"))
+        );
         for size in [10, 5000, 100_000] {
             let body: String = client.call(to, "large", &size, options()).await.unwrap();
-            assert_eq!((body.len(), received.get().get_str("size")), (size, Some(&*size.to_string())));
+            assert_eq!(
+                (body.len(), received.get().get_str("size")),
+                (size, Some(&*size.to_string()))
+            );
         }
         client.call::<_, ()>(to, "too_much", &(), options()).await.unwrap();
         assert_eq!(received.get().get_all("n").count(), MAX_METADATA_ENTRIES);
@@ -141,8 +156,8 @@ async fn too_much_metadata_fails_the_call() {
                 Some(lane) => lane,
                 None => timeout(SOON, acceptor.accept()).await.unwrap().unwrap(),
             };
-            // On a lane, each frame starts with the number of the call. The server must therefore receive the
-            // call before it can respond.
+            // On a lane, each frame starts with the number of the call. The server must therefore
+            // receive the call before it can respond.
             let mut head = Vec::new();
             while lanes && head.is_empty() {
                 match timeout(SOON, incoming.recv.read_frame(1000)).await.unwrap().unwrap() {
@@ -158,7 +173,11 @@ async fn too_much_metadata_fails_the_call() {
             } else {
                 incoming.send.finish().unwrap();
             }
-            assert_eq!(calling.await.unwrap().map(drop).map_err(|e| e.code), ends, "lanes: {lanes}");
+            assert_eq!(
+                calling.await.unwrap().map(drop).map_err(|e| e.code),
+                ends,
+                "lanes: {lanes}"
+            );
             assert!(received.get().iter().count() <= MAX_METADATA_ENTRIES);
         }
     }

@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use octopii_rpc::{
-    Advice, CallOptions, Client, ClientOptions, Code, Context, RetryPolicy, Server, ServerOptions, Status,
+    Advice, CallOptions, Client, ClientOptions, Code, Context, RetryPolicy, Server, ServerOptions,
+    Status,
 };
 use octopii_transport::{Endpoint, StreamKind};
 
 use crate::{SOON, pair, serve};
 
-/// Starts a method that fails with `status` for the first `failures` calls. After that, it returns the number
-/// of calls so far.
+/// Starts a method that fails with `status` for the first `failures` calls. After that, it returns
+/// the number of calls so far.
 fn flaky(endpoint: &Endpoint, failures: u32, status: Status) -> (Server, Arc<AtomicU32>) {
     let calls = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&calls);
@@ -31,7 +32,11 @@ fn quick() -> RetryPolicy {
 }
 
 fn client(endpoint: &Endpoint, retry: RetryPolicy) -> Client {
-    Client::with_options(endpoint, StreamKind::Rpc, ClientOptions { retry, ..ClientOptions::default() })
+    Client::with_options(
+        endpoint,
+        StreamKind::Rpc,
+        ClientOptions { retry, ..ClientOptions::default() },
+    )
 }
 
 #[tokio::test]
@@ -62,7 +67,8 @@ async fn advice_and_final_codes_prevent_retries() {
         let (a, b) = pair();
         let (_server, calls) = flaky(&b, u32::MAX, status.clone());
         let options = CallOptions::new(SOON).idempotent();
-        let failed = client(&a, quick()).call::<_, u32>(b.local_addr(), "flaky", &(), options).await;
+        let failed =
+            client(&a, quick()).call::<_, u32>(b.local_addr(), "flaky", &(), options).await;
         assert_eq!(failed.unwrap_err(), status);
         assert_eq!(calls.load(Ordering::SeqCst), 1);
     }
@@ -94,8 +100,10 @@ async fn attempts_deadline_and_budget_limit_retries() {
 #[tokio::test]
 async fn retries_reach_a_peer_that_starts_late() {
     let (a, b) = pair();
-    let client =
-        client(&a, RetryPolicy { max_attempts: 100, initial_backoff: Duration::from_millis(50), ..quick() });
+    let client = client(
+        &a,
+        RetryPolicy { max_attempts: 100, initial_backoff: Duration::from_millis(50), ..quick() },
+    );
     let to = b.local_addr();
     let calling = tokio::spawn(async move {
         client.call::<_, u32>(to, "flaky", &(), CallOptions::new(SOON).idempotent()).await

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use octopii_rpc::{
-    Bincode, Call, CallOptions, Client, Code, Codec, Context, Encoding, METHODS, MethodInfo, Reply, Request,
-    Requests, ResponseStream, Router, ServerOptions, Shape, Status,
+    Bincode, Call, CallOptions, Client, Code, Codec, Context, Encoding, METHODS, MethodInfo, Reply,
+    Request, Requests, ResponseStream, Router, ServerOptions, Shape, Status,
 };
 use octopii_transport::StreamKind;
 use serde::{Deserialize, Serialize};
@@ -75,7 +75,11 @@ impl shop::Service for Shop {
         Ok(sum)
     }
 
-    async fn price_each(&self, _: Context, items: Requests<Item>) -> Result<ResponseStream<u64>, Status> {
+    async fn price_each(
+        &self,
+        _: Context,
+        items: Requests<Item>,
+    ) -> Result<ResponseStream<u64>, Status> {
         Ok(items.map(|item| Ok(item?.price.unwrap_or(0))).boxed())
     }
 }
@@ -87,7 +91,8 @@ fn item(price: u64) -> Item {
 #[tokio::test]
 async fn one_definition_serves_both_sides() {
     let (a, b) = pair();
-    let _server = serve(&b, ServerOptions::default(), |router| shop::register(router, Shop::default()));
+    let _server =
+        serve(&b, ServerOptions::default(), |router| shop::register(router, Shop::default()));
     let shop = shop::Client::new(&Client::new(&a, StreamKind::Rpc), b.local_addr(), SOON);
     assert_eq!(shop.price(item(7)).await.unwrap(), Some(7), "an idempotent call is retried");
     shop.ping().await.unwrap();
@@ -122,11 +127,14 @@ async fn every_typed_method_takes_json() {
         let answer: Value = client.call(to, method, &request, options.clone()).await.unwrap();
         assert_eq!(answer, response, "{method}");
     }
-    let mut listed =
-        client.server_stream::<_, Value>(to, "shop.list", &json!(2), options.clone()).await.unwrap();
+    let mut listed = client
+        .server_stream::<_, Value>(to, "shop.list", &json!(2), options.clone())
+        .await
+        .unwrap();
     assert_eq!(listed.next().await.unwrap().unwrap(), json!({ "name": "item 0", "price": 0 }));
     for (method, request) in [("shop.price", json!({ "name": 1 })), ("raw", json!("x"))] {
-        let status = client.call::<_, Value>(to, method, &request, options.clone()).await.unwrap_err();
+        let status =
+            client.call::<_, Value>(to, method, &request, options.clone()).await.unwrap_err();
         assert_eq!(status.code, Code::InvalidArgument, "{status}");
     }
     let deep = Bytes::from("[".repeat(100_000));
@@ -236,7 +244,9 @@ async fn layers_see_every_call() {
         router.register("slow", |_: Context, (): ()| std::future::pending::<Result<(), Status>>());
         // This layer is the outermost one. It returns boxed errors.
         router.layer(OnlyNode(1));
-        router.layer(ServiceBuilder::new().timeout(Duration::from_millis(200)).concurrency_limit(100));
+        router.layer(
+            ServiceBuilder::new().timeout(Duration::from_millis(200)).concurrency_limit(100),
+        );
     });
     let (first, second) = (Client::new(&a, StreamKind::Rpc), Client::new(&b, StreamKind::Rpc));
     let to = c.local_addr();
@@ -254,7 +264,8 @@ async fn layers_see_every_call() {
 #[tokio::test]
 async fn a_peer_is_a_service() {
     let (a, b) = pair();
-    let _server = serve(&b, ServerOptions::default(), |router| shop::register(router, Shop::default()));
+    let _server =
+        serve(&b, ServerOptions::default(), |router| shop::register(router, Shop::default()));
     let calls = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&calls);
     let channel = ServiceBuilder::new()

@@ -45,8 +45,8 @@ async fn drain_finishes_active_calls_and_refuses_new_ones() {
     }
 }
 
-/// A written response may not have arrived yet. An endpoint that closes right after `drain` must not cut it
-/// off.
+/// A written response may not have arrived yet. An endpoint that closes right after `drain` must
+/// not cut it off.
 #[tokio::test]
 async fn responses_arrive_before_the_endpoint_closes() {
     // First with calls on a lane, then with calls on their own streams.

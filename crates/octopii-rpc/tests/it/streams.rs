@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use octopii_rpc::{
-    Body, Client, Code, Context, Encoding, Reply, Request, Requests, Router, ServerOptions, Shape, Status,
+    Body, Client, Code, Context, Encoding, Reply, Request, Requests, Router, ServerOptions, Shape,
+    Status,
 };
 use octopii_transport::{Limits, StreamError, StreamKind};
 
@@ -61,7 +62,8 @@ async fn each_shape_carries_everything_in_order() {
     }
     assert_eq!(sum.finish().await.unwrap(), 499_500);
 
-    let (mut numbers, mut doubles) = client.bidirectional::<u64, u64>(to, "double", SOON).await.unwrap();
+    let (mut numbers, mut doubles) =
+        client.bidirectional::<u64, u64>(to, "double", SOON).await.unwrap();
     // Requests and responses alternate.
     for n in 0..100 {
         numbers.send(&n).await.unwrap();
@@ -78,7 +80,9 @@ async fn each_shape_carries_everything_in_order() {
 async fn streams_carry_json_and_large_messages() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), |router| {
-        router.register_bidirectional("echo", |_: Context, texts: Requests<String>| async move { Ok(texts) });
+        router.register_bidirectional("echo", |_: Context, texts: Requests<String>| async move {
+            Ok(texts)
+        });
     });
     let client = Client::new(&a, StreamKind::Rpc);
     for encoding in [Encoding::Native, Encoding::Json] {
@@ -150,7 +154,8 @@ async fn dropping_one_side_notifies_the_other() {
     let counts = Arc::new(Counts::default());
     let (cut_off, taken) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let _server = serve(&b, ServerOptions::default(), |router| {
-        let (counts, cut_off, taken) = (Arc::clone(&counts), Arc::clone(&cut_off), Arc::clone(&taken));
+        let (counts, cut_off, taken) =
+            (Arc::clone(&counts), Arc::clone(&cut_off), Arc::clone(&taken));
         router.register_server_stream("endless", move |_: Context, (): ()| {
             let counts = Arc::clone(&counts);
             async move {
@@ -180,8 +185,8 @@ async fn dropping_one_side_notifies_the_other() {
     drop(endless);
     until(|| counts.dropped.load(Ordering::SeqCst) == 1).await;
 
-    // The caller is cut off in the middle of its stream. The handler must receive an error, not a regular
-    // end.
+    // The caller is cut off in the middle of its stream. The handler must receive an error, not a
+    // regular end.
     let (mut send, _recv) = begin_call(&a, &b, Shape::ClientStream, "whole", 60_000).await;
     send.write_frame(&[7]).await.unwrap();
     // Otherwise, the reset could overtake the request.
@@ -232,7 +237,8 @@ async fn unread_streams_apply_backpressure() {
 
     let client = Client::new(&a, StreamKind::Rpc);
     let limit = Duration::from_secs(2);
-    let mut upload = client.client_stream::<Vec<u8>, ()>(b.local_addr(), "ignore", limit).await.unwrap();
+    let mut upload =
+        client.client_stream::<Vec<u8>, ()>(b.local_addr(), "ignore", limit).await.unwrap();
     let block = vec![7; 16 << 10];
     let mut sent = 0;
     let status = loop {
@@ -248,8 +254,10 @@ async fn unread_streams_apply_backpressure() {
 #[tokio::test]
 async fn streams_have_deadlines_on_both_sides() {
     let (a, b) = pair();
-    let options =
-        ServerOptions { max_stream_deadline: Duration::from_millis(300), ..ServerOptions::default() };
+    let options = ServerOptions {
+        max_stream_deadline: Duration::from_millis(300),
+        ..ServerOptions::default()
+    };
     let counts = Arc::new(Counts::default());
     let _server = serve(&b, options, |router| {
         let counts = Arc::clone(&counts);
@@ -277,7 +285,8 @@ async fn streams_have_deadlines_on_both_sides() {
 #[tokio::test]
 async fn idle_callers_time_out() {
     let (a, b) = pair_with(Limits { stream_window: 1024, ..Limits::default() }, Limits::default());
-    let options = ServerOptions { stream_idle: Duration::from_millis(200), ..ServerOptions::default() };
+    let options =
+        ServerOptions { stream_idle: Duration::from_millis(200), ..ServerOptions::default() };
     let server = serve(&b, options, |router| {
         shapes(router);
         router.register_call("flood", Shape::ServerStream, |_: Request| async move {
@@ -286,7 +295,8 @@ async fn idle_callers_time_out() {
     });
     let (_send, mut unread) = begin_call(&a, &b, Shape::ServerStream, "flood", 60_000).await;
     let (_idle, mut answer) = begin_call(&a, &b, Shape::ClientStream, "sum", 60_000).await;
-    let answer = tokio::time::timeout(SOON, answer.read_frame(1000)).await.expect("the server responds");
+    let answer =
+        tokio::time::timeout(SOON, answer.read_frame(1000)).await.expect("the server responds");
     assert_eq!(answer.unwrap().unwrap()[0], Code::DeadlineExceeded as u8);
     until(|| server.active_calls() == 0).await;
     let reset = loop {
@@ -303,16 +313,20 @@ async fn stream_messages_have_a_maximum_length() {
     let (a, b) = pair();
     let options = ServerOptions { max_request: 1000, ..ServerOptions::default() };
     let _server = serve(&b, options, |router| {
-        router.register_client_stream("bytes", |_: Context, mut blocks: Requests<Vec<u8>>| async move {
-            let mut sum = 0;
-            while let Some(block) = blocks.next().await {
-                sum += block?.len();
-            }
-            Ok(sum)
-        });
+        router.register_client_stream(
+            "bytes",
+            |_: Context, mut blocks: Requests<Vec<u8>>| async move {
+                let mut sum = 0;
+                while let Some(block) = blocks.next().await {
+                    sum += block?.len();
+                }
+                Ok(sum)
+            },
+        );
     });
     let client = Client::new(&a, StreamKind::Rpc);
-    let mut upload = client.client_stream::<Vec<u8>, usize>(b.local_addr(), "bytes", SOON).await.unwrap();
+    let mut upload =
+        client.client_stream::<Vec<u8>, usize>(b.local_addr(), "bytes", SOON).await.unwrap();
     upload.send(&vec![0; 900]).await.unwrap();
     upload.send(&vec![0; 1001]).await.unwrap();
     let status = upload.finish().await.unwrap_err();
@@ -328,21 +342,25 @@ async fn an_incomplete_stream_is_an_error() {
         (Arc::new(tokio::sync::Semaphore::new(0)), Arc::new(std::sync::Mutex::new(Vec::new())));
     let _server = serve(&b, ServerOptions::default(), |router| {
         let (gate, ends) = (Arc::clone(&gate), Arc::clone(&ends));
-        router.register_client_stream("late", move |_: Context, mut requests: Requests<Vec<u8>>| {
-            let (gate, ends) = (Arc::clone(&gate), Arc::clone(&ends));
-            async move {
-                let _through = gate.acquire().await;
-                let mut last = Ok(());
-                while let Some(request) = requests.next().await {
-                    last = request.map(drop);
+        router.register_client_stream(
+            "late",
+            move |_: Context, mut requests: Requests<Vec<u8>>| {
+                let (gate, ends) = (Arc::clone(&gate), Arc::clone(&ends));
+                async move {
+                    let _through = gate.acquire().await;
+                    let mut last = Ok(());
+                    while let Some(request) = requests.next().await {
+                        last = request.map(drop);
+                    }
+                    ends.lock().unwrap().push(last.clone().map_err(|status| status.code));
+                    last
                 }
-                ends.lock().unwrap().push(last.clone().map_err(|status| status.code));
-                last
-            }
-        });
+            },
+        );
     });
     let client = Client::new(&a, StreamKind::Rpc);
-    let mut upload = client.client_stream::<Vec<u8>, ()>(b.local_addr(), "late", SOON).await.unwrap();
+    let mut upload =
+        client.client_stream::<Vec<u8>, ()>(b.local_addr(), "late", SOON).await.unwrap();
     // The window is full, so a part of the last request is not written.
     let request = vec![1u8; 3000];
     let dropped = tokio::time::timeout(Duration::from_millis(300), async {
@@ -376,9 +394,12 @@ async fn an_excessive_deadline_is_accepted() {
     let (a, b) = pair();
     let _server = serve(&b, ServerOptions::default(), shapes);
     let client = Client::new(&a, StreamKind::Rpc);
-    let counted =
-        client.server_stream::<_, u64>(b.local_addr(), "count", &3u64, Duration::MAX).await.unwrap();
+    let counted = client
+        .server_stream::<_, u64>(b.local_addr(), "count", &3u64, Duration::MAX)
+        .await
+        .unwrap();
     assert_eq!(counted.count().await, 3);
-    let status = client.call::<_, u64>(b.local_addr(), "none", &(), Duration::MAX).await.unwrap_err();
+    let status =
+        client.call::<_, u64>(b.local_addr(), "none", &(), Duration::MAX).await.unwrap_err();
     assert_eq!(status.code, Code::Unimplemented);
 }

@@ -50,7 +50,9 @@ async fn three_thousand_slow_calls_at_once_all_succeed() {
     let failed: Vec<_> = answers.iter().filter(|answer| **answer != Ok(true)).collect();
     assert!(failed.is_empty(), "{} failed, the first with {:?}", failed.len(), failed[0]);
     assert_eq!(counts.begun.load(Ordering::SeqCst), 3000, "each call is executed once");
-    assert!(counts.most.load(Ordering::SeqCst) <= ServerOptions::default().concurrent_calls_per_peer);
+    assert!(
+        counts.most.load(Ordering::SeqCst) <= ServerOptions::default().concurrent_calls_per_peer
+    );
 }
 
 /// The same limit applies to calls on an existing connection.
@@ -59,7 +61,8 @@ async fn many_calls_share_a_small_limit() {
     let (a, b) = pair();
     let options = ServerOptions { concurrent_calls: 4, ..ServerOptions::default() };
     let (_server, counts) = serve_slow(&b, options);
-    let (client, connection) = (Client::new(&a, StreamKind::Rpc), a.connect(b.local_addr()).await.unwrap());
+    let (client, connection) =
+        (Client::new(&a, StreamKind::Rpc), a.connect(b.local_addr()).await.unwrap());
     let body = bytes::Bytes::from(Bincode::encode(&7u64).unwrap());
     let calls = (0..60).map(|_| client.call_on(&connection, "slow", body.clone(), SOON));
     for answer in join_all(calls).await {
@@ -83,7 +86,8 @@ async fn a_refused_first_call_reports_a_full_peer() {
         });
         router.with_reflection();
     });
-    let (client, connection) = (Client::new(&a, StreamKind::Rpc), a.connect(b.local_addr()).await.unwrap());
+    let (client, connection) =
+        (Client::new(&a, StreamKind::Rpc), a.connect(b.local_addr()).await.unwrap());
     let body = bytes::Bytes::from(Bincode::encode(&()).unwrap());
     let held = client.call_on(&connection, "endless", body, SOON);
     let refused = async {
@@ -100,8 +104,8 @@ async fn a_refused_first_call_reports_a_full_peer() {
     }
 }
 
-/// The handler returns the failure of a nested call. Its own call has started, so the client must not repeat
-/// it.
+/// The handler returns the failure of a nested call. Its own call has started, so the client must
+/// not repeat it.
 #[tokio::test]
 async fn a_refused_nested_call_does_not_repeat_the_handler() {
     let (a, b) = pair();
@@ -110,14 +114,15 @@ async fn a_refused_nested_call_does_not_repeat_the_handler() {
     let _server = serve(&b, ServerOptions::default(), move |router| {
         router.register("forward", move |_: Context, (): ()| {
             counted.fetch_add(1, Ordering::SeqCst);
-            let full =
-                Status::new(Code::ResourceExhausted, "the other peer is full").with_advice(Advice::WhenFree);
+            let full = Status::new(Code::ResourceExhausted, "the other peer is full")
+                .with_advice(Advice::WhenFree);
             async move { Err::<(), _>(full) }
         });
     });
     let client = Client::new(&a, StreamKind::Rpc);
     for _ in 0..2 {
-        let outcome = client.call::<_, ()>(b.local_addr(), "forward", &(), Duration::from_secs(1)).await;
+        let outcome =
+            client.call::<_, ()>(b.local_addr(), "forward", &(), Duration::from_secs(1)).await;
         assert_eq!(outcome.unwrap_err().message, "the other peer is full");
     }
     assert_eq!(begun.load(Ordering::SeqCst), 2);

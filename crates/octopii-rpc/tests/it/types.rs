@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::{StreamExt, stream};
-use octopii_rpc::{Bincode, Client, Code, Codec, Context, Requests, Router, Server, ServerOptions, Status};
+use octopii_rpc::{
+    Bincode, Client, Code, Codec, Context, Requests, Router, Server, ServerOptions, Status,
+};
 use octopii_transport::{Endpoint, StreamKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -46,7 +48,10 @@ impl bank::Service for Bank {
     }
 
     async fn add(&self, _: Context, numbers: Requests<u64>) -> Result<u64, Status> {
-        Ok(numbers.filter_map(|n| async move { n.ok() }).fold(0, |sum, n| async move { sum + n }).await)
+        Ok(numbers
+            .filter_map(|n| async move { n.ok() })
+            .fold(0, |sum, n| async move { sum + n })
+            .await)
     }
 }
 
@@ -62,13 +67,15 @@ fn serve_bank(endpoint: &Endpoint, reflection: bool) -> (Server, Arc<AtomicU64>)
                 async move { Ok(n) }
             })
             .register("list", |_: Context, n: Vec<u64>| async move { Ok(n) })
-            .register("map", |_: Context, n: BTreeMap<String, u64>| async move { Ok(n.len() as u64) })
+            .register(
+                "map",
+                |_: Context, n: BTreeMap<String, u64>| async move { Ok(n.len() as u64) },
+            )
             .register("bytes", |_: Context, bytes: Vec<u8>| async move { Ok(bytes.len() as u64) })
             .register("at", |_: Context, at: std::net::SocketAddr| async move { Ok(at) })
-            .register_server_stream(
-                "count",
-                |_: Context, n: u64| async move { Ok(stream::iter((0..n).map(Ok))) },
-            );
+            .register_server_stream("count", |_: Context, n: u64| async move {
+                Ok(stream::iter((0..n).map(Ok)))
+            });
         if reflection {
             router.with_reflection();
         }
@@ -128,7 +135,10 @@ async fn fields_and_elements_of_a_request_are_checked() {
     );
     let swapped = Swapped { to: "b".into(), from: "a".into(), amount: 7, note: None };
     assert_refused(client.call::<_, u64>(to, "bank.book", &swapped, SOON).await, &["the field to"]);
-    assert_refused(client.call::<_, u64>(to, "bank.book", &("a", "b", 7u64), SOON).await, &["3 values"]);
+    assert_refused(
+        client.call::<_, u64>(to, "bank.book", &("a", "b", 7u64), SOON).await,
+        &["3 values"],
+    );
 
     let none: [i32; 0] = [];
     assert!(client.call::<_, Vec<u64>>(to, "list", &none[..], SOON).await.unwrap().is_empty());
@@ -162,7 +172,8 @@ async fn a_variant_with_another_number_travels_by_its_name() {
     );
 }
 
-/// Without the check, the peer would execute the method, and the caller could not decode the result.
+/// Without the check, the peer would execute the method, and the caller could not decode the
+/// result.
 #[tokio::test]
 async fn a_wrong_response_type_is_an_error_before_the_call() {
     let (a, b) = pair();
@@ -179,7 +190,8 @@ async fn a_wrong_response_type_is_an_error_before_the_call() {
     assert_eq!(client.call::<_, u32>(to, "bank.book", &payment, SOON).await.unwrap(), 7);
 }
 
-/// Types with the same encoding are interchangeable. Raw bytes and peers without reflection are not checked.
+/// Types with the same encoding are interchangeable. Raw bytes and peers without reflection are not
+/// checked.
 #[tokio::test]
 async fn calls_with_the_same_encoding_pass() {
     let (a, b) = pair();
@@ -190,11 +202,18 @@ async fn calls_with_the_same_encoding_pass() {
     assert_eq!(client.call::<_, (u64,)>(to, "same", &Wrapped(&7), SOON).await.unwrap(), (7,));
     assert_eq!(client.call::<_, u64>(to, "bytes", "text", SOON).await.unwrap(), 4);
     assert_eq!(client.call::<_, u64>(to, "bytes", &b"text"[..], SOON).await.unwrap(), 4);
-    assert_eq!(client.call::<_, u64>(to, "map", &[("a", 1u64), ("b", 2)][..], SOON).await.unwrap(), 2);
-    assert_eq!(client.call::<_, u64>(to, "map", &BTreeMap::from([("a", 1u64)]), SOON).await.unwrap(), 1);
+    assert_eq!(
+        client.call::<_, u64>(to, "map", &[("a", 1u64), ("b", 2)][..], SOON).await.unwrap(),
+        2
+    );
+    assert_eq!(
+        client.call::<_, u64>(to, "map", &BTreeMap::from([("a", 1u64)]), SOON).await.unwrap(),
+        1
+    );
     // An enum in bincode, a string in JSON.
     assert_eq!(client.call::<_, std::net::SocketAddr>(to, "at", &to, SOON).await.unwrap(), to);
-    let raw = client.call_raw(to, "same", Bincode::encode(&700).unwrap().into(), SOON).await.unwrap();
+    let raw =
+        client.call_raw(to, "same", Bincode::encode(&700).unwrap().into(), SOON).await.unwrap();
     assert_eq!(Bincode::decode::<u64>(&raw).unwrap(), 1400, "raw bytes are not checked");
     assert_eq!(calls.load(Ordering::SeqCst), 2);
 
@@ -209,7 +228,14 @@ async fn calls_with_the_same_encoding_pass() {
 async fn every_type_matches_itself() {
     async fn echo<T>(value: T)
     where
-        T: Serialize + DeserializeOwned + Send + Sync + Clone + PartialEq + std::fmt::Debug + 'static,
+        T: Serialize
+            + DeserializeOwned
+            + Send
+            + Sync
+            + Clone
+            + PartialEq
+            + std::fmt::Debug
+            + 'static,
     {
         let (a, b) = pair();
         let _server = serve(&b, ServerOptions::default(), |router| {
@@ -283,12 +309,16 @@ async fn every_type_matches_itself() {
         Unknown,
     }
 
-    let leaf = Tree { name: "leaf".into(), children: Vec::new(), _cached: 0, next: None, unit: Unit };
+    let leaf =
+        Tree { name: "leaf".into(), children: Vec::new(), _cached: 0, next: None, unit: Unit };
     let tree = Tree { children: vec![leaf.clone()], next: Some(Box::new(leaf.clone())), ..leaf };
     echo((tree, Unit, ((), (1u8, (-1i8,))))).await;
-    for named in
-        [Named::Nothing, Named::One(1), Named::Two('é', 0.5), Named::Fields { a: -1, list: [1, 2, 300] }]
-    {
+    for named in [
+        Named::Nothing,
+        Named::One(1),
+        Named::Two('é', 0.5),
+        Named::Fields { a: -1, list: [1, 2, 300] },
+    ] {
         echo((named, 7u64)).await;
     }
     let wine = Wine { year: Year("1787".into()), name: "Lafite".into() };
@@ -299,8 +329,18 @@ async fn every_type_matches_itself() {
         std::path::PathBuf::from("a"),
     ))
     .await;
-    let addresses: Vec<std::net::IpAddr> = vec!["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()];
-    echo((addresses, std::ops::Bound::Included(7u64), Ok::<u8, String>(1), std::num::NonZeroU64::MIN)).await;
-    echo((BTreeMap::from([((1u8, 'a'), vec![Some(true), None])]), bytes::Bytes::from_static(b"x").to_vec()))
-        .await;
+    let addresses: Vec<std::net::IpAddr> =
+        vec!["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()];
+    echo((
+        addresses,
+        std::ops::Bound::Included(7u64),
+        Ok::<u8, String>(1),
+        std::num::NonZeroU64::MIN,
+    ))
+    .await;
+    echo((
+        BTreeMap::from([((1u8, 'a'), vec![Some(true), None])]),
+        bytes::Bytes::from_static(b"x").to_vec(),
+    ))
+    .await;
 }

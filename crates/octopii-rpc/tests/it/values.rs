@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use octopii_rpc::{
-    Bincode, Body, Client, Code, Codec, Context, Request, Requests, Router, Server, ServerOptions, Status,
+    Bincode, Body, Client, Code, Codec, Context, Request, Requests, Router, Server, ServerOptions,
+    Status,
 };
 use octopii_transport::{Address, Endpoint, StreamKind};
 use rand::SeedableRng;
@@ -13,7 +14,9 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 use crate::codecs::{Filter, filter};
-use crate::samples::{External, Internal, Order, Pair, Sample, for_each_sample, order_without_discount};
+use crate::samples::{
+    External, Internal, Order, Pair, Sample, for_each_sample, order_without_discount,
+};
 use crate::{SOON, pair, serve};
 
 /// A server and a client of it.
@@ -27,7 +30,11 @@ impl Link {
     pub(crate) fn new(build: impl FnOnce(&mut Router)) -> Self {
         let (a, b) = pair();
         let server = serve(&b, ServerOptions::default(), build);
-        Self { client: Client::new(&a, StreamKind::Rpc), to: b.local_addr().into(), _running: (server, b) }
+        Self {
+            client: Client::new(&a, StreamKind::Rpc),
+            to: b.local_addr().into(),
+            _running: (server, b),
+        }
     }
 }
 
@@ -66,13 +73,18 @@ async fn random_values_arrive<T: Sample>() {
         seen = echo::<T>(router);
         router.with_reflection();
     });
-    let (mut requests, mut responses) = client.bidirectional::<T, T>(to, "each", SOON * 5).await.unwrap();
+    let (mut requests, mut responses) =
+        client.bidirectional::<T, T>(to, "each", SOON * 5).await.unwrap();
     for seed in 0..30 {
         let value = T::random(&mut StdRng::seed_from_u64(seed));
         let expected = Ok(value.clone());
         assert_eq!(client.call(to, "once", &value, SOON).await, expected, "seed {seed}");
         let twice = client.server_stream(to, "twice", &value, SOON).await.unwrap();
-        assert_eq!(twice.collect::<Vec<_>>().await, [expected.clone(), expected.clone()], "seed {seed}");
+        assert_eq!(
+            twice.collect::<Vec<_>>().await,
+            [expected.clone(), expected.clone()],
+            "seed {seed}"
+        );
         requests.send(&value).await.unwrap();
         assert_eq!(responses.next().await, Some(expected), "seed {seed}");
         assert_eq!(std::mem::take(&mut *seen.lock().unwrap()), vec![value; 3], "seed {seed}");
@@ -104,7 +116,11 @@ async fn random_values_arrive_or_fail_in_time<T: Sample>() -> usize {
         match outcome {
             Ok(back) => assert_eq!((back, seen), (value.clone(), vec![value]), "seed {seed}"),
             Err(status) => {
-                assert_eq!((status.code, seen), (Code::InvalidArgument, vec![]), "{value:?}: {status}");
+                assert_eq!(
+                    (status.code, seen),
+                    (Code::InvalidArgument, vec![]),
+                    "{value:?}: {status}"
+                );
                 let message = status.message.to_lowercase();
                 assert!(message.contains("json") || message.contains("types differ"), "{status}");
                 failed += 1;
@@ -129,10 +145,15 @@ async fn with_only_bincode_random_values_arrive_or_fail_before_the_handler() {
 #[tokio::test]
 async fn a_response_that_needs_names_prevents_a_call_without_them() {
     let Link { client, to, .. } = &Link::new(|router| {
-        with_old_reflection(router.register("get", |_: Context, (): ()| async { Ok((1u8, json!(7))) }));
+        with_old_reflection(
+            router.register("get", |_: Context, (): ()| async { Ok((1u8, json!(7))) }),
+        );
     });
     let status = client.call::<_, (u8, Value)>(to, "get", &(), SOON).await.unwrap_err();
-    assert!(status.message.contains("was not called") && status.message.contains("Json"), "{status}");
+    assert!(
+        status.message.contains("was not called") && status.message.contains("Json"),
+        "{status}"
+    );
 }
 
 #[tokio::test]
@@ -143,10 +164,14 @@ async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
             Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
         });
     });
-    let status = client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await.unwrap_err();
+    let status =
+        client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await.unwrap_err();
     assert!(status.message.contains("`Encoding::Json`"), "{status}");
     // The second call finds a lane.
-    assert_eq!(client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await, Err(status));
+    assert_eq!(
+        client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await,
+        Err(status)
+    );
 }
 
 /// A client of 0.1.0 sends the same bytes as `call_raw`.
@@ -191,23 +216,34 @@ async fn middleware_and_raw_handlers_receive_bincode() {
     for method in ["once", "raw"] {
         assert_eq!(client.call(to, method, &order, SOON).await.as_ref(), Ok(&order));
     }
-    let status = client.call::<_, Order>(to, "raw", &order_without_discount(), SOON).await.unwrap_err();
-    assert!(status.message.contains("`discount`") && status.message.contains("typed method"), "{status}");
+    let status =
+        client.call::<_, Order>(to, "raw", &order_without_discount(), SOON).await.unwrap_err();
+    assert!(
+        status.message.contains("`discount`") && status.message.contains("typed method"),
+        "{status}"
+    );
     assert_eq!(*bodies.lock().unwrap(), vec![Bincode::encode(&order).unwrap(); 2]);
 }
 
 #[tokio::test]
 async fn bincode_that_begins_like_a_self_describing_body_is_not_taken_for_one() {
     let Link { client, to, .. } = &Link::new(|router| {
-        router.register("echo", |_: Context, bytes: [u8; 9]| async move { Ok(bytes) }).with_reflection();
+        router
+            .register("echo", |_: Context, bytes: [u8; 9]| async move { Ok(bytes) })
+            .with_reflection();
     });
     let bytes = b"\xffnamed\xfe\x01\x07";
     assert_eq!(client.call(to, "echo", bytes, SOON).await, Ok(*bytes));
-    assert_eq!(client.call_raw(to, "echo", Bytes::from_static(bytes), SOON).await.unwrap(), bytes[..]);
+    assert_eq!(
+        client.call_raw(to, "echo", Bytes::from_static(bytes), SOON).await.unwrap(),
+        bytes[..]
+    );
     // Nodes of different releases exchange this mark.
     let Link { client, to, .. } = &Link::new(|router| {
         router.register("get", |_: Context, (): ()| async { Ok(0u8) }).with_reflection();
-        router.register_raw("get", |_, _| async { Ok(Bytes::from_static(b"\xffnamed\xfe\x01\xe0\x00")) });
+        router.register_raw("get", |_, _| async {
+            Ok(Bytes::from_static(b"\xffnamed\xfe\x01\xe0\x00"))
+        });
     });
     assert_eq!(client.call(to, "get", &(), SOON).await, Ok(224u8));
 }
@@ -220,10 +256,13 @@ async fn a_tuple_with_an_omitted_field_is_not_shifted() {
         #[serde(default)] u32,
     );
     let Link { client, to, .. } = &Link::new(|router| {
-        router.register("echo", |_: Context, _: Limits| async { Ok(Limits(None, 5)) }).with_reflection();
+        router
+            .register("echo", |_: Context, _: Limits| async { Ok(Limits(None, 5)) })
+            .with_reflection();
     });
-    let call =
-        async |limits| client.call::<Limits, Limits>(to, "echo", &limits, SOON).await.unwrap_err().code;
+    let call = async |limits| {
+        client.call::<Limits, Limits>(to, "echo", &limits, SOON).await.unwrap_err().code
+    };
     assert_eq!(call(Limits(None, 5)).await, Code::InvalidArgument);
     assert_eq!(call(Limits(Some(1), 5)).await, Code::DataLoss);
 }
@@ -231,7 +270,9 @@ async fn a_tuple_with_an_omitted_field_is_not_shifted() {
 #[tokio::test]
 async fn a_deeply_nested_request_fails_and_the_server_goes_on() {
     let Link { client, to, .. } = &Link::new(|router| {
-        router.register("search", |_: Context, filter: Filter| async { Ok(filter) }).with_reflection();
+        router
+            .register("search", |_: Context, filter: Filter| async { Ok(filter) })
+            .with_reflection();
     });
     let nested = [vec![1; 100_000], vec![0]].concat();
     for status in [
@@ -239,7 +280,10 @@ async fn a_deeply_nested_request_fails_and_the_server_goes_on() {
         client.call::<_, Filter>(to, "search", &filter(1025), SOON).await.err(),
     ] {
         let status = status.expect("an error");
-        assert!(status.code == Code::InvalidArgument && status.message.contains("1024 levels"), "{status}");
+        assert!(
+            status.code == Code::InvalidArgument && status.message.contains("1024 levels"),
+            "{status}"
+        );
     }
     assert!(client.call::<_, Filter>(to, "search", &filter(1024), SOON).await.is_ok());
 }
@@ -247,7 +291,9 @@ async fn a_deeply_nested_request_fails_and_the_server_goes_on() {
 #[tokio::test]
 async fn nine_million_small_numbers_arrive() {
     let Link { client, to, .. } = &Link::new(|router| {
-        router.register("counts", |_: Context, (): ()| async { Ok(vec![1u64; 9_000_000]) }).with_reflection();
+        router
+            .register("counts", |_: Context, (): ()| async { Ok(vec![1u64; 9_000_000]) })
+            .with_reflection();
     });
     let counts: Vec<u64> = client.call(to, "counts", &(), SOON * 10).await.unwrap();
     assert!(counts == vec![1; 9_000_000]);

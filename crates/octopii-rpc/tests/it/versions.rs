@@ -59,7 +59,10 @@ struct Noted {
 
 #[tokio::test]
 async fn a_field_can_be_added_but_its_data_is_not_dropped() {
-    assert_eq!(request::<Noted>(&[Cents { cents: 7 }]).await.unwrap(), "Noted { cents: 7, note: None }");
+    assert_eq!(
+        request::<Noted>(&[Cents { cents: 7 }]).await.unwrap(),
+        "Noted { cents: 7, note: None }"
+    );
     assert_eq!(response(Noted { cents: 7, note: None }).await, Ok(Cents { cents: 7 }));
     let noted = Noted { cents: 7, note: Some("rent".into()) };
     assert_fails(response::<Cents>(noted.clone()).await, Code::DataLoss, "no field \"note\"");
@@ -185,7 +188,8 @@ async fn a_service_does_not_drop_a_field_of_a_tagged_enum() {
         newer::register(router, Bank);
         router.with_reflection();
     });
-    let booked = older::Client::new(client, to, SOON).book(Tagged::Payment(Cents { cents: 7 })).await;
+    let booked =
+        older::Client::new(client, to, SOON).book(Tagged::Payment(Cents { cents: 7 })).await;
     assert_fails(booked, Code::DataLoss, "`note`");
 }
 
@@ -205,9 +209,17 @@ async fn a_call_fails_if_its_types_do_not_arrive() {
                 })
             }));
         });
-        assert_fails(client.call::<_, u64>(to, "same", &700, SOON).await, Code::Unavailable, "broken");
+        assert_fails(
+            client.call::<_, u64>(to, "same", &700, SOON).await,
+            Code::Unavailable,
+            "broken",
+        );
         broken.store(false, Ordering::SeqCst);
-        assert_fails(client.call::<_, u64>(to, "same", &700, SOON).await, Code::InvalidArgument, "i32");
+        assert_fails(
+            client.call::<_, u64>(to, "same", &700, SOON).await,
+            Code::InvalidArgument,
+            "i32",
+        );
     }
 }
 
@@ -244,14 +256,19 @@ async fn an_extensible_service_refuses_a_renamed_field_and_a_missing_one_before_
         Code::InvalidArgument,
         "pence here and cents",
     );
-    assert_fails(dated::Client::new(client, to, SOON).total().await, Code::InvalidArgument, "the field day");
+    assert_fails(
+        dated::Client::new(client, to, SOON).total().await,
+        Code::InvalidArgument,
+        "the field day",
+    );
 }
 
 /// A server before 0.1.3 sends every field.
 #[tokio::test]
 async fn an_extensible_caller_skips_a_field_by_itself() {
     let Link { client, to, .. } = &Link::new(|router| {
-        router.register("till.total", |_: Context, (): ()| async { Ok(Dated { cents: 7, day: 1 }) });
+        router
+            .register("till.total", |_: Context, (): ()| async { Ok(Dated { cents: 7, day: 1 }) });
         router.describe_response::<Dated>("till.total").with_reflection();
     });
     assert_eq!(served::Client::new(client, to, SOON).total().await, Ok(Cents { cents: 7 }));
@@ -272,7 +289,8 @@ async fn an_extensible_caller_skips_neither_a_protected_field_nor_a_renamed_one(
         newer::register(router, Bank);
         router.with_reflection();
     });
-    let booked = careless::Client::new(client, to, SOON).book(Tagged::Payment(Cents { cents: 7 })).await;
+    let booked =
+        careless::Client::new(client, to, SOON).book(Tagged::Payment(Cents { cents: 7 })).await;
     assert_fails(booked, Code::DataLoss, "`note`");
 
     let Link { client, to, .. } = &Link::new(|router| {

@@ -92,7 +92,8 @@ fn crash_during_a_move_keeps_the_file() {
         }
         disk.crash();
         let vfs = disk.vfs();
-        let found = ["/a/file", "/b/file"].map(|path| read_file(vfs.as_ref(), Path::new(path), 100).ok());
+        let found =
+            ["/a/file", "/b/file"].map(|path| read_file(vfs.as_ref(), Path::new(path), 100).ok());
         assert!(found.iter().flatten().count() >= 1, "seed {seed}");
         assert!(found.iter().flatten().all(|data| data == b"data"), "seed {seed}");
         assert!(seed % 2 == 1 || found[0].is_none(), "seed {seed}: the synced departure came back");
@@ -107,8 +108,13 @@ fn durable_replacement_is_atomic() {
         let vfs = disk.vfs();
         write_file_durable(vfs.as_ref(), Path::new("/state"), &[1; 2000]).unwrap();
         // Fail a different step of the second replacement with each seed.
-        let operations =
-            [Operation::Create, Operation::Write, Operation::SyncData, Operation::Rename, Operation::SyncDir];
+        let operations = [
+            Operation::Create,
+            Operation::Write,
+            Operation::SyncData,
+            Operation::Rename,
+            Operation::SyncDir,
+        ];
         disk.fail_nth(operations[seed as usize % operations.len()], 1);
         write_file_durable(vfs.as_ref(), Path::new("/state"), &[2; 1500]).unwrap_err();
         disk.crash();
@@ -119,8 +125,8 @@ fn durable_replacement_is_atomic() {
     assert_eq!(outcomes.len(), 2);
 }
 
-/// An authority's key is such a file. A partial file under its name would block the next attempt. A complete
-/// file without a durable name could disappear after other nodes rely on the key.
+/// An authority's key is such a file. A partial file under its name would block the next attempt. A
+/// complete file without a durable name could disappear after other nodes rely on the key.
 #[test]
 fn durable_creation_is_atomic() {
     let path = Path::new("/authority.pem");
@@ -138,7 +144,9 @@ fn durable_creation_is_atomic() {
                 assert_eq!(content, [1; 2000], "seed {seed}");
                 whole += 1;
             }
-            Err(e) => assert!(e.kind() == io::ErrorKind::NotFound && written.is_err(), "seed {seed}: {e}"),
+            Err(e) => {
+                assert!(e.kind() == io::ErrorKind::NotFound && written.is_err(), "seed {seed}: {e}")
+            }
         }
         if written.is_ok() {
             let again = create_file_durable(disk.vfs().as_ref(), path, b"another").unwrap_err();
@@ -146,15 +154,26 @@ fn durable_creation_is_atomic() {
             assert_eq!(read_file(disk.vfs().as_ref(), path, 10_000).unwrap(), [1; 2000]);
         }
     }
-    assert!(died > 100 && whole > 50 && whole < 300 - 50, "{died} interrupted, {whole} left a file");
+    assert!(
+        died > 100 && whole > 50 && whole < 300 - 50,
+        "{died} interrupted, {whole} left a file"
+    );
 
-    for operation in
-        [Operation::Create, Operation::Write, Operation::SyncData, Operation::Rename, Operation::SyncDir]
-    {
+    for operation in [
+        Operation::Create,
+        Operation::Write,
+        Operation::SyncData,
+        Operation::Rename,
+        Operation::SyncDir,
+    ] {
         let disk = SimDisk::new(1);
         disk.fail_nth(operation, 1);
         create_file_durable(disk.vfs().as_ref(), path, b"secret").unwrap_err();
-        assert_eq!(disk.vfs().read_dir(Path::new("/")).unwrap().len(), 0, "{operation:?} left something");
+        assert_eq!(
+            disk.vfs().read_dir(Path::new("/")).unwrap().len(),
+            0,
+            "{operation:?} left something"
+        );
     }
 }
 

@@ -7,7 +7,9 @@ use octopii_transfer::{
     ChunkSource, Destination, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer,
     TransferOptions,
 };
-use octopii_transport::{ClusterAuthority, Congestion, Endpoint, EndpointOptions, Identity, StreamKind};
+use octopii_transport::{
+    ClusterAuthority, Congestion, Endpoint, EndpointOptions, Identity, StreamKind,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
@@ -64,23 +66,32 @@ impl Link {
     /// A link of 100 Mbit/s and 50 ms with a TCP flow, and a queue of this number of round trips.
     fn busy(queue: f64, delay: u64, bytes: u64) -> Self {
         let link = Self::new(50, 0.0, 12_500_000, bytes);
-        let uplink =
-            Uplink { queue: (queue * 625_000.0) as u64, rival: Some(link.round_trip), ..link.uplink };
+        let uplink = Uplink {
+            queue: (queue * 625_000.0) as u64,
+            rival: Some(link.round_trip),
+            ..link.uplink
+        };
         Self { uplink, delay: Duration::from_secs(delay), ..link }
     }
 
     fn measure(self) -> Durations {
         let (latency, uplink) = (self.round_trip / 2, Some(self.uplink));
         let packet_faults = PacketFaults { loss: self.loss, uplink, ..PacketFaults::default() };
-        let options =
-            Options { min_latency: latency, max_latency: latency, packet_faults, ..Options::default() };
+        let options = Options {
+            min_latency: latency,
+            max_latency: latency,
+            packet_faults,
+            ..Options::default()
+        };
         Scenario::run(self.seed, options, move |scenario| {
             let authority = ClusterAuthority::generate().unwrap();
             let (one, two) = (authority.issue(1).unwrap(), authority.issue(2).unwrap());
             let durations = Arc::new(Mutex::new(Durations::default()));
             let measured = Arc::clone(&durations);
             scenario.host("receiver", move |machine| self.receive(machine, one.clone()));
-            scenario.host("sender", move |machine| self.send(machine, two.clone(), Arc::clone(&measured)));
+            scenario.host("sender", move |machine| {
+                self.send(machine, two.clone(), Arc::clone(&measured))
+            });
             if let Some(detour) = self.detour {
                 scenario.run_for(Duration::from_secs(2));
                 scenario.set_latency("sender", "receiver", detour / 2);
@@ -88,7 +99,11 @@ impl Link {
             let is_over = || durations.lock().unwrap().transfer > Duration::ZERO;
             let mut rng = scenario.rng("jitter");
             while self.has_jitter && !is_over() {
-                scenario.set_latency("sender", "receiver", latency + Duration::from_millis(rng.below(2)));
+                scenario.set_latency(
+                    "sender",
+                    "receiver",
+                    latency + Duration::from_millis(rng.below(2)),
+                );
                 scenario.run_for(Duration::from_millis(1 + rng.below(20)));
             }
             scenario.run_until(Duration::from_secs(3600), is_over).unwrap();
@@ -124,10 +139,13 @@ impl Link {
         while let Some(mut call) = calls.accept().await {
             if std::mem::take(&mut sends_back) {
                 let (mut send, _) = call.connection.open(StreamKind::Message).await?;
-                // The priority of a transfer, so that the replies of the measured one get their turn.
+                // The priority of a transfer, so that the replies of the measured one get their
+                // turn.
                 send.set_priority(-1);
                 let content = vec![7; 1 << 20];
-                endpoint.executor().spawn(async move { while send.write_all(&content).await.is_ok() {} });
+                endpoint
+                    .executor()
+                    .spawn(async move { while send.write_all(&content).await.is_ok() {} });
             }
             // An error means that the caller has ended.
             let _ = call.send.write_all(b"answer").await;
@@ -136,7 +154,12 @@ impl Link {
         Ok(())
     }
 
-    async fn send(self, machine: Machine, identity: Identity, durations: Arc<Mutex<Durations>>) -> Outcome {
+    async fn send(
+        self,
+        machine: Machine,
+        identity: Identity,
+        durations: Arc<Mutex<Durations>>,
+    ) -> Outcome {
         let (endpoint, transfer) = self.start(&machine, &identity).await?;
         let receiver = machine.lookup("receiver", PORT);
         let mut messages = endpoint.acceptor(StreamKind::Message)?;
@@ -186,7 +209,8 @@ fn quantile(times: &mut [Duration], share: f64) -> Duration {
     times[((times.len() - 1) as f64 * share) as usize]
 }
 
-/// With a small window, or if each loss counts as congestion, a transfer uses a small part of a long link.
+/// With a small window, or if each loss counts as congestion, a transfer uses a small part of a
+/// long link.
 #[test]
 fn transfer_uses_a_long_link_despite_losses() {
     let link = Link::new(200, 0.01, 12_500_000, 24 * MIB);
@@ -195,8 +219,8 @@ fn transfer_uses_a_long_link_despite_losses() {
     assert!(share > 0.45, "{share:.2} of the link, in {:?}", durations.transfer);
 }
 
-/// A router can hold far more than the path needs. Content in its queue would delay all calls, and so would
-/// content that the sender holds.
+/// A router can hold far more than the path needs. Content in its queue would delay all calls, and
+/// so would content that the sender holds.
 #[test]
 fn calls_do_not_wait_behind_a_transfer() {
     let mut link = Link::new(50, 0.0, 12_500_000, 48 * MIB);
@@ -209,20 +233,26 @@ fn calls_do_not_wait_behind_a_transfer() {
     assert!(durations.calls.len() as u128 >= least, "{} calls", durations.calls.len());
 }
 
-/// TCP fills the queue of a link. A sender that keeps its own queue short gets little of that link, and one that
-/// ignores the losses there takes nearly all of it.
+/// TCP fills the queue of a link. A sender that keeps its own queue short gets little of that link,
+/// and one that ignores the losses there takes nearly all of it.
 #[test]
 fn transfer_shares_a_link_with_tcp() {
     for queue in [0.5, 2.0] {
         let link = Link::busy(queue, 10, 64 * MIB);
         let share = link.share(&link.measure());
-        assert!((0.35..0.65).contains(&share), "{share:.2} of the link, with a queue of {queue} round trips");
+        assert!(
+            (0.35..0.65).contains(&share),
+            "{share:.2} of the link, with a queue of {queue} round trips"
+        );
     }
 }
 
 #[test]
 fn transfer_follows_a_longer_route() {
-    let link = Link { detour: Some(Duration::from_millis(80)), ..Link::new(20, 0.0, 12_500_000, 64 * MIB) };
+    let link = Link {
+        detour: Some(Duration::from_millis(80)),
+        ..Link::new(20, 0.0, 12_500_000, 64 * MIB)
+    };
     let share = link.share(&link.measure());
     assert!(share > 0.6, "{share:.2} of the link");
 }
@@ -258,13 +288,19 @@ fn busy_links() {
 #[test]
 #[ignore = "a benchmark: just bench-links"]
 fn long_links() {
-    println!("| MiB | round trip | loss | share of the link | calls: p50, p99 |\n|---|---|---|---|---|");
+    println!(
+        "| MiB | round trip | loss | share of the link | calls: p50, p99 |\n|---|---|---|---|---|"
+    );
     let row = |mib: u64, round_trip, loss: f64| {
         let link = Link::new(round_trip, loss, 25_000_000, mib * MIB);
         let mut durations = link.measure();
         let share = link.share(&durations);
-        let [half, most] = [0.5, 0.99].map(|share| quantile(&mut durations.calls, share).as_millis());
-        println!("| {mib} | {round_trip} ms | {} % | {share:.2} | {half} ms, {most} ms |", loss * 100.0);
+        let [half, most] =
+            [0.5, 0.99].map(|share| quantile(&mut durations.calls, share).as_millis());
+        println!(
+            "| {mib} | {round_trip} ms | {} % | {share:.2} | {half} ms, {most} ms |",
+            loss * 100.0
+        );
     };
     for round_trip in [10, 50, 200] {
         for loss in [0.0, 0.001, 0.01] {
@@ -274,7 +310,8 @@ fn long_links() {
     row(1024, 200, 0.0);
 }
 
-/// The shortest round trip of such a link is far below the usual one, and a window for it would leave the link idle.
+/// The shortest round trip of such a link is far below the usual one, and a window for it would
+/// leave the link idle.
 #[test]
 fn transfer_fills_a_fast_and_short_link_with_jitter() {
     for (round_trip, call_every) in [(2, 1000), (4, 20)] {

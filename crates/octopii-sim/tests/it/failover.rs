@@ -9,7 +9,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
-use octopii_transport::{ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Identity, PeerRole};
+use octopii_transport::{
+    ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Identity, PeerRole,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::member::{self, NODES, PORT};
@@ -48,7 +50,8 @@ struct Cluster<'a> {
     nodes: [Rc<Node>; 3],
 }
 
-/// A node that dials from another port than the one that it listens on. Two such nodes need two connections.
+/// A node that dials from another port than the one that it listens on. Two such nodes need two
+/// connections.
 struct Nat {
     listening: Arc<dyn DatagramSocket>,
     dialling: Arc<dyn DatagramSocket>,
@@ -76,7 +79,11 @@ impl DatagramSocket for Nat {
         socket.try_send(payload, to)
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         let received = self.listening.poll_recv(cx, buf);
         if received.is_ready() { received } else { self.dialling.poll_recv(cx, buf) }
     }
@@ -93,16 +100,23 @@ fn with_cluster(packet_faults: PacketFaults, test: fn(&mut Cluster<'_>)) {
 fn with_nodes(packet_faults: PacketFaults, node: fn() -> Node, test: fn(&mut Cluster<'_>)) {
     let latency = Duration::from_millis(1);
     for seed in 0..2 {
-        let options =
-            Options { min_latency: latency, max_latency: latency, packet_faults, ..Options::default() };
+        let options = Options {
+            min_latency: latency,
+            max_latency: latency,
+            packet_faults,
+            ..Options::default()
+        };
         Scenario::run(seed, options, move |scenario| {
             let (authority, mut nodes) =
                 (ClusterAuthority::generate().unwrap(), NODES.map(|_| Rc::new(node())));
             for ((name, id), node) in NODES.into_iter().zip(1..).zip(nodes.clone()) {
                 let identity = authority.issue(id).unwrap();
-                scenario.host(name, move |machine| run(machine, identity.clone(), Rc::clone(&node)));
+                scenario
+                    .host(name, move |machine| run(machine, identity.clone(), Rc::clone(&node)));
             }
-            let leads = |node: &Rc<Node>| node.running.borrow().as_ref().is_some_and(OctopiiNode::is_leader);
+            let leads = |node: &Rc<Node>| {
+                node.running.borrow().as_ref().is_some_and(OctopiiNode::is_leader)
+            };
             scenario.run_until(PATIENCE, || nodes.iter().any(leads)).unwrap();
             scenario.run_for(Duration::from_millis(500 + 50 * seed));
             let (leader, mut names) = (nodes.iter().position(leads).unwrap(), NODES);
@@ -148,7 +162,12 @@ async fn run(machine: Machine, identity: Identity, node: Rc<Node>) -> Outcome {
 }
 
 /// Writes through the nodes, and records the time of the longest write.
-async fn write(machine: Machine, identity: Identity, nodes: [&str; 3], client: Rc<Node>) -> Outcome {
+async fn write(
+    machine: Machine,
+    identity: Identity,
+    nodes: [&str; 3],
+    client: Rc<Node>,
+) -> Outcome {
     let (socket, rng_seed) = (Some(machine.bind(PORT).await?), Some(machine.rng_seed("quic")));
     let options = EndpointOptions { socket, rng_seed, ..EndpointOptions::default() };
     let endpoint = Endpoint::bind(&machine.executor(), &identity, options)?;
@@ -169,8 +188,9 @@ impl Cluster<'_> {
         let (identity, names) = (self.authority.issue_as(9, PeerRole::Client).unwrap(), self.names);
         let client = Rc::new(Node::default());
         let shared = Rc::clone(&client);
-        self.scenario
-            .host("client", move |machine| write(machine, identity.clone(), names, Rc::clone(&shared)));
+        self.scenario.host("client", move |machine| {
+            write(machine, identity.clone(), names, Rc::clone(&shared))
+        });
         client
     }
 
@@ -196,7 +216,8 @@ impl Cluster<'_> {
 
     /// Returns the time until a node has written in the next term. That must take one election.
     fn time_until_write(&mut self, at: usize) -> Duration {
-        let (node, term, begun) = (Rc::clone(&self.nodes[at]), self.term(at), self.scenario.elapsed());
+        let (node, term, begun) =
+            (Rc::clone(&self.nodes[at]), self.term(at), self.scenario.elapsed());
         node.is_writing.set(true);
         self.scenario.run_until(PATIENCE, || node.term() > term).unwrap();
         let writes = node.writes.get();
@@ -209,12 +230,20 @@ impl Cluster<'_> {
     fn stop(&mut self, count: usize) -> Duration {
         let (nodes, begun) = (&self.nodes[..count], self.scenario.elapsed());
         nodes.iter().for_each(|node| node.is_stopping.set(true));
-        self.scenario.run_until(PATIENCE, || nodes.iter().all(|node| node.has_stopped.get())).unwrap();
+        self.scenario
+            .run_until(PATIENCE, || nodes.iter().all(|node| node.has_stopped.get()))
+            .unwrap();
         self.scenario.elapsed() - begun
     }
 
-    /// Causes a fault between the leader and each of `followers` for some time, and checks that the leader stays.
-    fn leader_survives(&mut self, followers: &[usize], millis: u64, fault: fn(&mut Scenario, &str, &str)) {
+    /// Causes a fault between the leader and each of `followers` for some time, and checks that the
+    /// leader stays.
+    fn leader_survives(
+        &mut self,
+        followers: &[usize],
+        millis: u64,
+        fault: fn(&mut Scenario, &str, &str),
+    ) {
         let (term, names) = (self.term(0), self.names);
         followers.iter().for_each(|at| fault(self.scenario, names[*at], names[0]));
         self.run_for(millis);
@@ -312,7 +341,9 @@ fn learner_starts_no_election() {
     with_cluster(PacketFaults::default(), |cluster| {
         let (identity, learner) = (cluster.authority.issue(4).unwrap(), Rc::new(Node::default()));
         let shared = Rc::clone(&learner);
-        cluster.scenario.host("node4", move |machine| run(machine, identity.clone(), Rc::clone(&shared)));
+        cluster
+            .scenario
+            .host("node4", move |machine| run(machine, identity.clone(), Rc::clone(&shared)));
         cluster.run_for(100);
         cluster.nodes[0].learner_to_add.set(Some((4, "node4")));
         cluster.run_for(600);

@@ -1,4 +1,5 @@
-//! A power cut at any moment of a node's first start: the log and `node.toml` name each other, and are written one after the other.
+//! A power cut at any moment of a node's first start: the log and `node.toml` name each other, and
+//! are written one after the other.
 
 use octopii::identity::ClusterAuthority;
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, StartError};
@@ -10,7 +11,8 @@ fn power_cut_during_the_first_start_is_recovered() {
     let runtime = OctopiiRuntime::new(1);
     let identity = ClusterAuthority::generate().unwrap().issue(1).unwrap();
     let start = |disk: &SimDisk| -> Result<OctopiiNode, StartError> {
-        let config = Config { identity: IdentitySource::Identity(identity.clone()), ..Config::new("/node") };
+        let config =
+            Config { identity: IdentitySource::Identity(identity.clone()), ..Config::new("/node") };
         runtime.block_on(OctopiiNode::builder(config).vfs(disk.vfs()).start(&runtime))
     };
     let mut cuts = 0;

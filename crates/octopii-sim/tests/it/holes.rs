@@ -1,4 +1,5 @@
-//! Power cuts while a node receives a file with holes. The network is real, the receiver's disk is simulated.
+//! Power cuts while a node receives a file with holes. The network is real, the receiver's disk is
+//! simulated.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,21 +34,24 @@ impl Source {
         file.set_len(len as u64).unwrap();
         let mut whole = vec![0; len];
         for &(at, len) in content {
-            whole[at..at + len].iter_mut().zip(1..).for_each(|(byte, n): (_, u32)| *byte = n as u8 | 1);
+            whole[at..at + len]
+                .iter_mut()
+                .zip(1..)
+                .for_each(|(byte, n): (_, u32)| *byte = n as u8 | 1);
             file.write_all_at(&whole[at..at + len], at as u64).unwrap();
         }
         file.sync_data().unwrap();
         Self { dir, path, whole, authority: ClusterAuthority::generate().unwrap() }
     }
 
-    /// Creates a file with the data of [`CONTENT`]. It ends with a hole, so the receiver must set the length
-    /// without a write at the end.
+    /// Creates a file with the data of [`CONTENT`]. It ends with a hole, so the receiver must set
+    /// the length without a write at the end.
     fn small() -> Self {
         Self::new(LEN, &CONTENT)
     }
 
-    /// Sends the file to a receiver on `disk`. Returns the receipt if the receiver acknowledged the transfer.
-    /// Every call starts new endpoints.
+    /// Sends the file to a receiver on `disk`. Returns the receipt if the receiver acknowledged the
+    /// transfer. Every call starts new endpoints.
     async fn send(&self, disk: &SimDisk) -> Option<Receipt> {
         let executor = Executor::new(tokio::runtime::Handle::current());
         let bind = |id| {
@@ -57,8 +61,12 @@ impl Source {
         let (a, b) = (bind(1), bind(2));
         let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
         let state_dir = Some(self.dir.path().join("state"));
-        let sender =
-            Transfer::start(&a, RealVfs::shared(), TransferOptions { state_dir, ..options.clone() }).unwrap();
+        let sender = Transfer::start(
+            &a,
+            RealVfs::shared(),
+            TransferOptions { state_dir, ..options.clone() },
+        )
+        .unwrap();
         let receiver = Transfer::start(&b, Arc::new(Timed(disk.vfs())), options).unwrap();
         receiver.receive("file", InboxPolicy::new(INBOX));
         let source = ChunkSource::File(self.path.clone());
@@ -66,8 +74,8 @@ impl Source {
     }
 }
 
-/// Adds modification times to the simulated disk, which has none: the receiver discards partial files without
-/// one. All files appear to be new.
+/// Adds modification times to the simulated disk, which has none: the receiver discards partial
+/// files without one. All files appear to be new.
 #[derive(Debug)]
 struct Timed(Arc<dyn Vfs>);
 
@@ -98,9 +106,14 @@ fn used(disk: &SimDisk, before: u64) -> u64 {
     before - disk.vfs().free_space(Path::new("/")).unwrap()
 }
 
-/// Sends the file, cuts the power after `calls` changing calls, and checks the remaining file. Returns
-/// whether the transfer was acknowledged, and whether the file is complete.
-async fn send_with_power_cut(source: &Source, seed: u64, calls: u64, ignore_syncs: bool) -> (bool, bool) {
+/// Sends the file, cuts the power after `calls` changing calls, and checks the remaining file.
+/// Returns whether the transfer was acknowledged, and whether the file is complete.
+async fn send_with_power_cut(
+    source: &Source,
+    seed: u64,
+    calls: u64,
+    ignore_syncs: bool,
+) -> (bool, bool) {
     let whole = &source.whole;
     let disk = SimDisk::new(seed);
     if ignore_syncs {
@@ -116,7 +129,11 @@ async fn send_with_power_cut(source: &Source, seed: u64, calls: u64, ignore_sync
     if !ignore_syncs {
         assert!(found.is_err() || is_there, "seed {seed}: the final file is incomplete");
         if is_there {
-            assert!(used(&disk, room) < LEN as u64 / 2, "seed {seed}: {} in use", used(&disk, room));
+            assert!(
+                used(&disk, room) < LEN as u64 / 2,
+                "seed {seed}: {} in use",
+                used(&disk, room)
+            );
         } else {
             assert!(source.send(&disk).await.is_some(), "seed {seed}: a second transfer failed");
             let found = read_file(&*disk.vfs(), &Path::new(INBOX).join("f"), 1 << 30).unwrap();
@@ -128,7 +145,8 @@ async fn send_with_power_cut(source: &Source, seed: u64, calls: u64, ignore_sync
 
 fn runs(seeds: u64, ignore_syncs: bool) -> Vec<(bool, bool)> {
     let source = Source::small();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let all: u64 = runtime.block_on(async {
         let disk = SimDisk::new(0);
         assert!(source.send(&disk).await.is_some());
@@ -157,14 +175,16 @@ fn ignored_syncs_lose_files_with_holes() {
     assert!(runs(6, true).contains(&(true, false)));
 }
 
-/// After a power cut, a transfer resumes from the synced content. This includes the holes and the end of the
-/// file.
+/// After a power cut, a transfer resumes from the synced content. This includes the holes and the
+/// end of the file.
 #[test]
 fn transfer_with_holes_resumes_after_a_power_cut() {
-    // 35 blocks with data in the first 40 MiB, followed by a hole. The receiver syncs twice on the way.
+    // 35 blocks with data in the first 40 MiB, followed by a hole. The receiver syncs twice on the
+    // way.
     let content: Vec<_> = (0..40).filter(|n| n % 8 != 2).map(|n| (n * MIB, MIB - 5000)).collect();
     let source = Source::new(56 * MIB + 99, &content);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let all: u64 = runtime.block_on(async {
         let disk = SimDisk::new(0);
         assert!(source.send(&disk).await.is_some());

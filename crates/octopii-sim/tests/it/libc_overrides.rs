@@ -1,8 +1,9 @@
-//! Redirects the operating system's clock and random numbers to the simulation of the calling thread.
+//! Redirects the operating system's clock and random numbers to the simulation of the calling
+//! thread.
 //!
-//! The functions here replace those of the C library in the whole test binary, including its dependencies:
-//! ring, `getrandom`, std's hash keys and `SystemTime` all call them. On threads outside a simulation they
-//! call the system.
+//! The functions here replace those of the C library in the whole test binary, including its
+//! dependencies: ring, `getrandom`, std's hash keys and `SystemTime` all call them. On threads
+//! outside a simulation they call the system.
 #![expect(unsafe_code, reason = "C symbols can only be replaced by C symbols")]
 
 use std::arch::asm;
@@ -39,13 +40,17 @@ unsafe extern "C" {
 
 type ClockGettime = unsafe extern "C" fn(c_int, *mut Timespec) -> c_int;
 
-/// The function of the C library, unless that is linked statically. It needs no system call, which would take a third
-/// of a scenario's time.
+/// The function of the C library, unless that is linked statically. It needs no system call, which
+/// would take a third of a scenario's time.
 static LIBRARY_CLOCK: LazyLock<Option<ClockGettime>> = LazyLock::new(|| {
     const RTLD_NEXT: *mut c_void = -1_isize as *mut c_void;
-    // SAFETY: the name ends with a zero byte. Its symbol has this signature, and a null pointer becomes `None`.
+    // SAFETY: the name ends with a zero byte. Its symbol has this signature, and a null pointer
+    // becomes `None`.
     unsafe {
-        std::mem::transmute::<*mut c_void, Option<ClockGettime>>(dlsym(RTLD_NEXT, c"clock_gettime".as_ptr()))
+        std::mem::transmute::<*mut c_void, Option<ClockGettime>>(dlsym(
+            RTLD_NEXT,
+            c"clock_gettime".as_ptr(),
+        ))
     }
 });
 
@@ -60,8 +65,11 @@ unsafe extern "C" fn getrandom(buf: *mut c_void, len: usize, flags: c_uint) -> i
     if unsafe { simulated_random(buf, len) } {
         return len as isize;
     }
-    // SAFETY: the arguments are those of the system call, and the caller guarantees that `buf` is valid.
-    unsafe { result(raw(number::GETRANDOM, [buf as i64, len as i64, i64::from(flags), 0, 0, 0])) as isize }
+    // SAFETY: the arguments are those of the system call, and the caller guarantees that `buf` is
+    // valid.
+    unsafe {
+        result(raw(number::GETRANDOM, [buf as i64, len as i64, i64::from(flags), 0, 0, 0])) as isize
+    }
 }
 
 /// `clock_gettime(2)`. Simulates only the wall clock: tokio pauses its own clock in a simulation.
@@ -74,7 +82,8 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
     if clock == CLOCK_REALTIME
         && let Some(now) = world::wall_clock()
     {
-        let now = Timespec { seconds: now.as_secs() as i64, nanoseconds: i64::from(now.subsec_nanos()) };
+        let now =
+            Timespec { seconds: now.as_secs() as i64, nanoseconds: i64::from(now.subsec_nanos()) };
         // SAFETY: the caller guarantees that `time` is valid for writing.
         unsafe { time.write(now) };
         return 0;
@@ -83,14 +92,18 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
         // SAFETY: the caller guarantees that `time` is valid for writing.
         return unsafe { library_clock(clock, time) };
     }
-    // SAFETY: the arguments are those of the system call, and the caller guarantees that `time` is valid.
-    unsafe { result(raw(number::CLOCK_GETTIME, [i64::from(clock), time as i64, 0, 0, 0, 0])) as c_int }
+    // SAFETY: the arguments are those of the system call, and the caller guarantees that `time` is
+    // valid.
+    unsafe {
+        result(raw(number::CLOCK_GETTIME, [i64::from(clock), time as i64, 0, 0, 0, 0])) as c_int
+    }
 }
 
 /// `syscall(2)`. Some code calls `getrandom` through it, and std uses it for futexes.
 ///
-/// C declares it as variadic. On these platforms, variadic and ordinary functions receive their first six
-/// integers in the same registers. The kernel ignores arguments that the caller did not set.
+/// C declares it as variadic. On these platforms, variadic and ordinary functions receive their
+/// first six integers in the same registers. The kernel ignores arguments that the caller did not
+/// set.
 ///
 /// # Safety
 ///
@@ -119,8 +132,8 @@ unsafe fn simulated_random(buf: *mut c_void, len: usize) -> bool {
     if len == 0 {
         return false;
     }
-    // SAFETY: the caller of `getrandom` provides `len` writable bytes. They may be uninitialised: zero them
-    // first.
+    // SAFETY: the caller of `getrandom` provides `len` writable bytes. They may be uninitialised:
+    // zero them first.
     let out = unsafe {
         buf.cast::<u8>().write_bytes(0, len);
         std::slice::from_raw_parts_mut(buf.cast::<u8>(), len)
@@ -141,8 +154,8 @@ unsafe fn result(returned: i64) -> i64 {
 #[cfg(target_arch = "x86_64")]
 unsafe fn raw(number: i64, args: [i64; 6]) -> i64 {
     let returned;
-    // SAFETY: this follows the kernel's calling convention. The caller guarantees the requirements of the
-    // call.
+    // SAFETY: this follows the kernel's calling convention. The caller guarantees the requirements
+    // of the call.
     unsafe {
         asm!(
             "syscall",
@@ -164,8 +177,8 @@ unsafe fn raw(number: i64, args: [i64; 6]) -> i64 {
 #[cfg(target_arch = "aarch64")]
 unsafe fn raw(number: i64, args: [i64; 6]) -> i64 {
     let returned;
-    // SAFETY: this follows the kernel's calling convention. The caller guarantees the requirements of the
-    // call.
+    // SAFETY: this follows the kernel's calling convention. The caller guarantees the requirements
+    // of the call.
     unsafe {
         asm!(
             "svc 0",

@@ -29,7 +29,8 @@ impl Group {
         let group = Self::default();
         let authority = ClusterAuthority::generate().unwrap();
         for (name, id) in NODES.into_iter().zip(1..) {
-            let (identity, config, group) = (authority.issue(id).unwrap(), config.clone(), group.clone());
+            let (identity, config, group) =
+                (authority.issue(id).unwrap(), config.clone(), group.clone());
             scenario.host(name, move |machine| {
                 run(machine, identity.clone(), config.clone(), group.clone(), write_every)
             });
@@ -58,9 +59,14 @@ async fn run(
     group: Group,
     write_every: Duration,
 ) -> Outcome {
-    let consensus =
-        member::start(&machine, &identity, config, AnyStateMachine::on_disk(KvStore), Default::default())
-            .await?;
+    let consensus = member::start(
+        &machine,
+        &identity,
+        config,
+        AnyStateMachine::on_disk(KvStore),
+        Default::default(),
+    )
+    .await?;
     // Fails as long as the members are too far apart.
     while consensus.bootstrap(member::members(&machine)).await.is_err() {}
     group.nodes.borrow_mut().insert(machine.name().to_owned(), consensus.clone());
@@ -75,8 +81,8 @@ async fn run(
     }
 }
 
-/// The congestion window fills with lost packets during a cut, and QUIC doubles the pause between its probes. A member
-/// must not stay out of reach for as long again as it was cut off.
+/// The congestion window fills with lost packets during a cut, and QUIC doubles the pause between
+/// its probes. A member must not stay out of reach for as long again as it was cut off.
 #[test]
 fn member_is_reached_soon_after_a_partition() {
     let late = [3, 4, 5, 6, 8].map(|seconds| catch_up_time(seconds, apart(2)));
@@ -92,7 +98,8 @@ fn member_catches_up_over_a_slow_link() {
     assert!(catch_up_time(15, options) > RaftConfig::default().append_timeout);
 }
 
-/// Cuts a follower off for `seconds`, and returns the time in which it then gets the missed entries.
+/// Cuts a follower off for `seconds`, and returns the time in which it then gets the missed
+/// entries.
 fn catch_up_time(seconds: u64, options: Options) -> Duration {
     Scenario::run(seconds, options, move |scenario| {
         let group = Group::start(scenario, &RaftConfig::default(), Duration::from_millis(50));
@@ -111,12 +118,13 @@ fn catch_up_time(seconds: u64, options: Options) -> Duration {
     })
 }
 
-/// Both followers have answered an entry, and then elect a new leader. Their answers reach the old leader during a
-/// read. They prove nothing about the time of that read.
+/// Both followers have answered an entry, and then elect a new leader. Their answers reach the old
+/// leader during a read. They prove nothing about the time of that read.
 #[test]
 fn late_answers_to_entries_confirm_no_read() {
     Scenario::run(1, apart(10), |scenario| {
-        let (group, ms) = (Group::start(scenario, &RaftConfig::default(), NEVER), Duration::from_millis);
+        let (group, ms) =
+            (Group::start(scenario, &RaftConfig::default(), NEVER), Duration::from_millis);
         scenario.run_for(ms(5000));
         let (old, nodes) = (group.leader().unwrap(), group.nodes.borrow().clone());
         let followers: Vec<_> = NODES.into_iter().filter(|name| *name != old).collect();
@@ -175,7 +183,8 @@ fn distant_members_keep_their_leader() {
     for (one_way, profile) in [(40, Profile::Lan), (125, Profile::Wan)] {
         let config = RaftConfig::default().with_profile(profile);
         let (elections, writes) = Scenario::run(1, apart(one_way), move |scenario| {
-            // Entries prove that the leader lives, as heartbeats do, and must not hide that those fail.
+            // Entries prove that the leader lives, as heartbeats do, and must not hide that those
+            // fail.
             let group = Group::start(scenario, &config, Duration::from_secs(2));
             scenario.run_until(Duration::from_secs(60), || group.leader().is_some()).unwrap();
             scenario.run_for(Duration::from_secs(2));

@@ -19,7 +19,8 @@ pub(crate) const PORT: u16 = 7000;
 /// The machines of a group. The first one has the id 1.
 pub(crate) const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
-/// Starts consensus from the state on the machine's disk. Syncs take longer while `is_slow` is true.
+/// Starts consensus from the state on the machine's disk. Syncs take longer while `is_slow` is
+/// true.
 pub(crate) async fn start(
     machine: &Machine,
     identity: &Identity,
@@ -58,7 +59,8 @@ pub(crate) fn members(machine: &Machine) -> BTreeMap<NodeId, SocketAddr> {
     NODES.into_iter().zip(1..).map(|(name, id)| (id, machine.lookup(name, PORT))).collect()
 }
 
-/// Delays every sync by up to 15 ms, so that a power cut can happen between a write and its acknowledgement.
+/// Delays every sync by up to 15 ms, so that a power cut can happen between a write and its
+/// acknowledgement.
 fn commit_delay(machine: &Machine, is_slow: Arc<AtomicBool>) -> CommitDelay {
     let rng = Mutex::new(machine.rng("disk latency"));
     CommitDelay::new(move || {

@@ -71,13 +71,21 @@ fn last_waker_is_woken() {
                 let socket = machine.bind(PORT).await?;
                 let mut buf = [0; 10];
                 for round in 1..=3_u8 {
-                    let (old, new) = (Arc::new(CountingWaker::default()), Arc::new(CountingWaker::default()));
+                    let (old, new) =
+                        (Arc::new(CountingWaker::default()), Arc::new(CountingWaker::default()));
                     for waker in [&old, &new] {
                         let waker = Waker::from(Arc::clone(waker));
-                        assert!(socket.poll_recv(&mut Context::from_waker(&waker), &mut buf).is_pending());
+                        assert!(
+                            socket
+                                .poll_recv(&mut Context::from_waker(&waker), &mut buf)
+                                .is_pending()
+                        );
                     }
                     tokio::time::sleep(Duration::from_millis(100)).await;
-                    assert_eq!((old.0.load(Ordering::SeqCst), new.0.load(Ordering::SeqCst)), (0, 1));
+                    assert_eq!(
+                        (old.0.load(Ordering::SeqCst), new.0.load(Ordering::SeqCst)),
+                        (0, 1)
+                    );
                     // Two datagrams have arrived meanwhile, in any order.
                     let waker = Waker::from(Arc::clone(&new));
                     for _ in 0..2 {
@@ -85,7 +93,9 @@ fn last_waker_is_woken() {
                         assert!(matches!(got, Poll::Ready(Ok((1, _)))), "{got:?}");
                         assert_eq!(buf[0], round);
                     }
-                    assert!(socket.poll_recv(&mut Context::from_waker(&waker), &mut buf).is_pending());
+                    assert!(
+                        socket.poll_recv(&mut Context::from_waker(&waker), &mut buf).is_pending()
+                    );
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
                 *finished.borrow_mut() = true;
@@ -136,7 +146,10 @@ fn partitions_and_repairs_take_effect() {
         scenario.repair("receiver", "sender");
         scenario.run_for(Duration::from_millis(50));
         let received = received.borrow();
-        assert!(received.iter().any(|number| *number < 40) && received.iter().any(|number| *number > 105));
+        assert!(
+            received.iter().any(|number| *number < 40)
+                && received.iter().any(|number| *number > 105)
+        );
         assert!(!received.iter().any(|number| (60..95).contains(number)), "{received:?}");
     });
 }
@@ -156,7 +169,8 @@ fn no_datagrams_after_a_power_cut() {
         Scenario::run(1, Options::default(), move |scenario| {
             let received = receiver(scenario, "receiver");
             scenario.host("polite", move |machine| async move {
-                let polite = SendOnDrop(machine.bind(PORT).await?, machine.lookup("receiver", PORT));
+                let polite =
+                    SendOnDrop(machine.bind(PORT).await?, machine.lookup("receiver", PORT));
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 drop(polite);
                 std::future::pending().await
@@ -217,8 +231,8 @@ fn power_cut_during_a_write() {
                         return std::future::pending().await;
                     }
                     loop {
-                        // This call fails when the power is cut. The scenario must not treat that as a
-                        // failure of the software.
+                        // This call fails when the power is cut. The scenario must not treat that
+                        // as a failure of the software.
                         octopii_vfs::write_file_durable(
                             vfs.as_ref(),
                             std::path::Path::new("/file"),
@@ -235,7 +249,8 @@ fn power_cut_during_a_write() {
                 assert!(scenario.is_up("a"));
                 let vfs = scenario.disk("a").vfs();
                 let whole =
-                    octopii_vfs::read_file(vfs.as_ref(), std::path::Path::new("/file"), 10_000).unwrap();
+                    octopii_vfs::read_file(vfs.as_ref(), std::path::Path::new("/file"), 10_000)
+                        .unwrap();
                 assert_eq!(whole, [7; 3000]);
                 vfs.read_dir(std::path::Path::new("/")).unwrap().len()
             })

@@ -40,8 +40,11 @@ async fn start(machine: &Machine, identity: &Identity) -> (Endpoint, Transfer) {
         ..EndpointOptions::default()
     };
     let endpoint = Endpoint::bind(&machine.executor(), identity, options).unwrap();
-    let options =
-        TransferOptions { min_free_space: 0, state_dir: Some("/state".into()), ..TransferOptions::default() };
+    let options = TransferOptions {
+        min_free_space: 0,
+        state_dir: Some("/state".into()),
+        ..TransferOptions::default()
+    };
     let transfer = Transfer::start(&endpoint, machine.vfs(), options).unwrap();
     (endpoint, transfer)
 }

@@ -1,6 +1,7 @@
 //! Checks that a seed gives the same run in another process.
 //!
-//! Each run needs its own process. The test starts its own binary again, with one scenario and one seed.
+//! Each run needs its own process. The test starts its own binary again, with one scenario and one
+//! seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -11,14 +12,15 @@ use crate::scenarios;
 /// Environment variable with the run for this process: `scenario seed`.
 const RUN: &str = "OCTOPII_SIM_RUN";
 
-/// Environment variable with the seeds to run instead of the default ones: `5`, `1,2,3` or `0..100`.
+/// Environment variable with the seeds to run instead of the default ones: `5`, `1,2,3` or
+/// `0..100`.
 const SEEDS: &str = "OCTOPII_SEEDS";
 
 /// Environment variable that makes [`soak`] run all seeds.
 const SOAK: &str = "OCTOPII_SOAK";
 
-/// Environment variable with a file path. Each run writes its last events there, with the process id
-/// appended.
+/// Environment variable with a file path. Each run writes its last events there, with the process
+/// id appended.
 const TRACE: &str = "OCTOPII_SIM_TRACE";
 
 /// Result of a run in another process.
@@ -40,7 +42,8 @@ pub(crate) fn run(scenario: &str, seed: u64) -> Run {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (stdout, stderr) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let trace = stdout.lines().find_map(|line| line.strip_prefix("trace ")).map(str::to_owned);
     match trace {
         Some(trace) if output.status.success() => Run { trace },
@@ -53,7 +56,8 @@ pub(crate) fn run(scenario: &str, seed: u64) -> Run {
 
 /// Runs a scenario with the first fifth of `count` seeds, or in `just soak` with all of them.
 ///
-/// The seeds in `kept` always run: they have found a fault, or they catch a mutant that the first fifth misses.
+/// The seeds in `kept` always run: they have found a fault, or they catch a mutant that the first
+/// fifth misses.
 pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
     let count = if std::env::var_os(SOAK).is_some() { count } else { count.div_ceil(5) };
     let mut chosen: BTreeSet<u64> = (0..count).collect();
@@ -73,15 +77,16 @@ pub(crate) fn seeds(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let Ok(text) = std::env::var(SEEDS) else {
         return default.into_iter().collect();
     };
-    let number = |text: &str| text.trim().parse::<u64>().expect("OCTOPII_SEEDS is `5`, `1,2,3` or `0..100`");
+    let number =
+        |text: &str| text.trim().parse::<u64>().expect("OCTOPII_SEEDS is `5`, `1,2,3` or `0..100`");
     match text.split_once("..") {
         Some((first, end)) => (number(first)..number(end)).collect(),
         None => text.split(',').map(number).collect(),
     }
 }
 
-/// Runs each seed in two processes and checks that the traces are equal. Different seeds must give different
-/// traces.
+/// Runs each seed in two processes and checks that the traces are equal. Different seeds must give
+/// different traces.
 pub(crate) fn check_deterministic(scenario: &str, default_seeds: std::ops::Range<u64>) {
     let mut seen = BTreeMap::new();
     for seed in seeds(default_seeds) {

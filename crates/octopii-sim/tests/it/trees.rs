@@ -1,4 +1,5 @@
-//! Power cuts while a node receives a directory. The network is real, the receiver's disk is simulated.
+//! Power cuts while a node receives a directory. The network is real, the receiver's disk is
+//! simulated.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,8 @@ fn create_source(root: &Path) -> Files {
     files
 }
 
-/// Returns every file that the receiver has stored under its final name, and the hidden ones if asked.
+/// Returns every file that the receiver has stored under its final name, and the hidden ones if
+/// asked.
 fn arrived(dir: &dyn VfsDir, vfs: &dyn Vfs, with_hidden: bool) -> Files {
     let mut files = Files::new();
     let mut todo = vec![PathBuf::from("tree")];
@@ -59,8 +61,10 @@ async fn send(
 ) -> Result<TreeReport, TransferError> {
     let executor = Executor::new(tokio::runtime::Handle::current());
     let authority = ClusterAuthority::generate().unwrap();
-    let bind =
-        |id| Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default()).unwrap();
+    let bind = |id| {
+        Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
+            .unwrap()
+    };
     let (a, b) = (bind(1), bind(2));
     let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
     let sender = Transfer::start(&a, RealVfs::shared(), options.clone()).unwrap();
@@ -79,8 +83,8 @@ async fn send(
     sender.send_tree(b.local_addr(), source, options).await
 }
 
-/// Sends a directory and cuts the power after `calls` changing calls. Returns the number of acknowledged
-/// files that are lost, and whether the power cut interrupted the transfer.
+/// Sends a directory and cuts the power after `calls` changing calls. Returns the number of
+/// acknowledged files that are lost, and whether the power cut interrupted the transfer.
 async fn send_with_power_cut(
     source: &Path,
     files: &Files,
@@ -128,13 +132,15 @@ fn runs(seeds: u64, ignore_syncs: bool) -> (usize, usize) {
     let source = tempfile::tempdir().unwrap();
     let source = source.path().join("tree");
     let files = create_source(&source);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let all = runtime.block_on(calls_of_a_whole_run(&source));
     let (mut lost, mut interrupted) = (0, 0);
     for seed in 0..seeds {
         // Spread the power cuts from the first call to a little after the last one.
         let calls = if ignore_syncs { all * 2 } else { (all + all / 8) * seed / seeds };
-        let (more, early) = runtime.block_on(send_with_power_cut(&source, &files, seed, calls, ignore_syncs));
+        let (more, early) =
+            runtime.block_on(send_with_power_cut(&source, &files, seed, calls, ignore_syncs));
         lost += more;
         interrupted += usize::from(early);
     }

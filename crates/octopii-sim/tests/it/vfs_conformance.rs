@@ -132,7 +132,8 @@ fn holes() {
                 .to_vec();
             let mut buf = vec![0xAA; 10 * PAGE as usize];
             let n = file.read_at(&mut buf, 0).unwrap();
-            let sum: u64 = (1..).zip(&buf[..n]).map(|(at, byte): (u64, _)| at * u64::from(*byte)).sum();
+            let sum: u64 =
+                (1..).zip(&buf[..n]).map(|(at, byte): (u64, _)| at * u64::from(*byte)).sum();
             let stored = file.allocated_bytes().unwrap();
             seen.push(format!("{what}: {stretches:?} {stored} {} {sum}", file.len().unwrap()));
         };
@@ -198,7 +199,10 @@ fn renaming() {
             ("dir", "empty"),
         ];
         for (from, to) in cases {
-            seen.push(outcome(&format!("no replace {from} {to}"), vfs.rename_no_replace(&at(from), &at(to))));
+            seen.push(outcome(
+                &format!("no replace {from} {to}"),
+                vfs.rename_no_replace(&at(from), &at(to)),
+            ));
             seen.push(outcome(&format!("replace {from} {to}"), vfs.rename(&at(from), &at(to))));
             for dir in ["", "dir", "empty", "other"] {
                 seen.push(listing(vfs, &at(dir)));
@@ -255,7 +259,10 @@ fn directories() {
             outcome("canonicalize nothing", vfs.canonicalize(&base.join("x"))),
             outcome("canonicalize through nothing", vfs.canonicalize(&base.join("x/../a"))),
             outcome("canonicalize through a file", vfs.canonicalize(&base.join("file/../a"))),
-            format!("{}", vfs.canonicalize(&base.join("a/./b/../b//c")).unwrap() == base.join("a/b/c")),
+            format!(
+                "{}",
+                vfs.canonicalize(&base.join("a/./b/../b//c")).unwrap() == base.join("a/b/c")
+            ),
             listing(vfs, base),
         ]
     });
@@ -300,7 +307,10 @@ fn links_modes_and_times() {
             format!("{:?}", dir.read_link(at("link")).unwrap()),
             outcome("target of a directory", dir.read_link(at("dir"))),
             get(vfs, &base.join("link/file")),
-            format!("{}", vfs.canonicalize(&base.join("link/file")).unwrap() == base.join("dir/file")),
+            format!(
+                "{}",
+                vfs.canonicalize(&base.join("link/file")).unwrap() == base.join("dir/file")
+            ),
             format!("{:?}", vfs.metadata(&base.join("link")).unwrap()),
             format!("{:?}", dir.attributes(at("link/file")).unwrap_err().kind()),
             outcome("circle", dir.create_link(at("circle"), "circle".as_ref())),
@@ -331,7 +341,9 @@ fn power_cut_loses_unsynced_links_and_modes() {
         let outcome = |seed| {
             let dir = disk.after_crash(Survivors::Random(seed)).vfs().open_dir(at("/")).unwrap();
             let files = ["from/dir/file", "to/file"].map(|path| dir.status(at(path)).ok());
-            let ([Some(file), None] | [None, Some(file)]) = files else { panic!("a directory has one name") };
+            let ([Some(file), None] | [None, Some(file)]) = files else {
+                panic!("a directory has one name")
+            };
             (dir.read_link(at("link")).is_ok(), file.links, file.attributes.mode)
         };
         (0..200).map(outcome).collect::<BTreeSet<_>>()
@@ -348,7 +360,8 @@ fn power_cut_loses_unsynced_links_and_modes() {
 fn durable_replacement() {
     compare(|vfs, base| {
         let path = base.join("state");
-        let mut seen = vec![outcome("first", write_file_durable(vfs, &path, b"one")), get(vfs, &path)];
+        let mut seen =
+            vec![outcome("first", write_file_durable(vfs, &path, b"one")), get(vfs, &path)];
         seen.push(outcome("second", write_file_durable(vfs, &path, b"two")));
         seen.push(get(vfs, &path));
         seen.push(outcome("too long", read_file(vfs, &path, 2)));

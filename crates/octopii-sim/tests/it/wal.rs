@@ -1,8 +1,8 @@
 //! Tests of the write-ahead log on a disk that can lose power at any call.
 //!
-//! After a crash the log holds every change that was acknowledged, or that an earlier boot has read. Other
-//! changes may be lost, but only from the end: if one is lost, all later ones are lost too. The log never
-//! reports a torn tail as damage.
+//! After a crash the log holds every change that was acknowledged, or that an earlier boot has
+//! read. Other changes may be lost, but only from the end: if one is lost, all later ones are lost
+//! too. The log never reports a torn tail as damage.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -68,7 +68,8 @@ fn contents(log: &WriteAheadLog) -> Model {
         assert!(entries.iter().map(|(index, _)| *index).eq(first..next), "every index once");
         let entries = entries.into_iter().map(|(_, entry)| entry).collect();
         let metadata = ["vote", "committed"].into_iter();
-        let metadata = metadata.filter_map(|key| Some((key.to_owned(), topic.metadata(key)?))).collect();
+        let metadata =
+            metadata.filter_map(|key| Some((key.to_owned(), topic.metadata(key)?))).collect();
         model.topics.insert(name, TopicModel { first, entries, metadata });
     }
     // A topic that was created but never used counts as missing.
@@ -77,7 +78,11 @@ fn contents(log: &WriteAheadLog) -> Model {
 }
 
 /// Commits a batch of one to three changes to the log, and applies them to the model.
-fn change(log: &WriteAheadLog, model: &mut Model, rng: &mut Rng) -> Result<Ticket, octopii_wal::Error> {
+fn change(
+    log: &WriteAheadLog,
+    model: &mut Model,
+    rng: &mut Rng,
+) -> Result<Ticket, octopii_wal::Error> {
     let mut batch = log.batch();
     for _ in 0..=rng.below(3) {
         let name = TOPICS[rng.below(3) as usize];
@@ -114,13 +119,14 @@ fn change(log: &WriteAheadLog, model: &mut Model, rng: &mut Rng) -> Result<Ticke
     log.commit(batch)
 }
 
-/// Runs several boots on a disk. Each boot ends with a power cut or, with a probability of one third, with a
-/// kill of the process. Returns the number of changes that survived without acknowledgement.
+/// Runs several boots on a disk. Each boot ends with a power cut or, with a probability of one
+/// third, with a kill of the process. Returns the number of changes that survived without
+/// acknowledgement.
 fn play(seed: u64, disk: &SimDisk) -> u64 {
     let mut rng = Rng::labelled(seed, "wal");
     let mut unacknowledged = 0;
-    // All states that the log may have now: the state after the last acknowledged change, and after each
-    // later one.
+    // All states that the log may have now: the state after the last acknowledged change, and after
+    // each later one.
     let mut possible = vec![Model::default()];
     for boot in 0..12 {
         if rng.one_in(4) {
@@ -131,8 +137,8 @@ fn play(seed: u64, disk: &SimDisk) -> u64 {
             // The power was cut at a step that the log can do without.
             Ok(_) if !power.is_on() => continue,
             Ok(log) => log,
-            // The power was cut while the log opened. No change was acknowledged, so the same states are
-            // possible.
+            // The power was cut while the log opened. No change was acknowledged, so the same
+            // states are possible.
             Err(octopii_wal::OpenError::Io { .. }) if !power.is_on() => continue,
             Err(e) => panic!("seed {seed}, boot {boot}: {e}"),
         };
@@ -177,7 +183,10 @@ fn acknowledged_entries_survive_power_cuts() {
     let seeds = seeds(0..60);
     let many = seeds.len() > 10;
     let unacknowledged: u64 = seeds.into_iter().map(|seed| play(seed, &SimDisk::new(seed))).sum();
-    assert!(!many || unacknowledged > 0, "no crash happened between a write and its acknowledgement");
+    assert!(
+        !many || unacknowledged > 0,
+        "no crash happened between a write and its acknowledgement"
+    );
 }
 
 #[test]

@@ -49,14 +49,15 @@ fn the_wall_clock_is_simulated() {
 fn threads_outside_get_real_randomness() {
     let _world = world::enter(1);
     let ask = || (rand::random::<u64>(), rand::random::<u64>());
-    let (one, two) = (std::thread::spawn(ask).join().unwrap(), std::thread::spawn(ask).join().unwrap());
+    let (one, two) =
+        (std::thread::spawn(ask).join().unwrap(), std::thread::spawn(ask).join().unwrap());
     assert_ne!(one, two);
 }
 
 #[test]
 fn failed_system_calls_still_set_errno() {
-    // Contended locks wait on a futex. std calls it through `syscall` and relies on `errno` if the value has
-    // changed.
+    // Contended locks wait on a futex. std calls it through `syscall` and relies on `errno` if the
+    // value has changed.
     let shared = std::sync::Arc::new(std::sync::Mutex::new(0));
     let threads: Vec<_> = (0..4)
         .map(|_| {

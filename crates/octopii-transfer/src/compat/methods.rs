@@ -16,13 +16,13 @@ use crate::{
 };
 
 impl Transfer {
-    /// Sends a chunk to the node at `addr` and waits for the acknowledgement. After `Ok`, the receiver has
-    /// the whole chunk with this digest, at the level of the receipt.
+    /// Sends a chunk to the node at `addr` and waits for the acknowledgement. After `Ok`, the
+    /// receiver has the whole chunk with this digest, at the level of the receipt.
     ///
     /// If the connection is lost after all content was sent, the sender queries the result.
     ///
-    /// Dropping the future cancels the transfer. Both sides then free all resources, unless the receiver
-    /// already has the whole chunk. The future can run on any executor.
+    /// Dropping the future cancels the transfer. Both sides then free all resources, unless the
+    /// receiver already has the whole chunk. The future can run on any executor.
     pub async fn send(
         &self,
         addr: SocketAddr,
@@ -32,9 +32,11 @@ impl Transfer {
         only(self.execute(source.into(), vec![addr], options.into()).await)
     }
 
-    /// Returns whether [`send`](Self::send) would transfer content. `false` means that the receiver has it.
+    /// Returns whether [`send`](Self::send) would transfer content. `false` means that the receiver
+    /// has it.
     ///
-    /// Offers the chunk, and cancels the transfer after the answer. Fails if the receiver refuses the offer.
+    /// Offers the chunk, and cancels the transfer after the answer. Fails if the receiver refuses
+    /// the offer.
     pub async fn would_send(
         &self,
         addr: SocketAddr,
@@ -44,12 +46,14 @@ impl Transfer {
         only(self.would_execute(source.into(), vec![addr], options.into()).await)
     }
 
-    /// Sends a chunk to all peers at the same time. Returns one result per peer, in the order of `peers`.
+    /// Sends a chunk to all peers at the same time. Returns one result per peer, in the order of
+    /// `peers`.
     ///
-    /// The failure of one peer does not affect the others. Dropping the future cancels all transfers.
+    /// The failure of one peer does not affect the others. Dropping the future cancels all
+    /// transfers.
     ///
-    /// `how` is either [`SendOptions`] or a [`Distribution`]. Each peer that this node supplies takes about 8
-    /// MiB of memory during its transfer. Sources in memory take none.
+    /// `how` is either [`SendOptions`] or a [`Distribution`]. Each peer that this node supplies
+    /// takes about 8 MiB of memory during its transfer. Sources in memory take none.
     pub async fn send_to_all(
         &self,
         source: &ChunkSource,
@@ -59,11 +63,12 @@ impl Transfer {
         self.send_chunk_to_all(source.clone(), peers, how.into().into()).await
     }
 
-    /// Like [`send_to_all`](Self::send_to_all) for a file. Also keeps its numeric owner, set-id and sticky bits,
-    /// extended attributes and ACL.
+    /// Like [`send_to_all`](Self::send_to_all) for a file. Also keeps its numeric owner, set-id and
+    /// sticky bits, extended attributes and ACL.
     ///
-    /// Some of these need a [privileged](crate::ReceivePolicy::is_privileged) receiver. Both sides log a warning for
-    /// metadata that the receiver cannot set. A receiver of version 0.1.0 gets the file without it.
+    /// Some of these need a [privileged](crate::ReceivePolicy::is_privileged) receiver. Both sides
+    /// log a warning for metadata that the receiver cannot set. A receiver of version 0.1.0 gets
+    /// the file without it.
     pub async fn send_archived(
         &self,
         path: impl Into<PathBuf>,
@@ -76,8 +81,9 @@ impl Transfer {
 
     /// Sends a stream of unknown length, for example standard input, like [`send`](Self::send).
     ///
-    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
-    /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks.
+    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can
+    /// therefore neither be retried nor resumed. The latest 40 MiB stay in memory, to replace
+    /// damaged blocks.
     ///
     /// The reader can be silent for any time. Only [`SendOptions::timeout`] limits it.
     pub async fn send_stream(
@@ -91,11 +97,11 @@ impl Transfer {
 
     /// Sends the directory at `path`, with all its content, to the node at `addr`.
     ///
-    /// After `Ok`, all entries that the report counts as stored or unchanged are durable at the receiver. The
-    /// report lists the entries that failed: check [`TreeReport::is_complete`].
+    /// After `Ok`, all entries that the report counts as stored or unchanged are durable at the
+    /// receiver. The report lists the entries that failed: check [`TreeReport::is_complete`].
     ///
-    /// After an error, complete files stay at the receiver. The next call sends only the rest. Dropping the
-    /// future has the same effect. The future can run on any executor.
+    /// After an error, complete files stay at the receiver. The next call sends only the rest.
+    /// Dropping the future has the same effect. The future can run on any executor.
     pub async fn send_tree(
         &self,
         addr: SocketAddr,
@@ -105,28 +111,32 @@ impl Transfer {
         only(self.send_tree_to_all(path, vec![(addr, options.into())]).await)
     }
 
-    /// Sends a directory to all peers at the same time, like [`send_tree`](Self::send_tree), with separate
-    /// options for each peer. At most 32 transfers run at once.
+    /// Sends a directory to all peers at the same time, like [`send_tree`](Self::send_tree), with
+    /// separate options for each peer. At most 32 transfers run at once.
     ///
     /// Returns one result per peer, in the order of `peers`. The failure of one peer
     /// does not affect the others.
     ///
-    /// This node uploads a file about once if several peers request it within 10 s. The peers relay it to
-    /// each other, as with [`Topology::Chain`](crate::Topology::Chain). Files of up to 1 MiB are combined
-    /// into chunks of up to 16 MiB, which are held in memory.
+    /// This node uploads a file about once if several peers request it within 10 s. The peers relay
+    /// it to each other, as with [`Topology::Chain`](crate::Topology::Chain). Files of up to 1 MiB
+    /// are combined into chunks of up to 16 MiB, which are held in memory.
     ///
-    /// This node sends the list of files, and files that few peers lack, to each peer. If a peer delays the
-    /// others, it gets its remaining files from this node.
+    /// This node sends the list of files, and files that few peers lack, to each peer. If a peer
+    /// delays the others, it gets its remaining files from this node.
     pub async fn send_tree_to_all(
         &self,
         path: impl Into<PathBuf>,
         peers: Vec<(SocketAddr, TreeOptions)>,
     ) -> Vec<Result<TreeReport, TransferError>> {
-        self.send_tree_with(path, peers.into_iter().map(|(addr, options)| (addr, options.into())).collect())
-            .await
+        self.send_tree_with(
+            path,
+            peers.into_iter().map(|(addr, options)| (addr, options.into())).collect(),
+        )
+        .await
     }
 
-    /// Like [`send_tree_to_all`](Self::send_tree_to_all), with the further settings of a [`TreeRequest`].
+    /// Like [`send_tree_to_all`](Self::send_tree_to_all), with the further settings of a
+    /// [`TreeRequest`].
     pub async fn send_tree_with(
         &self,
         path: impl Into<PathBuf>,
@@ -135,8 +145,8 @@ impl Transfer {
         self.send_requests(path.into(), peers).await
     }
 
-    /// Sends a file or directory that a peer has selected from a [`SharedDir`] to the node at `addr`, like
-    /// [`send`](Self::send) and [`send_tree`](Self::send_tree).
+    /// Sends a file or directory that a peer has selected from a [`SharedDir`] to the node at
+    /// `addr`, like [`send`](Self::send) and [`send_tree`](Self::send_tree).
     pub async fn send_shared(
         &self,
         addr: SocketAddr,
@@ -158,7 +168,8 @@ impl Transfer {
         only(self.execute(Source::shared(dir.clone(), path), vec![addr], request.into()).await)
     }
 
-    /// Returns whether the path leads to a directory, to be sent with [`send_tree`](Self::send_tree).
+    /// Returns whether the path leads to a directory, to be sent with
+    /// [`send_tree`](Self::send_tree).
     pub async fn is_directory(&self, path: &Path) -> bool {
         let path = path.to_owned();
         let vfs = self.shared().vfs.clone();
@@ -176,7 +187,8 @@ impl Transfer {
                 let vfs = shared.vfs.clone();
                 Ok(shared.executor.blocking(move || SourceDir::open(&vfs, path)).await?)
             });
-            let peers: Vec<_> = peers.into_iter().map(|(addr, request)| (addr, request.into())).collect();
+            let peers: Vec<_> =
+                peers.into_iter().map(|(addr, request)| (addr, request.into())).collect();
             match opening.await {
                 Ok(dir) => self.send_directory(dir, peers).await,
                 Err(error) => vec![Err(error); peers.len()],

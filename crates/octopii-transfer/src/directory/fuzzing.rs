@@ -30,7 +30,8 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             }
         }
         Tag::Page | Tag::ExtendedPage => {
-            let format = if tag == Tag::Page { Format::Plain { checksum } } else { Format::Extended };
+            let format =
+                if tag == Tag::Page { Format::Plain { checksum } } else { Format::Extended };
             if let Ok(entries) = protocol::decode_page(body, format) {
                 let mut encoded = Vec::new();
                 entries.iter().for_each(|entry| protocol::put_entry(&mut encoded, entry, format));
@@ -42,7 +43,10 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
         Tag::Verdicts => {
             if let Ok((first, verdicts)) = protocol::decode_verdicts(body) {
                 let again = protocol::verdicts(first, &verdicts);
-                assert_eq!(protocol::decode_verdicts(&again[HEADER_LEN..]).ok(), Some((first, verdicts)));
+                assert_eq!(
+                    protocol::decode_verdicts(&again[HEADER_LEN..]).ok(),
+                    Some((first, verdicts))
+                );
             }
         }
         Tag::Pack => {
@@ -86,7 +90,8 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
         Tag::Removed => {
             if let Ok(outcomes) = protocol::decode_removed(body) {
                 let again = protocol::removed(&outcomes);
-                let decoded = again.iter().map(|message| protocol::decode_removed(&message[HEADER_LEN..]));
+                let decoded =
+                    again.iter().map(|message| protocol::decode_removed(&message[HEADER_LEN..]));
                 let decoded = decoded.collect::<Result<Vec<_>, _>>().map(|parts| parts.concat());
                 assert_eq!(decoded.ok(), Some(outcomes));
             }
@@ -106,7 +111,10 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
         Tag::Unlisted => {
             if let Ok(paths) = protocol::decode_unlisted(body) {
                 let (again, count) = protocol::unlisted(paths.iter().cloned());
-                assert_eq!(protocol::decode_unlisted(&again[HEADER_LEN..]).as_deref(), Ok(&paths[..count]));
+                assert_eq!(
+                    protocol::decode_unlisted(&again[HEADER_LEN..]).as_deref(),
+                    Ok(&paths[..count])
+                );
             }
         }
         Tag::Absent => {
@@ -121,7 +129,10 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             }
             if let Ok(patterns) = protocol::decode_exclude(body) {
                 let again = protocol::exclude(&patterns);
-                assert_eq!(protocol::decode_exclude(&again[HEADER_LEN..]).ok(), Some(patterns.clone()));
+                assert_eq!(
+                    protocol::decode_exclude(&again[HEADER_LEN..]).ok(),
+                    Some(patterns.clone())
+                );
                 patterns.matches(std::path::Path::new("a/b.c/d"), false);
             }
         }
@@ -147,7 +158,11 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
             }
         }
         Tag::Advice => {
-            assert!(!crate::protocol::decode_warning(body).unwrap_or_default().contains(char::is_control))
+            assert!(
+                !crate::protocol::decode_warning(body)
+                    .unwrap_or_default()
+                    .contains(char::is_control)
+            )
         }
         Tag::Alive => {
             if let Ok(works) = protocol::decode_alive(body) {
@@ -157,8 +172,8 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
     }
 }
 
-/// Checks that a valid name is a single path component, and that names are displayed without control
-/// characters.
+/// Checks that a valid name is a single path component, and that names are displayed without
+/// control characters.
 fn check_names(entry: &Entry) {
     use std::os::unix::ffi::OsStrExt;
     let (Entry::File { name, .. }

@@ -11,11 +11,17 @@ use crate::Digest;
 /// Buffer size in bytes.
 const STEP: usize = 1 << 20;
 
-/// Returns the digest of the first `len` bytes of a file. Calls `advance` for each block, and fails if it returns
-/// false.
-pub fn hash_file(root: &DirHandle, path: &Path, len: u64, advance: &dyn Fn() -> bool) -> io::Result<Digest> {
+/// Returns the digest of the first `len` bytes of a file. Calls `advance` for each block, and fails
+/// if it returns false.
+pub fn hash_file(
+    root: &DirHandle,
+    path: &Path,
+    len: u64,
+    advance: &dyn Fn() -> bool,
+) -> io::Result<Digest> {
     let file = root.open(path, OpenMode::Read)?;
-    // Without instructions for SHA-256, `ring` is faster than `sha2`. It cannot export its state for a journal.
+    // Without instructions for SHA-256, `ring` is faster than `sha2`. It cannot export its state
+    // for a journal.
     let mut hasher = Context::new(&SHA256);
     let mut buffer = vec![0; STEP.min(len as usize)];
     let mut at = 0;

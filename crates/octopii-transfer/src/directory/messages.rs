@@ -33,15 +33,16 @@ pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, Transfer
     let mut version = [0];
     recv.read_exact(&mut version).await?;
     if version[0] != protocol::VERSION {
-        let message = format!("this node supports version {} of the directory protocol", protocol::VERSION);
+        let message =
+            format!("this node supports version {} of the directory protocol", protocol::VERSION);
         return Err(TransferError::unacceptable(FailureCode::UnsupportedVersion, message));
     }
     let Message { tag, body } = read_message(recv).await?;
     match tag {
         Tag::Open => Ok(protocol::decode_open(&body)?),
-        _ => {
-            Err(TransferError::Protocol("the first message of a directory transfer must be an open message"))
-        }
+        _ => Err(TransferError::Protocol(
+            "the first message of a directory transfer must be an open message",
+        )),
     }
 }
 
@@ -74,7 +75,8 @@ async fn read_recording_activity(
     Ok(Message { tag, body: buffer.freeze() })
 }
 
-/// Reads messages until an error occurs, and returns it. Also ends if the receiver of `messages` is dropped.
+/// Reads messages until an error occurs, and returns it. Also ends if the receiver of `messages` is
+/// dropped.
 pub(crate) async fn read_messages(
     recv: &mut RecvStream,
     messages: mpsc::Sender<Message>,
@@ -85,7 +87,8 @@ pub(crate) async fn read_messages(
         match read_recording_activity(recv, &buffers, pulse).await {
             Ok(message) if message.tag == Tag::Alive => {}
             Ok(message) => {
-                // The message waits for this side's disk. The other side must not count as stalled meanwhile.
+                // The message waits for this side's disk. The other side must not count as stalled
+                // meanwhile.
                 let waiting = pulse.pause_reading();
                 let sent = messages.send(message).await;
                 drop(waiting);
@@ -102,8 +105,8 @@ pub(crate) async fn read_messages(
 
 /// Writes queued messages, and alive messages in between.
 ///
-/// When the queue ends, finishes the stream and waits until the other side has received everything. If the
-/// future is dropped earlier, the stream is reset.
+/// When the queue ends, finishes the stream and waits until the other side has received everything.
+/// If the future is dropped earlier, the stream is reset.
 pub(crate) async fn write_messages(
     mut send: SendStream,
     mut queue: mpsc::Receiver<Bytes>,
@@ -142,7 +145,10 @@ pub(crate) async fn finish(send: &mut SendStream) -> Result<(), StreamError> {
 }
 
 /// Queues a message. Fails if the stream has ended; its reader returns the cause.
-pub(crate) async fn enqueue(queue: &mpsc::Sender<Bytes>, message: Bytes) -> Result<(), TransferError> {
+pub(crate) async fn enqueue(
+    queue: &mpsc::Sender<Bytes>,
+    message: Bytes,
+) -> Result<(), TransferError> {
     match queue.send(message).await {
         Ok(()) => Ok(()),
         Err(_) => Err(TransferError::Lost(StreamError::Finished)),

@@ -1,14 +1,15 @@
 //! Transfer of directories over one stream.
 //!
-//! The sender walks the directory and sends its entries as a manifest, page by page. The receiver answers
-//! which files it needs. The sender sends small files in packs, and each large file as a chunk. The receiver
-//! makes thousands of files durable together. At the end, both sides have the outcome of every entry.
+//! The sender walks the directory and sends its entries as a manifest, page by page. The receiver
+//! answers which files it needs. The sender sends small files in packs, and each large file as a
+//! chunk. The receiver makes thousands of files durable together. At the end, both sides have the
+//! outcome of every entry.
 //!
-//! A repeated transfer sends only new and changed files. An interrupted one is therefore resumed by sending
-//! the directory again. `docs/formats/tree.md` describes the format.
+//! A repeated transfer sends only new and changed files. An interrupted one is therefore resumed by
+//! sending the directory again. `docs/formats/tree.md` describes the format.
 //!
-//! In names of this module, a *tree* is a directory with all its content. An *archive* transfer also keeps
-//! owners, extended attributes, hard links and special files.
+//! In names of this module, a *tree* is a directory with all its content. An *archive* transfer
+//! also keeps owners, extended attributes, hard links and special files.
 
 pub(crate) mod fanout;
 pub(crate) mod hash;
@@ -49,7 +50,8 @@ pub(crate) struct Trees {
     pub(crate) receiver: Arc<ReceiverState>,
     policies: RwLock<BTreeMap<String, Arc<dyn TreePolicy>>>,
     sessions: Arc<Sessions>,
-    /// One permit for all transfers into a shared root. It has no lock, and its rules follow one manifest at a time.
+    /// One permit for all transfers into a shared root. It has no lock, and its rules follow one
+    /// manifest at a time.
     shared_root: Arc<Semaphore>,
 }
 
@@ -76,7 +78,8 @@ impl Trees {
         self.policies.read().get(purpose).cloned()
     }
 
-    /// Drops the policies for directories and for chunks. A policy can own the service, which would then never be freed.
+    /// Drops the policies for directories and for chunks. A policy can own the service, which would
+    /// then never be freed.
     pub(crate) fn remove_policies(&self) {
         let _dropped_without_the_lock = std::mem::take(&mut *self.policies.write());
         self.receiver.remove_policies();

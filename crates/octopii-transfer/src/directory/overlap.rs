@@ -1,10 +1,11 @@
-//! Detects a source and a destination that overlap on one machine. Such a transfer would remove or overwrite its own
-//! source, or copy its own copy.
+//! Detects a source and a destination that overlap on one machine. Such a transfer would remove or
+//! overwrite its own source, or copy its own copy.
 //!
-//! Paths prove nothing, because links, mounts and containers give a directory many of them. The sender therefore
-//! states *marks* of its directory and of those above it, and the receiver compares them with its own. It answers with
-//! the mark of the destination, which the sender looks for among the directories that it lists. Unless the transfer removes
-//! entries, that directory is only left out.
+//! Paths prove nothing, because links, mounts and containers give a directory many of them. The
+//! sender therefore states *marks* of its directory and of those above it, and the receiver
+//! compares them with its own. It answers with the mark of the destination, which the sender looks
+//! for among the directories that it lists. Unless the transfer removes entries, that directory is
+//! only left out.
 //!
 //! The receiver does the check, so that one check serves every route.
 
@@ -21,7 +22,8 @@ use crate::{Digest, Exclude, FailureCode, TransferError, TransferPlan, display_p
 /// Mark of a directory that cannot be opened. It matches no other one.
 pub(crate) const UNKNOWN: u64 = 0;
 
-const IN_DESTINATION: &str = "the source is the destination, or lies inside it: choose another destination";
+const IN_DESTINATION: &str =
+    "the source is the destination, or lies inside it: choose another destination";
 
 /// What the sender knows about the destination, to leave it out of its own copy.
 #[derive(Debug)]
@@ -50,26 +52,39 @@ impl Overlap {
     }
 
     /// Fails if a source lies in the destination at `path`, or is certain to contain it. Blocks.
-    pub(crate) fn check(vfs: &dyn Vfs, path: &Path, place: &Greeting) -> Result<Self, TransferError> {
+    pub(crate) fn check(
+        vfs: &dyn Vfs,
+        path: &Path,
+        place: &Greeting,
+    ) -> Result<Self, TransferError> {
         let own = marks(vfs, path);
         let source = place.marks.first().copied().filter(|it| *it != UNKNOWN);
         if own.first().is_some_and(|own| *own != UNKNOWN && place.marks.contains(own)) {
             return Err(refusal(IN_DESTINATION));
         }
         let below = |sources: &[u64]| {
-            let above = path.ancestors().zip(&own).find(|(_, it)| **it != UNKNOWN && sources.contains(it));
+            let above =
+                path.ancestors().zip(&own).find(|(_, it)| **it != UNKNOWN && sources.contains(it));
             above.and_then(|(above, _)| path.strip_prefix(above).ok())
         };
         if let Some(inside) = below(&place.whole) {
             return Err(lies_inside(inside));
         }
-        // In a dry run, the destination can be missing. Without patterns, the directory above it shows the overlap too.
+        // In a dry run, the destination can be missing. Without patterns, the directory above it
+        // shows the overlap too.
         let is_whole = source.is_some_and(|source| place.whole.contains(&source));
-        let destination = own.iter().copied().find(|it| *it != UNKNOWN || !is_whole).unwrap_or(UNKNOWN);
-        Ok(Self { source, origin: None, inside: below(source.as_slice()).map(Path::to_owned), destination })
+        let destination =
+            own.iter().copied().find(|it| *it != UNKNOWN || !is_whole).unwrap_or(UNKNOWN);
+        Ok(Self {
+            source,
+            origin: None,
+            inside: below(source.as_slice()).map(Path::to_owned),
+            destination,
+        })
     }
 
-    /// Like [`check`](Self::check), for a receiver that allows every overlap. It still never removes the source.
+    /// Like [`check`](Self::check), for a receiver that allows every overlap. It still never
+    /// removes the source.
     pub(crate) fn allowed(vfs: &dyn Vfs, path: &Path, place: &Greeting) -> Self {
         let own = marks(vfs, path);
         let source = place.marks.first().copied().filter(|it| *it != UNKNOWN);
@@ -85,8 +100,8 @@ impl Overlap {
         if self.inside.as_deref() == Some(path) { Err(lies_inside(path)) } else { Ok(()) }
     }
 
-    /// Returns whether the directory at `path` is the source. After a bind mount, the directories above the source do
-    /// not show that it lies in the destination. Blocks.
+    /// Returns whether the directory at `path` is the source. After a bind mount, the directories
+    /// above the source do not show that it lies in the destination. Blocks.
     pub(crate) fn is_source(&self, base: &dyn VfsDir, path: &Path, dir: &Attributes) -> bool {
         self.source.is_some_and(|source| source == mark(dir))
             || self.origin.is_some_and(|origin| directory_mark(base, path) == Some(origin))
@@ -95,8 +110,9 @@ impl Overlap {
 
 /// Returns the greeting of the sender of `source`, whose copy has this `name`. Blocks.
 ///
-/// A receiver before version 0.1.2 ignores marks, but has locked the copy by now. So this also returns the error for
-/// such a receiver if a locked directory with that name holds a source, which would be removed.
+/// A receiver before version 0.1.2 ignores marks, but has locked the copy by now. So this also
+/// returns the error for such a receiver if a locked directory with that name holds a source, which
+/// would be removed.
 pub(crate) fn greet(
     vfs: &dyn Vfs,
     source: &Path,
@@ -107,22 +123,30 @@ pub(crate) fn greet(
     let above = others.clone().flat_map(|(path, _)| path.ancestors()).chain(source.ancestors());
     let namesakes: BTreeSet<_> =
         above.filter(|dir| dir.file_name() == Some(name.as_os_str()) && *dir != source).collect();
-    let lock = |dir: &Path| vfs.open_dir(&dir.with_file_name("")).and_then(|base| base.lock_dir(name));
+    let lock =
+        |dir: &Path| vfs.open_dir(&dir.with_file_name("")).and_then(|base| base.lock_dir(name));
     let is_locked = |dir: &&Path| lock(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
-    let if_earlier = (plan.delete && namesakes.iter().any(is_locked)).then(|| refusal(IN_DESTINATION));
+    let if_earlier =
+        (plan.delete && namesakes.iter().any(is_locked)).then(|| refusal(IN_DESTINATION));
     let own = marks(vfs, source);
     let whole = own.first().copied().filter(|_| plan.exclude == Exclude::default()).into_iter();
-    let whole =
-        whole.chain(others.filter(|(_, is_whole)| *is_whole).filter_map(|(path, _)| mark_at(vfs, path)));
-    // A mark that appears twice would tell the caller of a fetch that it has guessed a name above the share.
-    let further = namesakes.iter().filter(|dir| !source.starts_with(dir)).filter_map(|dir| mark_at(vfs, dir));
+    let whole = whole
+        .chain(others.filter(|(_, is_whole)| *is_whole).filter_map(|(path, _)| mark_at(vfs, path)));
+    // A mark that appears twice would tell the caller of a fetch that it has guessed a name above
+    // the share.
+    let further =
+        namesakes.iter().filter(|dir| !source.starts_with(dir)).filter_map(|dir| mark_at(vfs, dir));
     let marks: Vec<_> = own.into_iter().chain(further).take(MAX_MARKS).collect();
     let whole = whole.filter(|_| plan.delete).take(MAX_MARKS - marks.len()).collect();
     let sends_digests = plan.exclude.protected().is_ok();
-    (Greeting { reports_corrections: plan.on_corrected.is_some(), sends_digests, marks, whole }, if_earlier)
+    (
+        Greeting { reports_corrections: plan.on_corrected.is_some(), sends_digests, marks, whole },
+        if_earlier,
+    )
 }
 
-/// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic links.
+/// Returns the marks of the directory at `path` and of those above it. `path` has no symbolic
+/// links.
 pub(crate) fn marks(vfs: &dyn Vfs, path: &Path) -> Vec<u64> {
     path.ancestors().take(MAX_MARKS).map(|dir| mark_at(vfs, dir).unwrap_or(UNKNOWN)).collect()
 }
@@ -133,11 +157,13 @@ fn mark_at(vfs: &dyn Vfs, dir: &Path) -> Option<u64> {
     dir.and_then(|dir| dir.attributes(Path::new(""))).ok().map(|found| mark(&found))
 }
 
-/// Device and inode repeat on other machines, above all on cloned ones. Linux has a random id for each boot, which
-/// its containers share. Elsewhere, the time of the directory tells machines apart.
+/// Device and inode repeat on other machines, above all on cloned ones. Linux has a random id for
+/// each boot, which its containers share. Elsewhere, the time of the directory tells machines
+/// apart.
 pub(crate) fn mark(dir: &Attributes) -> u64 {
-    static BOOT: LazyLock<Option<Vec<u8>>> =
-        LazyLock::new(|| read_file(&RealVfs, Path::new("/proc/sys/kernel/random/boot_id"), 1024).ok());
+    static BOOT: LazyLock<Option<Vec<u8>>> = LazyLock::new(|| {
+        read_file(&RealVfs, Path::new("/proc/sys/kernel/random/boot_id"), 1024).ok()
+    });
     let time = [dir.modified.seconds, dir.modified.nanoseconds.into()].map(i64::to_le_bytes);
     let machine = BOOT.as_deref().unwrap_or(time.as_flattened());
     let digest = Digest::of(&[machine, &dir.id.0.to_le_bytes(), &dir.id.1.to_le_bytes()].concat());
@@ -159,5 +185,8 @@ pub(crate) fn leads_into_destination(link: &Path) -> TransferError {
 }
 
 fn refusal(why: &str) -> TransferError {
-    TransferError::unacceptable(FailureCode::Rejected, format!("both sides are on one machine, and {why}"))
+    TransferError::unacceptable(
+        FailureCode::Rejected,
+        format!("both sides are on one machine, and {why}"),
+    )
 }

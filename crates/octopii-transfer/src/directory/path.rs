@@ -11,16 +11,18 @@ pub(crate) const MAX_DEPTH: usize = 2048;
 /// Maximum depth for a receiver of version 0.1.0, which ends the transfer at a deeper directory.
 pub(crate) const EARLIER_MAX_DEPTH: usize = 128;
 
-/// Maximum length of the path of a directory from the root, in bytes. It is the limit of the kernel.
+/// Maximum length of the path of a directory from the root, in bytes. It is the limit of the
+/// kernel.
 pub(crate) const MAX_DIRECTORY_PATH: usize = 4095;
 
-/// Returns whether this is the name of one of Octopii's own files. They are neither sent nor removed.
+/// Returns whether this is the name of one of Octopii's own files. They are neither sent nor
+/// removed.
 pub(crate) fn is_own_name(name: &[u8]) -> bool {
     name.starts_with(TEMPORARY_PREFIX.as_bytes())
 }
 
-/// Checks the name of an entry. It must be a single path component, and must not start like Octopii's own
-/// files. All other bytes are valid, so that directories arrive unchanged.
+/// Checks the name of an entry. It must be a single path component, and must not start like
+/// Octopii's own files. All other bytes are valid, so that directories arrive unchanged.
 pub(crate) fn check_entry_name(name: &[u8]) -> Result<(), &'static str> {
     if name.len() > MAX_NAME {
         return Err("the name is longer than 255 bytes");
@@ -28,11 +30,11 @@ pub(crate) fn check_entry_name(name: &[u8]) -> Result<(), &'static str> {
     check_component(name)
 }
 
-/// Returns whether a symbolic link stays inside the root directory. The link is `depth` directories below the
-/// root.
+/// Returns whether a symbolic link stays inside the root directory. The link is `depth` directories
+/// below the root.
 ///
-/// The target must be relative and can start with at most `depth` components `..`. After a name, `..` is not
-/// allowed, because the name could be another link.
+/// The target must be relative and can start with at most `depth` components `..`. After a name,
+/// `..` is not allowed, because the name could be another link.
 pub(crate) fn stays_inside(target: &[u8], depth: usize) -> bool {
     if target.is_empty() || target[0] == b'/' || target.contains(&0) {
         return false;
@@ -50,8 +52,8 @@ pub(crate) fn stays_inside(target: &[u8], depth: usize) -> bool {
     up <= depth
 }
 
-/// Returns the target of a link without pairs of a name and `..`. It has the same meaning if these names are
-/// directories.
+/// Returns the target of a link without pairs of a name and `..`. It has the same meaning if these
+/// names are directories.
 pub(crate) fn direct_target(target: &[u8]) -> Vec<u8> {
     if target.starts_with(b"/") {
         return target.to_owned();

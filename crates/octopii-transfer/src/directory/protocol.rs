@@ -1,7 +1,7 @@
 //! Messages of the directory format, described in `docs/formats/tree.md`.
 //!
-//! This module encodes and decodes only; it does not access streams. Decoders allocate at most a small
-//! multiple of the length of their input.
+//! This module encodes and decodes only; it does not access streams. Decoders allocate at most a
+//! small multiple of the length of their input.
 
 pub(crate) mod chunk;
 mod entry;
@@ -24,11 +24,12 @@ use self::entry::{MAX_ENTRY, MAX_EXTENDED_ENTRY, MAX_FIRST_PATH};
 pub(crate) use self::origin::{Mark, Origin, directory_mark, origin_mark};
 use self::pack::WHOLE_LEN;
 pub(crate) use self::pack::{
-    MAX_PACK, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack, finish_pack, put_packed,
+    MAX_PACK, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack, finish_pack,
+    put_packed,
 };
 pub(crate) use self::proof::{
-    Greeting, MAX_MARKS, absent, decode_absent, decode_greeting, decode_unlisted, decode_welcome, greeting,
-    unlisted, welcome,
+    Greeting, MAX_MARKS, absent, decode_absent, decode_greeting, decode_unlisted, decode_welcome,
+    greeting, unlisted, welcome,
 };
 use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
@@ -58,7 +59,8 @@ pub(crate) const PAGE_BYTES: usize = 128 << 10;
 pub(crate) const RECORDS: usize = 4096;
 /// Maximum number of entries from the first one without an outcome to the latest one.
 pub(crate) const WINDOW: u64 = 32 << 10;
-/// The sender starts no page while entries without an outcome have more extended attributes than this, in bytes.
+/// The sender starts no page while entries without an outcome have more extended attributes than
+/// this, in bytes.
 pub(crate) const ATTRIBUTE_WINDOW: usize = 4 << 20;
 /// Maximum length of the reason for a failure, in bytes.
 pub(crate) const MAX_REASON: usize = 160;
@@ -76,8 +78,8 @@ const FLAG_COMPRESSED: u8 = 8;
 const FLAG_MAX_DELETE: u8 = 16;
 const FLAG_ORIGIN: u8 = 128;
 const FLAG_EXTENDED: u8 = 32;
-/// Options follow that a receiver must not ignore. Versions before 0.1.2 refuse this flag, and later ones refuse an
-/// unknown option.
+/// Options follow that a receiver must not ignore. Versions before 0.1.2 refuse this flag, and
+/// later ones refuse an unknown option.
 const FLAG_OPTIONS: u8 = 64;
 const OPTION_LINK_DEST: u8 = 1;
 const MAX_OPTIONS: usize = 2 + MAX_LINK_DESTS * (3 + MAX_LINK_DEST);
@@ -125,15 +127,18 @@ pub(crate) type Header = framing::Header<Tag>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Open {
     pub(crate) id: TransferId,
-    /// Identifies the source. By default, a sender can update only directories from the same source.
+    /// Identifies the source. By default, a sender can update only directories from the same
+    /// source.
     pub(crate) source: [u8; 32],
-    /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings, growth and deep directories.
+    /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings, growth and
+    /// deep directories.
     pub(crate) origin: Option<Origin>,
     /// Whether file entries contain digests.
     pub(crate) checksum: bool,
     /// Whether the receiver removes everything that the manifest does not contain.
     pub(crate) delete: bool,
-    /// Maximum number of entries to remove. Receivers of version 0.1.0 refuse its flag, and so never ignore it.
+    /// Maximum number of entries to remove. Receivers of version 0.1.0 refuse its flag, and so
+    /// never ignore it.
     pub(crate) max_delete: Option<u64>,
     /// Whether this is a dry run.
     pub(crate) dry_run: bool,
@@ -170,7 +175,8 @@ pub(crate) struct Ready {
 /// Decision of the receiver about an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Nothing more follows. Used for the start of a directory, and for an entry that the rules of rsync leave out.
+    /// Nothing more follows. Used for the start of a directory, and for an entry that the rules of
+    /// rsync leave out.
     Noted,
     /// The receiver already has the file or link.
     Unchanged,
@@ -200,7 +206,8 @@ fn encode(tag: Tag, fields: &[&dyn Field]) -> Bytes {
     framing::encode(tag, fields).into()
 }
 
-/// Encodes the version and the open message. The caller checks the lengths of purpose, name and meta.
+/// Encodes the version and the open message. The caller checks the lengths of purpose, name and
+/// meta.
 pub(crate) fn opening(open: &Open) -> Bytes {
     let flags = flags(&[
         (open.checksum, FLAG_CHECKSUM),
@@ -214,7 +221,17 @@ pub(crate) fn opening(open: &Open) -> Bytes {
     ]);
     let opening = message(Tag::Open, |out| {
         let Open { id, source, purpose, name, meta, .. } = open;
-        put(out, &[&flags, &id.0, source, &(purpose.len() as u8), &(name.len() as u8), &(meta.len() as u32)]);
+        put(
+            out,
+            &[
+                &flags,
+                &id.0,
+                source,
+                &(purpose.len() as u8),
+                &(name.len() as u8),
+                &(meta.len() as u32),
+            ],
+        );
         put(out, &[&purpose.as_bytes(), name, &&meta[..], &open.max_delete]);
         open.origin.iter().for_each(|origin| origin.put(out));
         Some(open.link_dest.len() as u16).filter(|count| *count > 0).put(out);
@@ -229,7 +246,10 @@ pub(crate) fn ready(Ready { decompresses, has_directories_last, name }: &Ready) 
     encode(
         Tag::Ready,
         &[
-            &flags(&[(*decompresses, FLAG_DECOMPRESSES), (*has_directories_last, FLAG_DIRECTORIES_LAST)]),
+            &flags(&[
+                (*decompresses, FLAG_DECOMPRESSES),
+                (*has_directories_last, FLAG_DIRECTORIES_LAST),
+            ]),
             &Name(name),
         ],
     )
@@ -336,7 +356,9 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
             return Err(Malformed("a field of the open message is too long"));
         }
         let option = |r: &mut Reader<'_>| match (r.u8()?, r.u16()? as usize) {
-            (OPTION_LINK_DEST, len @ 1..=MAX_LINK_DEST) => Ok(OsStr::from_bytes(r.take(len)?).into()),
+            (OPTION_LINK_DEST, len @ 1..=MAX_LINK_DEST) => {
+                Ok(OsStr::from_bytes(r.take(len)?).into())
+            }
             _ => Err(Malformed("the open message has an unknown option")),
         };
         Ok(Open {
@@ -348,7 +370,11 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
             max_delete: has(FLAG_MAX_DELETE).then(|| r.u64()).transpose()?,
             origin: has(FLAG_ORIGIN).then(|| Origin::read(r)).transpose()?,
             link_dest: match has(FLAG_OPTIONS) {
-                true => r.list(1..=MAX_LINK_DESTS, "the open message must have 1 to 20 options", option)?,
+                true => r.list(
+                    1..=MAX_LINK_DESTS,
+                    "the open message must have 1 to 20 options",
+                    option,
+                )?,
                 false => Vec::new(),
             },
             checksum: has(FLAG_CHECKSUM),
@@ -375,7 +401,9 @@ pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
 }
 
 pub(crate) fn decode_page(body: &[u8], format: Format) -> Result<Vec<Entry>, Malformed> {
-    decode(body, |r| r.list(1..=PAGE_ENTRIES, "a page must have 1 to 1,024 entries", |r| r.entry(format)))
+    decode(body, |r| {
+        r.list(1..=PAGE_ENTRIES, "a page must have 1 to 1,024 entries", |r| r.entry(format))
+    })
 }
 
 pub(crate) fn decode_verdicts(body: &[u8]) -> Result<(u64, Vec<Verdict>), Malformed> {
@@ -389,7 +417,10 @@ pub(crate) fn decode_verdicts(body: &[u8]) -> Result<(u64, Vec<Verdict>), Malfor
         _ => Err(Malformed("unknown verdict")),
     };
     decode(body, |r| {
-        Ok((r.u64()?, r.list(1..=PAGE_ENTRIES, "a message must have 1 to 1,024 verdicts", verdict)?))
+        Ok((
+            r.u64()?,
+            r.list(1..=PAGE_ENTRIES, "a message must have 1 to 1,024 verdicts", verdict)?,
+        ))
     })
 }
 
@@ -423,7 +454,10 @@ pub(crate) fn decode_done(body: &[u8]) -> Result<(Tally, Digest), Malformed> {
         let directories = r.u64()?;
         let failed = r.u64()?;
         let removed = r.u64()?;
-        Ok((Tally { stored, stored_bytes, unchanged, directories, failed, removed }, Digest(r.array()?)))
+        Ok((
+            Tally { stored, stored_bytes, unchanged, directories, failed, removed },
+            Digest(r.array()?),
+        ))
     })
 }
 
@@ -447,16 +481,17 @@ fn decode_records<'a, T>(
 }
 
 impl Reader<'_> {
-    /// Reads a count and this number of items. Fails with `defect` if the count is out of its `limits`. The list grows
-    /// only as items are read.
+    /// Reads a count and this number of items. Fails with `defect` if the count is out of its
+    /// `limits`. The list grows only as items are read.
     fn list<T>(
         &mut self,
         limits: RangeInclusive<usize>,
         defect: &'static str,
         item: impl Fn(&mut Self) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
-        let count =
-            Some(self.u16()? as usize).filter(|count| limits.contains(count)).ok_or(Malformed(defect))?;
+        let count = Some(self.u16()? as usize)
+            .filter(|count| limits.contains(count))
+            .ok_or(Malformed(defect))?;
         (0..count).map(|_| item(self)).collect()
     }
 

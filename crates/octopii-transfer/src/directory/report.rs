@@ -55,9 +55,10 @@ impl MixedFiles {
 
     pub(crate) fn take_warnings(&self) -> impl Iterator<Item = FailedEntry> {
         let paths = std::mem::take(&mut *self.0.lock());
-        paths
-            .into_iter()
-            .map(|path| FailedEntry { path, error: EntryError::new(FailureReason::Attributes, MIXED) })
+        paths.into_iter().map(|path| FailedEntry {
+            path,
+            error: EntryError::new(FailureReason::Attributes, MIXED),
+        })
     }
 }
 
@@ -68,7 +69,8 @@ pub(crate) struct OutcomeLog {
     pub(crate) failures: Vec<FailedEntry>,
     pub(crate) warnings: Vec<FailedEntry>,
     listed_bytes: usize,
-    /// Number of failed entries that the other side does not count, because the format has no entry for them.
+    /// Number of failed entries that the other side does not count, because the format has no entry
+    /// for them.
     unlisted: u64,
     /// Number of failed entries that the sender omitted by its options.
     pub(crate) omitted: u64,
@@ -156,7 +158,9 @@ mod tests {
 
     #[test]
     fn failure_list_is_limited_but_count_is_complete() {
-        for (len, listed) in [(1, TreeReport::MAX_LISTED), (4000, TreeReport::MAX_LISTED_BYTES / 4003)] {
+        for (len, listed) in
+            [(1, TreeReport::MAX_LISTED), (4000, TreeReport::MAX_LISTED_BYTES / 4003)]
+        {
             let mut ledger = OutcomeLog::default();
             let outcome = EntryOutcome::Failed(EntryError::new(FailureReason::Io, "why"));
             for _ in 0..TreeReport::MAX_LISTED + 10 {

@@ -17,8 +17,9 @@ use crate::{Digest, SourceError};
 
 /// An open directory whose files and subdirectories peers can select.
 ///
-/// Paths are relative to the directory. No path leads out of it: lookups follow no symbolic links, even if
-/// another process creates one meanwhile. Octopii's own hidden files do not appear. All methods block.
+/// Paths are relative to the directory. No path leads out of it: lookups follow no symbolic links,
+/// even if another process creates one meanwhile. Octopii's own hidden files do not appear. All
+/// methods block.
 #[derive(Debug, Clone)]
 pub struct SharedDir(pub(crate) SourceDir);
 
@@ -28,7 +29,8 @@ impl SharedDir {
         SourceDir::open(vfs, path.into()).map(Self)
     }
 
-    /// Returns the directory at `path` as a transfer sees it that copies these `links`. They can lead anywhere.
+    /// Returns the directory at `path` as a transfer sees it that copies these `links`. They can
+    /// lead anywhere.
     #[doc(hidden)]
     pub fn as_sent(&self, path: &Path, links: CopyLinks) -> Result<Self, SourceError> {
         check(path).map_err(|_| SourceError::NotFound(path.to_owned()))?;
@@ -55,8 +57,8 @@ impl SharedDir {
         self.0.root.open(path, OpenMode::Read)
     }
 
-    /// Reads a file of `len` bytes and returns its SHA-256. Calls `advance` for each 1 MiB, and fails if it
-    /// returns false.
+    /// Reads a file of `len` bytes and returns its SHA-256. Calls `advance` for each 1 MiB, and
+    /// fails if it returns false.
     pub fn digest(&self, path: &Path, len: u64, advance: &dyn Fn() -> bool) -> io::Result<Digest> {
         check(path)?;
         hash_file(&self.0.root, path, len, advance)
@@ -65,7 +67,9 @@ impl SharedDir {
     /// Returns the regular file at `path` for a transfer, or `None` for a directory.
     pub(crate) fn file(&self, path: &Path) -> Result<Option<DirFile>, SourceError> {
         let found = self.attributes(path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => SourceError::NotFound(path.to_owned()),
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+                SourceError::NotFound(path.to_owned())
+            }
             _ => SourceError::Unreadable { path: path.to_owned(), error: Arc::new(error) },
         })?;
         match found.kind {

@@ -65,8 +65,8 @@ impl BlockDigests {
     /// Hashes `source` from its current offset, a multiple of the block size, up to the
     /// next hashed part or the end.
     ///
-    /// Returns at once if the block at this offset is hashed, or if another call has started there. Waits
-    /// while it is too far ahead of the receivers.
+    /// Returns at once if the block at this offset is hashed, or if another call has started there.
+    /// Waits while it is too far ahead of the receivers.
     pub(crate) async fn hash_from(&self, executor: &Executor, source: BlockReader) {
         let from = source.offset();
         {
@@ -103,14 +103,16 @@ impl BlockDigests {
                 return Ok(None);
             }
             // At least 1: the read behind the last block detects changes of the source.
-            let wanted =
-                usize::try_from((to - at).div_ceil(block_size.into())).map_or(STEP, |n| n.clamp(1, STEP));
+            let wanted = usize::try_from((to - at).div_ceil(block_size.into()))
+                .map_or(STEP, |n| n.clamp(1, STEP));
             let (rest, read) = source.read(executor, block_size, wanted).await?;
             source = rest;
             let ended = read.len() < wanted;
             {
                 let mut blocks = self.blocks.write();
-                read.iter().for_each(|block| blocks.put(block.offset / u64::from(block_size), block.prefix));
+                read.iter().for_each(|block| {
+                    blocks.put(block.offset / u64::from(block_size), block.prefix)
+                });
             }
             self.hashed.send_modify(|hashed| hashed.blocks += read.len());
             if ended {
@@ -184,23 +186,31 @@ mod tests {
 
     const BLOCK: u32 = 256 << 10;
 
-    /// A receiver that resumes does not wait for the content before its offset. Nothing is hashed twice.
+    /// A receiver that resumes does not wait for the content before its offset. Nothing is hashed
+    /// twice.
     #[tokio::test]
     async fn hashing_starts_at_each_resume_offset() {
         let content: Vec<u8> = (0..(10 << 20) + 5_u32).map(|i| ((i * 31) >> 7) as u8).collect();
         let source =
-            OpenSource::open(&ChunkSource::Memory(content.clone().into()), &RealVfs::shared()).unwrap();
+            OpenSource::open(&ChunkSource::Memory(content.clone().into()), &RealVfs::shared())
+                .unwrap();
         let (source, checkpoints) = (Arc::new(source), Arc::new(Checkpoints::in_memory()));
         let executor = Executor::new(tokio::runtime::Handle::current());
         let ledger = BlockDigests::new(source.size(), BLOCK);
         let blocks = content.len().div_ceil(BLOCK as usize);
-        let known = || (0..blocks).filter(|&i| ledger.block(i as u64 * u64::from(BLOCK)).is_some()).count();
+        let known =
+            || (0..blocks).filter(|&i| ledger.block(i as u64 * u64::from(BLOCK)).is_some()).count();
         for (from, expected) in
             [(8 << 20, blocks - 32), (4 << 20, blocks - 16), (8 << 20, blocks - 16), (0, blocks)]
         {
-            let reader = BlockReader::at(Arc::clone(&source), Arc::clone(&checkpoints), from).unwrap();
+            let reader =
+                BlockReader::at(Arc::clone(&source), Arc::clone(&checkpoints), from).unwrap();
             ledger.hash_from(&executor, reader).await;
-            assert_eq!((known(), ledger.hashed.borrow().blocks), (expected, expected), "from {from}");
+            assert_eq!(
+                (known(), ledger.hashed.borrow().blocks),
+                (expected, expected),
+                "from {from}"
+            );
             assert_eq!(ledger.digest().unwrap(), Some(Digest::of(&content)));
         }
         for i in 0..blocks {

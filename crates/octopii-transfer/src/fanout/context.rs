@@ -20,8 +20,8 @@ use crate::sender::difference::Turn;
 use crate::sender::encoding::Block;
 use crate::shared::Shared;
 
-/// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are smaller
-/// than usual. Chunks with more than [`MANY_BLOCKS`] of them use the largest size instead.
+/// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are
+/// smaller than usual. Chunks with more than [`MANY_BLOCKS`] of them use the largest size instead.
 const BLOCK: u32 = 256 << 10;
 const MANY_BLOCKS: u64 = 64 << 10;
 
@@ -55,7 +55,8 @@ pub(super) struct SupplierChange {
 #[derive(Debug)]
 pub(super) struct RelayPeer {
     pub(super) addr: SocketAddr,
-    /// The address for other receivers. `addr` can be the source port of a connection. Without one, it supplies nobody.
+    /// The address for other receivers. `addr` can be the source port of a connection. Without one,
+    /// it supplies nobody.
     pub(super) relay_addr: Mutex<Option<SocketAddr>>,
     /// The latest change of its supplier.
     pub(super) changes: watch::Sender<SupplierChange>,
@@ -116,9 +117,12 @@ impl DistributionContext {
         self.started.elapsed()
     }
 
-    /// Starts hashing at the receiver's resume offset. Returns `false` if the receiver has other content.
+    /// Starts hashing at the receiver's resume offset. Returns `false` if the receiver has other
+    /// content.
     pub(super) async fn start_hashing_at(&self, have: ResumePoint) -> Result<bool, TransferError> {
-        let Some(reader) = self.stored.read_behind(&self.executor, have).await? else { return Ok(false) };
+        let Some(reader) = self.stored.read_behind(&self.executor, have).await? else {
+            return Ok(false);
+        };
         let executor = self.executor.clone();
         let digests = Arc::clone(&self.digests);
         let task = self.executor.spawn(async move { digests.hash_from(&executor, reader).await });
@@ -129,7 +133,11 @@ impl DistributionContext {
     }
 
     /// Reads a block that the sender supplies.
-    pub(super) async fn read(&self, block: Vouched, is_repair: bool) -> Result<Block, TransferError> {
+    pub(super) async fn read(
+        &self,
+        block: Vouched,
+        is_repair: bool,
+    ) -> Result<Block, TransferError> {
         let source = Arc::clone(&self.stored.source);
         let Vouched { offset, len, prefix } = block;
         let reading = move || {

@@ -1,4 +1,5 @@
-//! Differences for a receiver that the sender supplies itself. The receivers behind it get the same blocks.
+//! Differences for a receiver that the sender supplies itself. The receivers behind it get the same
+//! blocks.
 
 use std::sync::Arc;
 
@@ -14,8 +15,9 @@ use crate::sender::encoding::Block;
 /// Blocks in the queues before and behind the search.
 const QUEUE: usize = 8;
 
-/// The search begins again after a damaged block or another supplier. An attempt permits this number of searches, and
-/// one more for each [`BYTES_PER_SEARCH`] of the content. The receiver limits the requests.
+/// The search begins again after a damaged block or another supplier. An attempt permits this
+/// number of searches, and one more for each [`BYTES_PER_SEARCH`] of the content. The receiver
+/// limits the requests.
 const FREE_SEARCHES: u64 = 3;
 const BYTES_PER_SEARCH: u64 = 32 << 20;
 
@@ -63,7 +65,9 @@ impl Differences {
         let differ = &self.differ;
         let block = async {
             // An error means that the session has ended.
-            let _ = verified.wait_for(|verified| offset < verified.saturating_add(differ.max_ahead())).await;
+            let _ = verified
+                .wait_for(|verified| offset < verified.saturating_add(differ.max_ahead()))
+                .await;
             let Some(block) = search.blocks.recv().await else {
                 let read = (&mut search.reading).await.ok().and_then(Result::err);
                 return Err(read.unwrap_or(TransferError::ShuttingDown));
@@ -86,10 +90,12 @@ impl Differences {
         let executor = &context.executor;
         let (read, plain) = mpsc::channel(QUEUE);
         let (encoded, blocks) = mpsc::channel(QUEUE);
-        let reading = AbortOnDropHandle::new(executor.spawn(read_from(Arc::clone(context), from, read)));
+        let reading =
+            AbortOnDropHandle::new(executor.spawn(read_from(Arc::clone(context), from, read)));
         let differ = Arc::clone(&self.differ);
         let turn = context.turn.clone();
-        let encoding = executor.spawn(differ.encode_all(executor.clone(), turn, from, plain, encoded));
+        let encoding =
+            executor.spawn(differ.encode_all(executor.clone(), turn, from, plain, encoded));
         Search { next: from, blocks, reading, _encoding: AbortOnDropHandle::new(encoding) }
     }
 }

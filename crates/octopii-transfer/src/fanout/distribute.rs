@@ -22,7 +22,8 @@ const REVIEW: Duration = Duration::from_millis(500);
 
 /// Sends `source` to all peers, which relay it to each other.
 ///
-/// Sends each outcome, with the index of its peer, as soon as it is known. Returns after the last one.
+/// Sends each outcome, with the index of its peer, as soon as it is known. Returns after the last
+/// one.
 pub(crate) async fn distribute(
     shared: Arc<Shared>,
     source: SendSource,
@@ -32,7 +33,9 @@ pub(crate) async fn distribute(
 ) {
     let started = Instant::now();
     let opened = if plan.node_id.is_some() {
-        Err(TransferError::InvalidOptions("a transfer to one node id cannot be relayed: send it directly"))
+        Err(TransferError::InvalidOptions(
+            "a transfer to one node id cannot be relayed: send it directly",
+        ))
     } else {
         StoredSource::open(&shared, source, &mut plan).await
     };
@@ -41,7 +44,8 @@ pub(crate) async fn distribute(
         Err(error) => {
             for i in 0..peers.len() {
                 // An error means that the caller has dropped the receiving half.
-                let _ = outcomes.send((i, SendOutcome::failed(error.clone(), started.elapsed()))).await;
+                let _ =
+                    outcomes.send((i, SendOutcome::failed(error.clone(), started.elapsed()))).await;
             }
             return;
         }
@@ -65,7 +69,8 @@ pub(crate) async fn distribute(
         let session = SendSession::new(Arc::clone(&shared), peer.addr, own, Some(size), started);
         let context = Arc::clone(&context);
         let sending = async move {
-            let (outcome, stream) = session.run(&mut RelayedContent::new(Arc::clone(&context), i)).await;
+            let (outcome, stream) =
+                session.run(&mut RelayedContent::new(Arc::clone(&context), i)).await;
             if stream.is_some() {
                 context.plan().finished(i, size);
             }

@@ -33,8 +33,9 @@ pub(crate) async fn collect(
     let mut all: Vec<_> = std::iter::repeat_with(|| None).take(peers).collect();
     let mut good = 0;
     let mut ended = 0;
-    let is_decided =
-        |good, ended: usize| quorum.is_some_and(|quorum| good >= quorum || good + (peers - ended) < quorum);
+    let is_decided = |good, ended: usize| {
+        quorum.is_some_and(|quorum| good >= quorum || good + (peers - ended) < quorum)
+    };
     while ended < peers && !is_decided(good, ended) {
         let Some((i, outcome)) = outcomes.recv().await else { return (all, false) };
         good += usize::from(outcome.result.is_ok());

@@ -1,7 +1,7 @@
 //! Content for one of several receivers that relay it to each other.
 //!
-//! A receiver gets the digests of all blocks from the sender. It gets the blocks from its supplier: another
-//! receiver, or the sender.
+//! A receiver gets the digests of all blocks from the sender. It gets the blocks from its supplier:
+//! another receiver, or the sender.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::{FailureCode, TransferError};
 /// Maximum number of blocks that the sender vouches for ahead of the verified content.
 const AHEAD: u64 = 1024;
 
-/// Maximum number of times that a receiver can report the same block as damaged. After the first time, the
-/// sender supplies this block itself.
+/// Maximum number of times that a receiver can report the same block as damaged. After the first
+/// time, the sender supplies this block itself.
 const ATTEMPTS: u32 = 4;
 
 /// Maximum number of vouch messages per write.
@@ -62,7 +62,8 @@ impl RelayedContent {
             return Err(TransferError::Protocol("the receiver requested too many suppliers"));
         }
         self.needs += 1;
-        if offset > size || !offset.is_multiple_of(u64::from(context.block_size)) && offset != size {
+        if offset > size || !offset.is_multiple_of(u64::from(context.block_size)) && offset != size
+        {
             return Err(TransferError::Protocol(
                 "the receiver requested an offset that is not the start of a block",
             ));
@@ -107,8 +108,8 @@ impl Content for RelayedContent {
         if let Some(extension) = &mut offer.extension {
             extension.differences = context.digests.size() > WORTHWHILE;
         }
-        // If a node appears under several addresses, it cannot resume: each of its transfers would replace the
-        // others.
+        // If a node appears under several addresses, it cannot resume: each of its transfers would
+        // replace the others.
         let is_listed_once = context.plan().connected(self.i, receiver);
         offer.resume = offer.resume.filter(|_| self.resumes && is_listed_once);
     }
@@ -134,7 +135,11 @@ impl Content for RelayedContent {
             let shares = shares && context.peers[i].relay_addr.lock().is_some();
             let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
             tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "is supplied by {}", context.name(supplier));
-            context.peers[i].supply(SupplierChange { supplier, from: Some(have.bytes), is_repair: false });
+            context.peers[i].supply(SupplierChange {
+                supplier,
+                from: Some(have.bytes),
+                is_repair: false,
+            });
             Ok(Some(Box::new(RelayFeed {
                 context: Arc::clone(context),
                 i,
@@ -178,7 +183,8 @@ impl Content for RelayedContent {
     }
 }
 
-/// Messages for one attempt: changes of the supplier, digests, and the blocks that the sender supplies.
+/// Messages for one attempt: changes of the supplier, digests, and the blocks that the sender
+/// supplies.
 #[derive(Debug)]
 pub(super) struct RelayFeed {
     context: Arc<DistributionContext>,
@@ -228,7 +234,8 @@ impl RelayFeed {
             }
             match self.direct.clone() {
                 Some(rest) if !rest.is_empty() => {
-                    if let Some(differences) = self.differences.as_mut().filter(|_| !self.is_repair) {
+                    if let Some(differences) = self.differences.as_mut().filter(|_| !self.is_repair)
+                    {
                         let next = tokio::select! {
                             biased;
                             _ = self.changes.changed() => {
@@ -251,7 +258,8 @@ impl RelayFeed {
                 // The sender has replaced the damaged block. Another supplier continues.
                 Some(rest) if rest.end < size => {
                     let supplier = context.plan().supplier(self.i);
-                    let change = SupplierChange { supplier, from: Some(rest.end), is_repair: false };
+                    let change =
+                        SupplierChange { supplier, from: Some(rest.end), is_repair: false };
                     context.peers[self.i].supply(change);
                     continue;
                 }
@@ -312,11 +320,16 @@ impl RelayFeed {
         self.direct = Some(block.end()..end);
         self.vouched = self.vouched.max(block.end());
         if !self.is_repair {
-            self.context.plan().supplied(self.i, block.content.len() as u64, block.sent_len() as u64);
+            self.context.plan().supplied(
+                self.i,
+                block.content.len() as u64,
+                block.sent_len() as u64,
+            );
         }
     }
 
-    /// Returns the digests of the next blocks, if they are known and the receiver is not too far behind.
+    /// Returns the digests of the next blocks, if they are known and the receiver is not too far
+    /// behind.
     fn vouch(&mut self) -> Vec<u8> {
         let digests = &self.context.digests;
         let ahead = *self.verified.borrow() + AHEAD * u64::from(self.context.block_size);

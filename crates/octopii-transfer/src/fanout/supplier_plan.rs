@@ -1,8 +1,8 @@
 //! Choice of the supplier of each receiver. Contains decisions only: no clock and no network.
 //!
-//! The receivers form a chain in the order of acceptance. The sender supplies the first receiver, and each
-//! receiver supplies the next one. The last one is therefore about one block per receiver late, and the
-//! sender uploads the content once.
+//! The receivers form a chain in the order of acceptance. The sender supplies the first receiver,
+//! and each receiver supplies the next one. The last one is therefore about one block per receiver
+//! late, and the sender uploads the content once.
 //!
 //! A receiver that loses its supplier moves to another receiver with more content, or to the
 //! sender if there is none.
@@ -21,17 +21,17 @@ use crate::FailureCode;
 
 /// Maximum time without new content from a supplier that has more. Then the receiver moves.
 const STALL: Duration = Duration::from_secs(3);
-/// Maximum time without a report from a supplier. Receivers report five times a second, and the connection is
-/// given up much later.
+/// Maximum time without a report from a supplier. Receivers report five times a second, and the
+/// connection is given up much later.
 const SILENT: Duration = Duration::from_secs(3);
 /// Time after a move before the new supplier is judged.
 const SETTLE: Duration = Duration::from_secs(3);
-/// Distance at which a supplier is too far behind another receiver. Then the receivers behind it move. Long
-/// chains allow more, because every receiver adds some distance.
+/// Distance at which a supplier is too far behind another receiver. Then the receivers behind it
+/// move. Long chains allow more, because every receiver adds some distance.
 const CRAWL: u64 = 16 << 20;
 const CRAWL_PER_RECEIVER: u64 = 4;
-/// Minimum rate of a receiver that the sender supplies, in bytes per second. Below it, the sender also
-/// supplies the next receiver, which may be faster.
+/// Minimum rate of a receiver that the sender supplies, in bytes per second. Below it, the sender
+/// also supplies the next receiver, which may be faster.
 const SLOW: u64 = 1 << 20;
 /// Time after which this rate is judged.
 const SLOW_FOR: Duration = Duration::from_secs(5);
@@ -41,7 +41,8 @@ const TRIES: u32 = 2;
 /// Number of failed fetches after which a receiver no longer supplies others.
 const STRIKES: u32 = 3;
 
-/// Content that a receiver can have got since its last report. Reports of different receivers differ in age.
+/// Content that a receiver can have got since its last report. Reports of different receivers
+/// differ in age.
 const UNREPORTED: u64 = 4 << 20;
 
 /// Supplier of a receiver.
@@ -68,7 +69,8 @@ struct Receiver {
     phase: ReceiverPhase,
     /// Known after the first connection.
     node: Option<NodeId>,
-    /// Its instance. A receiver that has dialled the sender tells none, so its source address stands for it.
+    /// Its instance. A receiver that has dialled the sender tells none, so its source address
+    /// stands for it.
     process: Option<Result<u64, SocketAddr>>,
     shares: bool,
     decompresses: bool,
@@ -77,7 +79,8 @@ struct Receiver {
     supplied: Supplied,
     /// Whether the sender keeps supplying it, even if another chain could.
     stays_with_sender: bool,
-    /// Whether it has moved because the sender has lost its supplier. Its own report of that loss can still arrive.
+    /// Whether it has moved because the sender has lost its supplier. Its own report of that loss
+    /// can still arrive.
     may_report_loss: bool,
     verified: u64,
     /// Time at which `verified` last grew or the supplier last changed.
@@ -123,7 +126,8 @@ impl SupplierPlan {
     fn can_be_same(&self, a: usize, b: usize) -> bool {
         let a = &self.receivers[a];
         let b = &self.receivers[b];
-        a.node == b.node && a.process.zip(b.process).is_none_or(|(a, b)| a == b || a.is_ok() != b.is_ok())
+        a.node == b.node
+            && a.process.zip(b.process).is_none_or(|(a, b)| a == b || a.is_ok() != b.is_ok())
     }
 
     /// Records the node of a receiver. Returns whether no other receiver can be the same process.
@@ -143,7 +147,13 @@ impl SupplierPlan {
     }
 
     /// Adds a receiver that has accepted the offer. Returns its supplier.
-    pub(crate) fn accepted(&mut self, i: usize, shares: bool, have: u64, now: Duration) -> Upstream {
+    pub(crate) fn accepted(
+        &mut self,
+        i: usize,
+        shares: bool,
+        have: u64,
+        now: Duration,
+    ) -> Upstream {
         let receiver = &mut self.receivers[i];
         receiver.phase = ReceiverPhase::Receiving;
         receiver.shares = shares;
@@ -177,7 +187,8 @@ impl SupplierPlan {
         self.receivers[i].verified = size;
     }
 
-    /// Records the loss of a receiver. Returns the receivers that it supplied, with their new suppliers.
+    /// Records the loss of a receiver. Returns the receivers that it supplied, with their new
+    /// suppliers.
     pub(crate) fn receiver_lost(&mut self, i: usize, now: Duration) -> Vec<(usize, Upstream)> {
         self.receivers[i].phase = ReceiverPhase::Gone;
         if self.tail == Some(i) {
@@ -194,7 +205,8 @@ impl SupplierPlan {
 
     /// Records that a receiver needs another supplier. Returns the new one.
     pub(crate) fn next_supplier(&mut self, i: usize, why: FailureCode, now: Duration) -> Upstream {
-        // A report names no supplier. If this one is about the new supplier after all, a second one follows.
+        // A report names no supplier. If this one is about the new supplier after all, a second one
+        // follows.
         let may_report_loss = std::mem::take(&mut self.receivers[i].may_report_loss);
         let may_be_stale = may_report_loss && now < self.receivers[i].supplier_since + SETTLE;
         if may_be_stale && !matches!(why, FailureCode::DigestMismatch | FailureCode::Protocol) {
@@ -220,7 +232,8 @@ impl SupplierPlan {
     pub(crate) fn review(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
         let mut moves = self.merge_costly(now);
         moves.extend(self.regroup(now));
-        // Receivers with a bad supplier come first. Their move also helps the receivers behind them.
+        // Receivers with a bad supplier come first. Their move also helps the receivers behind
+        // them.
         for i in 0..self.receivers.len() {
             let Some(from) = self.settled_supplier(i, now) else { continue };
             if self.is_starved(i, from, now) || self.is_silent(from, now) {
@@ -252,7 +265,8 @@ impl SupplierPlan {
         let receiver = &self.receivers[i];
         match receiver.supply {
             Upstream::Receiver(from)
-                if receiver.phase == ReceiverPhase::Receiving && receiver.supplier_since + SETTLE <= now =>
+                if receiver.phase == ReceiverPhase::Receiving
+                    && receiver.supplier_since + SETTLE <= now =>
             {
                 Some(from)
             }
@@ -275,15 +289,18 @@ impl SupplierPlan {
             && now > self.receivers[from].last_report + SILENT
     }
 
-    /// Returns whether `i` has nearly all content of its supplier, and another receiver is far ahead of both.
+    /// Returns whether `i` has nearly all content of its supplier, and another receiver is far
+    /// ahead of both.
     fn is_held_up(&self, i: usize, from: usize, now: Duration) -> bool {
         let own = self.receivers[i].verified;
         let supplier = self.receivers[from].verified;
-        supplier.saturating_sub(own) <= CRAWL / 2 && self.best(i, supplier + self.far(i), now).is_some()
+        supplier.saturating_sub(own) <= CRAWL / 2
+            && self.best(i, supplier + self.far(i), now).is_some()
     }
 
     fn far(&self, i: usize) -> u64 {
-        (CRAWL + CRAWL_PER_RECEIVER * self.block_size * self.receivers.len() as u64) * self.expansion(i)
+        (CRAWL + CRAWL_PER_RECEIVER * self.block_size * self.receivers.len() as u64)
+            * self.expansion(i)
     }
 
     /// Returns whether `i` has fallen far behind its supplier, and can still try others.
@@ -292,14 +309,16 @@ impl SupplierPlan {
         let supplier = &self.receivers[from];
         let far_ahead = own.verified + self.far(i);
         // The distance to a supplier that has finished cannot grow, however slowly it sends.
-        let is_overtaken = own.left_as_slow.is_some_and(|left| self.receivers[left].verified > far_ahead);
+        let is_overtaken =
+            own.left_as_slow.is_some_and(|left| self.receivers[left].verified > far_ahead);
         let tolerated = if is_overtaken { 0 } else { own.behind_then };
-        // A return counts as a try, but is allowed without one: the strikes of the supplier limit the returns.
+        // A return counts as a try, but is allowed without one: the strikes of the supplier limit
+        // the returns.
         (is_overtaken || own.lag_moves < TRIES) && supplier.verified > far_ahead + tolerated
     }
 
-    /// Returns whether the supplier of `i` is slow although it gets content from the sender, and the sender
-    /// can supply one more receiver.
+    /// Returns whether the supplier of `i` is slow although it gets content from the sender, and
+    /// the sender can supply one more receiver.
     fn is_behind_a_slow_head(&self, i: usize, from: usize, now: Duration) -> bool {
         let head = &self.receivers[from];
         let time = now.saturating_sub(head.supplier_since.max(self.receivers[i].supplier_since));
@@ -312,10 +331,12 @@ impl SupplierPlan {
             && self.heads().count() < 2
     }
 
-    /// Moves a receiver to another supplier that has the content it needs, or will probably have it soon.
+    /// Moves a receiver to another supplier that has the content it needs, or will probably have it
+    /// soon.
     fn change_supplier(&mut self, i: usize, now: Duration) -> Upstream {
         let has = self.receivers[i].verified;
-        let needed = if self.best(i, has, now).is_some() { has } else { has.saturating_sub(UNREPORTED) };
+        let needed =
+            if self.best(i, has, now).is_some() { has } else { has.saturating_sub(UNREPORTED) };
         self.move_to(i, needed, now)
     }
 
@@ -326,8 +347,9 @@ impl SupplierPlan {
 
     fn move_to(&mut self, i: usize, needed: u64, now: Duration) -> Upstream {
         let supply = self.supplier_of_difference(i, needed, now);
-        let supply =
-            supply.unwrap_or_else(|| self.best(i, needed, now).map_or(Upstream::Sender, Upstream::Receiver));
+        let supply = supply.unwrap_or_else(|| {
+            self.best(i, needed, now).map_or(Upstream::Sender, Upstream::Receiver)
+        });
         self.supply(i, supply, now);
         supply
     }
@@ -346,8 +368,9 @@ impl SupplierPlan {
         receiver.behind_then = ahead.saturating_sub(receiver.verified);
     }
 
-    /// Returns the best other supplier with at least `needed` bytes. It supplies the fewest receivers and,
-    /// among equals, has the most content. For a difference, it has the same older version.
+    /// Returns the best other supplier with at least `needed` bytes. It supplies the fewest
+    /// receivers and, among equals, has the most content. For a difference, it has the same older
+    /// version.
     fn best(&self, i: usize, needed: u64, now: Duration) -> Option<usize> {
         let own = &self.receivers[i];
         (0..self.receivers.len())
@@ -382,15 +405,20 @@ impl SupplierPlan {
             }
             match self.receivers[at].supply {
                 // A finished receiver depends on no other.
-                Upstream::Receiver(from) if self.receivers[at].phase == ReceiverPhase::Receiving => at = from,
+                Upstream::Receiver(from)
+                    if self.receivers[at].phase == ReceiverPhase::Receiving =>
+                {
+                    at = from
+                }
                 _ => return false,
             }
         }
     }
 
     fn supplied_by(&self, i: usize) -> impl Iterator<Item = usize> {
-        let supplied =
-            move |r: &Receiver| r.phase == ReceiverPhase::Receiving && r.supply == Upstream::Receiver(i);
+        let supplied = move |r: &Receiver| {
+            r.phase == ReceiverPhase::Receiving && r.supply == Upstream::Receiver(i)
+        };
         self.receivers.iter().enumerate().filter(move |(_, r)| supplied(r)).map(|(n, _)| n)
     }
 }

@@ -8,11 +8,13 @@ pub enum CopyLinks {
     /// No link.
     #[default]
     Off,
-    /// Those that [can lead out](is_unsafe_link) of the directory, as with rsync's `--copy-unsafe-links`.
+    /// Those that [can lead out](is_unsafe_link) of the directory, as with rsync's
+    /// `--copy-unsafe-links`.
     Unsafe,
     /// Every link, as with rsync's `-L`.
     All,
-    /// No link, and the user has no option for it, as in a share. The sender does not even look at the targets.
+    /// No link, and the user has no option for it, as in a share. The sender does not even look at
+    /// the targets.
     Forbidden,
 }
 
@@ -28,7 +30,8 @@ impl CopyLinks {
     }
 }
 
-/// Returns whether the target of the link at `path` can lead out of the transfer, as `--copy-unsafe-links` defines it.
+/// Returns whether the target of the link at `path` can lead out of the transfer, as
+/// `--copy-unsafe-links` defines it.
 pub fn is_unsafe_link(target: &[u8], path: &Path) -> bool {
     let names = || target.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
     let climbs = names().take_while(|name| *name == b"..").count();

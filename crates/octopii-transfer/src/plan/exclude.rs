@@ -1,7 +1,8 @@
 //! Patterns for files that a transfer leaves out, in the syntax of `.gitignore`.
 //!
-//! gix-glob does the matching. The receiver also matches patterns, and they come from the network. This module
-//! therefore limits them, so that the work stays proportional to the product of the lengths of pattern and path.
+//! gix-glob does the matching. The receiver also matches patterns, and they come from the network.
+//! This module therefore limits them, so that the work stays proportional to the product of the
+//! lengths of pattern and path.
 
 mod rules;
 mod selection;
@@ -19,7 +20,8 @@ pub use self::selection::Depth;
 use self::selection::Selection;
 use crate::TransferError;
 
-/// Start of a line with a pattern for directories to search. For version 0.1.0, such a line is a comment.
+/// Start of a line with a pattern for directories to search. For version 0.1.0, such a line is a
+/// comment.
 const SEARCH: &str = "#octopii:search ";
 
 /// Maximum number of stars in a pattern. At 64, gix-glob gives up and reports no match.
@@ -27,11 +29,13 @@ const MAX_STARS: usize = 60;
 /// Maximum number of `**` in a pattern. Each one can double the work of a match.
 const MAX_DOUBLE_STARS: usize = 4;
 
-/// Named classes, as in `[[:digit:]]`. `blank` and `space` are missing, because gix-glob and git differ in them.
+/// Named classes, as in `[[:digit:]]`. `blank` and `space` are missing, because gix-glob and git
+/// differ in them.
 const CLASSES: [&str; 10] =
     ["alnum", "alpha", "cntrl", "digit", "graph", "lower", "print", "punct", "upper", "xdigit"];
 
-/// Patterns for files that a transfer neither sends nor removes. The syntax is that of `.gitignore`.
+/// Patterns for files that a transfer neither sends nor removes. The syntax is that of
+/// `.gitignore`.
 ///
 /// The last pattern that matches decides. A directory that matches is left out with its content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,13 +52,14 @@ impl Exclude {
     /// Maximum length of all patterns, in bytes.
     pub const MAX_LEN: usize = 8 << 10;
 
-    /// Adds patterns, one per line. Ignores comments, byte order marks, and a carriage return at the end of a
-    /// line. A transfer with an invalid pattern fails.
+    /// Adds patterns, one per line. Ignores comments, byte order marks, and a carriage return at
+    /// the end of a line. A transfer with an invalid pattern fails.
     pub fn add(&mut self, patterns: &str) {
         for line in patterns.split('\n') {
             let line = line.trim_start_matches('\u{feff}');
             let line = trim_spaces(line.strip_suffix('\r').unwrap_or(line));
-            let (prefix, line) = line.split_at(if line.starts_with(SEARCH) { SEARCH.len() } else { 0 });
+            let (prefix, line) =
+                line.split_at(if line.starts_with(SEARCH) { SEARCH.len() } else { 0 });
             if line.trim().is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -72,32 +77,37 @@ impl Exclude {
         }
     }
 
-    /// Adds a pattern for directories to search, although earlier patterns leave them out. Such a directory is sent
-    /// if it contains something that is not left out. It is never removed.
+    /// Adds a pattern for directories to search, although earlier patterns leave them out. Such a
+    /// directory is sent if it contains something that is not left out. It is never removed.
     ///
     /// `add("*")`, `search("*/")` and `add("!*.jpg")` select the pictures in all directories.
     pub fn search(&mut self, pattern: &str) {
         self.add(&format!("{SEARCH}{pattern}"));
     }
 
-    /// Leaves out everything except these paths and the directories above them. The paths begin below the directory
-    /// to send, and the patterns still apply to them. [`as_text`](Self::as_text) does not contain them.
+    /// Leaves out everything except these paths and the directories above them. The paths begin
+    /// below the directory to send, and the patterns still apply to them.
+    /// [`as_text`](Self::as_text) does not contain them.
     ///
-    /// A transfer then removes files only from directories whose content is listed. The paths of these directories
-    /// count towards [`MAX_LEN`](Self::MAX_LEN).
+    /// A transfer then removes files only from directories whose content is listed. The paths of
+    /// these directories count towards [`MAX_LEN`](Self::MAX_LEN).
     pub fn select(&mut self, paths: impl IntoIterator<Item = (PathBuf, Depth)>) {
         match Selection::new(paths) {
-            Ok(selection) => self.selection = Some(Arc::new(selection)).filter(|all| !all.is_everything()),
+            Ok(selection) => {
+                self.selection = Some(Arc::new(selection)).filter(|all| !all.is_everything())
+            }
             Err(defect) => self.defect = self.defect.or(Some(defect)),
         }
     }
 
-    /// Returns the paths of [`select`](Self::select) and the directories above them, in order. `None` means all.
+    /// Returns the paths of [`select`](Self::select) and the directories above them, in order.
+    /// `None` means all.
     pub fn selected(&self) -> Option<impl Iterator<Item = (&Path, Depth)>> {
         self.selection.as_ref().map(|selection| selection.iter())
     }
 
-    /// Returns the patterns for the entries that a receiver must not remove. Fails if they are too long.
+    /// Returns the patterns for the entries that a receiver must not remove. Fails if they are too
+    /// long.
     pub fn protected(&self) -> Result<Self, TransferError> {
         let Some(selection) = &self.selection else { return Ok(self.clone()) };
         let mut protected = Self::default();
@@ -113,14 +123,16 @@ impl Exclude {
         protected.check().map(|()| protected)
     }
 
-    /// Fails if a pattern is invalid, or if all of them have more than [`MAX_LEN`](Self::MAX_LEN) bytes.
+    /// Fails if a pattern is invalid, or if all of them have more than [`MAX_LEN`](Self::MAX_LEN)
+    /// bytes.
     pub fn check(&self) -> Result<(), TransferError> {
         let too_long = "the patterns to exclude have more than 8 KiB";
         let defect = self.defect.or((self.text.len() > Self::MAX_LEN).then_some(too_long));
         defect.map_or(Ok(()), |defect| Err(TransferError::InvalidOptions(defect)))
     }
 
-    /// Returns whether all patterns can be used. A file that an invalid pattern should protect would be removed.
+    /// Returns whether all patterns can be used. A file that an invalid pattern should protect
+    /// would be removed.
     pub(crate) fn is_valid(&self) -> bool {
         self.defect.is_none()
     }
@@ -130,8 +142,8 @@ impl Exclude {
         &self.text
     }
 
-    /// Returns whether a file or directory is left out. `path` begins below the directory to send. No
-    /// directory above it is left out.
+    /// Returns whether a file or directory is left out. `path` begins below the directory to send.
+    /// No directory above it is left out.
     pub fn matches(&self, path: &Path, is_directory: bool) -> bool {
         self.effect(path, is_directory) == Effect::Exclude
     }
@@ -145,9 +157,9 @@ impl Exclude {
         self.rules.has_search()
     }
 
-    /// Returns an entry to send below a searched directory. An error counts as such an entry, so that the walk reports
-    /// it. Looks only into `changed` directories. Calls `advance` for each entry, and gives up if it returns false.
-    /// Blocks.
+    /// Returns an entry to send below a searched directory. An error counts as such an entry, so
+    /// that the walk reports it. Looks only into `changed` directories. Calls `advance` for each
+    /// entry, and gives up if it returns false. Blocks.
     pub(crate) fn find_content(
         &self,
         root: &DirHandle,
@@ -159,10 +171,12 @@ impl Exclude {
         while let Some(dir) = todo.pop() {
             let Ok(names) = root.list(&dir) else { return Some(dir) };
             for path in names.map(|name| dir.join(name)) {
-                let is_directory = root.attributes(&path).map(|found| found.kind == EntryKind::Directory);
+                let is_directory =
+                    root.attributes(&path).map(|found| found.kind == EntryKind::Directory);
                 match is_directory.map(|is_directory| self.effect(&path, is_directory)) {
                     Ok(Effect::Exclude) if advance() => {}
-                    Ok(Effect::Search) if changed.is_some_and(|dirs| !dirs.affects(&path)) && advance() => {}
+                    Ok(Effect::Search)
+                        if changed.is_some_and(|dirs| !dirs.affects(&path)) && advance() => {}
                     Ok(Effect::Search) if advance() => todo.push(path),
                     _ => return Some(path),
                 }
@@ -177,7 +191,11 @@ impl Exclude {
         }
         let names = path.iter().map(OsStrExt::as_bytes).filter(|name| *name != b"/");
         let path = names.collect::<Vec<_>>().join(&b'/');
-        if self.selection.as_ref().is_some_and(|all| !all.contains(Path::new(OsStr::from_bytes(&path)))) {
+        if self
+            .selection
+            .as_ref()
+            .is_some_and(|all| !all.contains(Path::new(OsStr::from_bytes(&path))))
+        {
             return Effect::Exclude;
         }
         self.rules.effect(&path, is_directory)
@@ -191,15 +209,16 @@ fn trim_spaces(line: &str) -> &str {
     &line[..line.len().min(trimmed.len() + backslashes % 2)]
 }
 
-/// Returns an equal pattern without `***` and `/**` alone. Receivers of version 0.1.0 match fewer files with
-/// these, and would remove the others.
+/// Returns an equal pattern without `***` and `/**` alone. Receivers of version 0.1.0 match fewer
+/// files with these, and would remove the others.
 fn portable(line: &str) -> String {
     let (negation, pattern) = line.split_at(usize::from(line.starts_with('!')));
-    let parts =
-        pattern.split('/').map(|part| match part.len() > 2 && part.bytes().all(|byte| byte == b'*') {
+    let parts = pattern.split('/').map(|part| {
+        match part.len() > 2 && part.bytes().all(|byte| byte == b'*') {
             true => "**",
             false => part,
-        });
+        }
+    });
     let pattern = parts.collect::<Vec<_>>().join("/");
     let is_everything = matches!(&*pattern, "/**" | "/**/");
     format!("{negation}{}", &pattern[usize::from(is_everything)..])
@@ -208,7 +227,9 @@ fn portable(line: &str) -> String {
 /// Parses a pattern. Git accepts an invalid one and never matches it, which would hide a mistake.
 fn parse(line: &str) -> Result<Pattern, &'static str> {
     if line.matches('*').count() > MAX_STARS || line.matches("**").count() > MAX_DOUBLE_STARS {
-        return Err("a pattern to exclude has more than 60 stars, or more than four `**`: simplify it");
+        return Err(
+            "a pattern to exclude has more than 60 stars, or more than four `**`: simplify it",
+        );
     }
     let has_no_name = "a pattern to exclude has an empty name: check its slashes";
     let pattern = Pattern::from_bytes(line.as_bytes()).ok_or(has_no_name)?;
@@ -232,13 +253,20 @@ fn skip_class(class: &[u8]) -> Result<&[u8], &'static str> {
     let mut can_start_range = false;
     loop {
         (rest, can_start_range) = match rest {
-            [] => return Err("a pattern to exclude has `[` without `]`: write `\\[` for the character"),
+            [] => {
+                return Err(
+                    "a pattern to exclude has `[` without `]`: write `\\[` for the character",
+                );
+            }
             [b']', after @ ..] if rest.len() < class.len() => return Ok(after),
             [b'-', b']', after @ ..] => return Ok(after),
-            [b'-', b'\\', _, after @ ..] | [b'-', _, after @ ..] if can_start_range => (after, false),
+            [b'-', b'\\', _, after @ ..] | [b'-', _, after @ ..] if can_start_range => {
+                (after, false)
+            }
             [b'[', b':', named @ ..] => {
                 let skip = |name: &&str| named.strip_prefix(name.as_bytes())?.strip_prefix(b":]");
-                let unknown = "a pattern to exclude has an unsupported `[:class:]`: list the characters";
+                let unknown =
+                    "a pattern to exclude has an unsupported `[:class:]`: list the characters";
                 (CLASSES.iter().find_map(skip).ok_or(unknown)?, false)
             }
             [b'\\', _, after @ ..] | [_, after @ ..] => (after, true),
@@ -332,7 +360,8 @@ mod tests {
     fn a_selection_protects_everything_but_its_listed_content() {
         let mut exclude = Exclude::default();
         exclude.add("*.tmp\n!*.jpg");
-        let listed = [("a/file", Depth::Entry), ("./w[1]", Depth::All), ("a/flat", Depth::Children)];
+        let listed =
+            [("a/file", Depth::Entry), ("./w[1]", Depth::All), ("a/flat", Depth::Children)];
         exclude.select(listed.map(|(path, depth)| (path.into(), depth)));
         let protected = exclude.protected().unwrap();
         for (path, is_sent, is_removable) in [
@@ -344,7 +373,8 @@ mod tests {
             ("a/flat/x", true, true),
             ("a/flat/d/x", false, false),
         ] {
-            let found = [&exclude, &protected].map(|patterns| !patterns.matches(Path::new(path), false));
+            let found =
+                [&exclude, &protected].map(|patterns| !patterns.matches(Path::new(path), false));
             assert_eq!(found, [is_sent, is_removable], "{path}");
         }
         exclude.select((0..2000).map(|n| (n.to_string().into(), Depth::All)));

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 /// Progress of the transfer to one peer.
 ///
-/// For a directory, `sent` and `verified` count the files with an outcome, and the verified parts of large ones. `total` is
-/// known when the sender has read the whole directory.
+/// For a directory, `sent` and `verified` count the files with an outcome, and the verified parts
+/// of large ones. `total` is known when the sender has read the whole directory.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Progress {
     /// Address of the receiver.
@@ -35,7 +35,8 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Returns [`tree`](Self::tree) for a display: its `settled_bytes` include the verified parts of large files.
+    /// Returns [`tree`](Self::tree) for a display: its `settled_bytes` include the verified parts
+    /// of large files.
     #[doc(hidden)]
     pub fn shown_tree(&self) -> Option<TreeProgress> {
         self.tree.map(|tree| TreeProgress { settled_bytes: self.verified, ..tree })
@@ -129,7 +130,8 @@ impl Meter {
                 let elapsed = now - last.at;
                 let measured = (bytes - last.bytes) as f64 / elapsed.as_secs_f64().max(0.001);
                 if elapsed >= SAMPLE {
-                    let rate = if last.rate == 0.0 { measured } else { (last.rate + measured) / 2.0 };
+                    let rate =
+                        if last.rate == 0.0 { measured } else { (last.rate + measured) / 2.0 };
                     *place = Some(Sample { at: now, bytes, rate });
                     return rate;
                 }

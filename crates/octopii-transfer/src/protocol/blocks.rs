@@ -32,13 +32,14 @@ pub(crate) fn pages(span: Span, hashes: &[u64]) -> Vec<u8> {
     })
 }
 
-/// Encodes the start of a data message. `content_len` bytes of content and the prefix digest must follow.
+/// Encodes the start of a data message. `content_len` bytes of content and the prefix digest must
+/// follow.
 pub(crate) fn data_start(offset: u64, content_len: usize) -> Vec<u8> {
     start(Tag::Data, content_len + DATA_SUFFIX, &[&offset.to_le_bytes()])
 }
 
-/// Encodes the start of a compressed block of `len` bytes. A frame of `compressed_len` bytes and the prefix
-/// digest must follow.
+/// Encodes the start of a compressed block of `len` bytes. A frame of `compressed_len` bytes and
+/// the prefix digest must follow.
 pub(crate) fn compressed_start(offset: u64, len: usize, compressed_len: usize) -> Vec<u8> {
     let fields = [&offset.to_le_bytes()[..], &(len as u32).to_le_bytes()];
     start(Tag::Compressed, compressed_len + DATA_SUFFIX, &fields)

@@ -3,14 +3,19 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Formats a path or another name for a terminal, like [`display_text`]. It also doubles backslashes, so different
-/// names look different.
+/// Formats a path or another name for a terminal, like [`display_text`]. It also doubles
+/// backslashes, so different names look different.
 pub fn display_path(path: &Path) -> String {
-    path.as_os_str().as_bytes().split(|byte| *byte == b'\\').map(display_text).collect::<Vec<_>>().join(r"\\")
+    path.as_os_str()
+        .as_bytes()
+        .split(|byte| *byte == b'\\')
+        .map(display_text)
+        .collect::<Vec<_>>()
+        .join(r"\\")
 }
 
-/// Formats text as one line for a terminal. Escapes control characters, characters that change the direction of
-/// text, and invalid UTF-8. Text that is already escaped stays unchanged.
+/// Formats text as one line for a terminal. Escapes control characters, characters that change the
+/// direction of text, and invalid UTF-8. Text that is already escaped stays unchanged.
 pub fn display_text(text: impl AsRef<[u8]>) -> String {
     let mut out = String::new();
     for chunk in text.as_ref().utf8_chunks() {

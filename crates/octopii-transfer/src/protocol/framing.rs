@@ -1,7 +1,7 @@
 //! Framing of messages, both for chunks and for directories.
 //!
-//! A message has a tag (1 byte), the length of its body (`u32`, little-endian), and the body. Each tag limits
-//! the length. A reader checks it before it reads the body.
+//! A message has a tag (1 byte), the length of its body (`u32`, little-endian), and the body. Each
+//! tag limits the length. A reader checks it before it reads the body.
 
 use std::ops::RangeInclusive;
 
@@ -109,7 +109,8 @@ pub(crate) fn flags(flags: &[(bool, u8)]) -> u8 {
     flags.iter().filter(|(is_set, _)| *is_set).fold(0, |all, (_, flag)| all | flag)
 }
 
-/// A value in a message. Numbers are little-endian with the width of their type, and bytes have no length before them.
+/// A value in a message. Numbers are little-endian with the width of their type, and bytes have no
+/// length before them.
 pub(crate) trait Field {
     fn put(&self, out: &mut Vec<u8>);
 }
@@ -145,7 +146,8 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
-/// Appends a number in groups of 7 bits, lowest first. The highest bit of a byte states that another one follows.
+/// Appends a number in groups of 7 bits, lowest first. The highest bit of a byte states that
+/// another one follows.
 pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -225,7 +227,8 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn time(&mut self) -> Result<Timestamp, Malformed> {
-        let time = Timestamp { seconds: i64::from_le_bytes(self.array()?), nanoseconds: self.u32()? };
+        let time =
+            Timestamp { seconds: i64::from_le_bytes(self.array()?), nanoseconds: self.u32()? };
         if time.nanoseconds < 1_000_000_000 {
             Ok(time)
         } else {
@@ -236,7 +239,11 @@ impl<'a> Reader<'a> {
     /// Reads permission bits. Set-id and sticky bits are not allowed.
     pub(crate) fn mode(&mut self) -> Result<u16, Malformed> {
         let mode = self.u16()?;
-        if mode <= 0o777 { Ok(mode) } else { Err(Malformed("a mode has other bits than permissions")) }
+        if mode <= 0o777 {
+            Ok(mode)
+        } else {
+            Err(Malformed("a mode has other bits than permissions"))
+        }
     }
 
     pub(crate) fn refusal(&mut self) -> Result<Refusal, Malformed> {

@@ -32,12 +32,17 @@ pub struct Inode {
 
 impl Inode {
     /// Describes an entry. Omits extended attributes beyond the limit, with a warning.
-    pub(crate) fn new(status: &Status, mut attributes: ExtendedAttributes, warn: impl FnOnce(&str)) -> Self {
+    pub(crate) fn new(
+        status: &Status,
+        mut attributes: ExtendedAttributes,
+        warn: impl FnOnce(&str),
+    ) -> Self {
         attributes.retain(|(name, _)| is_portable(name));
         let count = attributes.len();
         let mut total = 0;
         attributes.retain(|attribute| {
-            let fits = total + cost(attribute) <= MAX_COST && attribute.0.len() <= usize::from(u8::MAX);
+            let fits =
+                total + cost(attribute) <= MAX_COST && attribute.0.len() <= usize::from(u8::MAX);
             total += if fits { cost(attribute) } else { 0 };
             fits
         });
@@ -83,7 +88,9 @@ impl Reader<'_> {
         let mode = u32::from(self.u16()?);
         let modified = self.time()?;
         if mode > 0o7777 {
-            return Err(Malformed("a mode has other bits than permissions, set-id and sticky bits"));
+            return Err(Malformed(
+                "a mode has other bits than permissions, set-id and sticky bits",
+            ));
         }
         let owner = Some((self.u32()?, self.u32()?)).filter(|ids| *ids != (u32::MAX, u32::MAX));
         let mut attributes = ExtendedAttributes::new();
@@ -93,7 +100,9 @@ impl Reader<'_> {
             let name = OsStr::from_bytes(self.take(len)?);
             let previous = attributes.last().map_or(OsStr::new(""), |(name, _)| name);
             if name <= previous || name.as_bytes().contains(&0) || !is_portable(name) {
-                return Err(Malformed("the name of an extended attribute is invalid or out of order"));
+                return Err(Malformed(
+                    "the name of an extended attribute is invalid or out of order",
+                ));
             }
             let len = self.u32()? as usize;
             let attribute = (name.to_owned(), self.take(len)?.to_vec());

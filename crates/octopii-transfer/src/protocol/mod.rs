@@ -1,10 +1,11 @@
 //! Encoding of the transfer protocol. `docs/formats/transfer.md` describes it.
 //!
-//! This module does not read from streams. No decoder allocates more memory than the length of its input.
+//! This module does not read from streams. No decoder allocates more memory than the length of its
+//! input.
 //!
-//! A transfer stream begins with a version byte. Messages follow in both directions: a tag (1 byte), the
-//! length of the body (`u32`, little-endian), and the body. Each tag limits the length. A reader checks it
-//! before it reads the body.
+//! A transfer stream begins with a version byte. Messages follow in both directions: a tag (1
+//! byte), the length of the body (`u32`, little-endian), and the body. Each tag limits the length.
+//! A reader checks it before it reads the body.
 
 pub(crate) mod abort;
 pub(crate) mod blocks;
@@ -22,12 +23,12 @@ mod tags;
 pub(crate) mod transfer_activity;
 
 pub(crate) use self::blocks::{
-    Span, again, compressed_start, content_start, data_start, decode_again, decode_pages, difference_start,
-    pages, patch_start, repair_start, sparse_content_start, sparse_start,
+    Span, again, compressed_start, content_start, data_start, decode_again, decode_pages,
+    difference_start, pages, patch_start, repair_start, sparse_content_start, sparse_start,
 };
 pub(crate) use self::offer::{
-    Acceptance, CORRECTED, Extension, OfferBody, ResumeKey, ResumePoint, accept, decode_accept, decode_offer,
-    offer,
+    Acceptance, CORRECTED, Extension, OfferBody, ResumeKey, ResumePoint, accept, decode_accept,
+    decode_offer, offer,
 };
 pub use self::outcome::{AckLevel, Acknowledgement, TransferStatus};
 pub(crate) use self::outcome::{
@@ -35,8 +36,9 @@ pub(crate) use self::outcome::{
     decode_warning, done, fail, progress, query, refuse, status, warning,
 };
 pub(crate) use self::tags::{
-    CHECKPOINT, COUNT, DATA_PREFIX, DATA_SUFFIX, EXTENDED_VERSION, LENGTH, MAX_BLOCK, MAX_MAP, MAX_META,
-    MAX_NAME_FIELD, MAX_PARTS, MAX_PURPOSE, PART, PIECES_AT_ONCE, Tag, VERSION, WORTHWHILE,
+    CHECKPOINT, COUNT, DATA_PREFIX, DATA_SUFFIX, EXTENDED_VERSION, LENGTH, MAX_BLOCK, MAX_MAP,
+    MAX_META, MAX_NAME_FIELD, MAX_PARTS, MAX_PURPOSE, PART, PIECES_AT_ONCE, Tag, VERSION,
+    WORTHWHILE,
 };
 
 /// Maximum number of requests for damaged blocks in one transfer.

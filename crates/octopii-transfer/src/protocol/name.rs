@@ -1,7 +1,7 @@
 //! File names as text, and the rules for names from a peer.
 //!
-//! Released types have names in UTF-8, so other bytes are escaped without loss, as `docs/formats/transfer.md`
-//! describes.
+//! Released types have names in UTF-8, so other bytes are escaped without loss, as
+//! `docs/formats/transfer.md` describes.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -21,8 +21,8 @@ pub(crate) const TEMPORARY_PREFIX: &str = ".octopii-";
 /// - a name longer than 255 bytes
 /// - a name with the prefix of Octopii's partial files
 ///
-/// All other characters are valid, so that files keep their names. Control characters can change the state of a
-/// terminal: print names with [`display_path`](crate::display_path).
+/// All other characters are valid, so that files keep their names. Control characters can change
+/// the state of a terminal: print names with [`display_path`](crate::display_path).
 pub fn check_file_name(name: &str) -> Result<(), &'static str> {
     let name = decode_name(name);
     if name.len() > MAX_NAME {
@@ -53,8 +53,8 @@ pub(crate) fn check_component(name: &[u8]) -> Result<(), &'static str> {
 
 /// Converts a file name or a path to text, without loss. [`decode_name`] reverses it.
 ///
-/// A name in UTF-8 stays as it is. Every other byte becomes NUL, which no name contains, and two hexadecimal
-/// digits. Every `String` that names a transferred or shared file has this form.
+/// A name in UTF-8 stays as it is. Every other byte becomes NUL, which no name contains, and two
+/// hexadecimal digits. Every `String` that names a transferred or shared file has this form.
 ///
 /// ```
 /// # use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
@@ -84,7 +84,8 @@ pub fn decode_name(text: &str) -> OsString {
         }
         Some(OsString::from_vec(bytes))
     };
-    // A name has only one form. Otherwise, a peer could hide a slash, or a name that a policy refuses.
+    // A name has only one form. Otherwise, a peer could hide a slash, or a name that a policy
+    // refuses.
     decode().filter(|name| encode_name(name) == text).unwrap_or_else(|| text.into())
 }
 

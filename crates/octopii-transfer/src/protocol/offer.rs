@@ -37,8 +37,8 @@ const FLAG_SIGNS: u8 = 16;
 const FLAG_OLDER_SAMPLE: u8 = 32;
 /// Maximum length of an older version. The distance between two offsets must fit into an `i64`.
 const MAX_OLDER_LEN: u64 = 1 << 62;
-/// Value of a progress message before the acceptance: the existing file gets other metadata. Earlier senders would
-/// refuse a flag, but ignore this.
+/// Value of a progress message before the acceptance: the existing file gets other metadata.
+/// Earlier senders would refuse a flag, but ignore this.
 pub(crate) const CORRECTED: u64 = u64::MAX;
 /// Flags of the extension.
 const FLAG_ATTRIBUTES: u8 = 1;
@@ -60,7 +60,8 @@ pub(crate) struct OfferBody {
     pub(crate) relay: Option<RelayKey>,
     /// Resume key, if the transfer can be resumed.
     pub(crate) resume: Option<ResumeKey>,
-    /// Minimum acknowledgement level. `None` stands for the best level that the destination supports.
+    /// Minimum acknowledgement level. `None` stands for the best level that the destination
+    /// supports.
     pub(crate) ack: Option<AckLevel>,
     /// Whether the sender can compress blocks.
     pub(crate) compressed: bool,
@@ -77,8 +78,8 @@ pub(crate) struct OfferBody {
 pub(crate) struct Extension {
     /// Permission bits and modification time for the received file.
     pub(crate) attributes: Option<(u16, Timestamp)>,
-    /// [`sample`](super::sample::sample) of the content. The receiver can then look for an existing file with
-    /// this content.
+    /// [`sample`](super::sample::sample) of the content. The receiver can then look for an existing
+    /// file with this content.
     pub(crate) sample: Option<Digest>,
     /// Whether a sender of version 0.1.0 can refer to an older version that the receiver has.
     pub(crate) references: bool,
@@ -88,8 +89,8 @@ pub(crate) struct Extension {
 
 /// Identifies one version of a source at one receiver, across transfers.
 ///
-/// The sender derives the key from a secret and sends it only to this receiver. Without the key, a node
-/// cannot continue from the partial file.
+/// The sender derives the key from a secret and sends it only to this receiver. Without the key, a
+/// node cannot continue from the partial file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ResumeKey(pub(crate) [u8; Self::LEN]);
 
@@ -140,7 +141,8 @@ impl ResumePoint {
 /// Encodes an offer. The caller has checked the lengths of purpose, name and meta.
 pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
     message(Tag::Offer, |out| {
-        let OfferBody { id, block_size, size, purpose, name, meta, relay, resume, stored, .. } = offer;
+        let OfferBody { id, block_size, size, purpose, name, meta, relay, resume, stored, .. } =
+            offer;
         out.push(flags(&[
             (size.is_some(), FLAG_SIZE),
             (name.is_some(), FLAG_NAME),
@@ -180,7 +182,8 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
 }
 
 pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
-    let Acceptance { shares, decompresses, exists, lists_older, older_len, older_sample, have } = *acceptance;
+    let Acceptance { shares, decompresses, exists, lists_older, older_len, older_sample, have } =
+        *acceptance;
     let flags = flags(&[
         (shares, FLAG_SHARES),
         (decompresses, FLAG_DECOMPRESSES),
@@ -197,7 +200,9 @@ pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
 pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if version < EXTENDED_VERSION && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED {
+    if version < EXTENDED_VERSION
+        && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED
+    {
         return Err(Malformed("a relayed chunk of version 1 cannot be compressed"));
     }
     let id = TransferId(r.u128()?);
@@ -258,7 +263,8 @@ fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Ma
 
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     let mut r = Reader(body);
-    let known = FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
+    let known =
+        FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
     let flags = r.flags(known, "reserved flags are set in the acceptance")?;
     let have = match r.u64()? {
         0 => ResumePoint::nothing(),
@@ -268,7 +274,8 @@ pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     if older_len.is_some_and(|len| !(1..=MAX_OLDER_LEN).contains(&len)) {
         return Err(Malformed("the length of the older version is out of range"));
     }
-    let older_sample = (flags & FLAG_OLDER_SAMPLE != 0).then(|| r.array().map(Digest)).transpose()?;
+    let older_sample =
+        (flags & FLAG_OLDER_SAMPLE != 0).then(|| r.array().map(Digest)).transpose()?;
     if older_sample.is_some() && older_len.is_none() {
         return Err(Malformed("the acceptance has a sample without an older version"));
     }

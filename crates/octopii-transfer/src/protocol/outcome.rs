@@ -14,16 +14,18 @@ use crate::{Digest, Refusal, TransferId};
 pub enum AckLevel {
     /// All blocks are verified and stored.
     ///
-    /// A file still has its hidden name. The receiver renames it and passes it to the application after the
-    /// acknowledgement. If that fails, only [`Transfer::status`](crate::Transfer::status) reports the error.
+    /// A file still has its hidden name. The receiver renames it and passes it to the application
+    /// after the acknowledgement. If that fails, only [`Transfer::status`](crate::Transfer::status)
+    /// reports the error.
     Received,
-    /// The digest of the whole content is correct, a file has its final name, and the application has
-    /// received the chunk.
+    /// The digest of the whole content is correct, a file has its final name, and the application
+    /// has received the chunk.
     ///
-    /// A file survives a crash of the receiver's process. Nothing is synced: for some seconds, a power cut at
-    /// the receiver can remove the file, or leave wrong content under its name.
+    /// A file survives a crash of the receiver's process. Nothing is synced: for some seconds, a
+    /// power cut at the receiver can remove the file, or leave wrong content under its name.
     Verified,
-    /// The file and its name are on stable storage, and survive a power cut at the receiver. Only for files.
+    /// The file and its name are on stable storage, and survive a power cut at the receiver. Only
+    /// for files.
     Durable,
 }
 
@@ -66,10 +68,11 @@ pub struct Acknowledgement {
     pub size: u64,
     /// SHA-256 of the chunk, computed by the receiver.
     pub digest: Digest,
-    /// Name of the file at the receiver, in the form of [`encode_name`]. It can contain control characters.
+    /// Name of the file at the receiver, in the form of [`encode_name`]. It can contain control
+    /// characters.
     ///
-    /// `None` for a chunk in memory, at the level [`AckLevel::Received`], and from a receiver that has
-    /// restarted or runs an older version.
+    /// `None` for a chunk in memory, at the level [`AckLevel::Received`], and from a receiver that
+    /// has restarted or runs an older version.
     pub name: Option<String>,
 }
 
@@ -78,7 +81,8 @@ pub struct Acknowledgement {
 pub enum TransferStatus {
     /// The receiver does not know the transfer.
     ///
-    /// By default, it remembers the latest 1,024 transfers. After a restart, it remembers only durable ones.
+    /// By default, it remembers the latest 1,024 transfers. After a restart, it remembers only
+    /// durable ones.
     Unknown,
     /// The transfer is in progress.
     Receiving {
@@ -173,7 +177,8 @@ pub(crate) fn decode_status(body: &[u8]) -> Result<TransferStatus, Malformed> {
 
 impl Reader<'_> {
     fn ack(&mut self) -> Result<Acknowledgement, Malformed> {
-        let level = AckLevel::from_u8(self.u8()?).ok_or(Malformed("unknown acknowledgement level"))?;
+        let level =
+            AckLevel::from_u8(self.u8()?).ok_or(Malformed("unknown acknowledgement level"))?;
         let size = self.u64()?;
         let digest = Digest(self.array()?);
         // The rest of the message. No file name contains NUL, which has a meaning in the text.
@@ -182,6 +187,11 @@ impl Reader<'_> {
             return Err(Malformed("a name contains NUL"));
         }
         let name = encode_name(OsStr::from_bytes(name));
-        Ok(Acknowledgement { level, size, digest, name: Some(name).filter(|name| !name.is_empty()) })
+        Ok(Acknowledgement {
+            level,
+            size,
+            digest,
+            name: Some(name).filter(|name| !name.is_empty()),
+        })
     }
 }

@@ -153,7 +153,9 @@ pub(crate) fn decode_need(body: &[u8]) -> Result<Need, Malformed> {
 }
 
 pub(crate) fn decode_fetch(body: &[u8]) -> Result<Fetch, Malformed> {
-    decode(body, |r| Ok(Fetch { key: RelayKey(r.u128()?), offset: r.u64()?, encodings: Encodings::read(r)? }))
+    decode(body, |r| {
+        Ok(Fetch { key: RelayKey(r.u128()?), offset: r.u64()?, encodings: Encodings::read(r)? })
+    })
 }
 
 #[cfg(test)]
@@ -177,24 +179,36 @@ mod tests {
         let need_of = Need { offset: 7, why: FailureCode::DigestMismatch };
         assert_eq!(decode_need(body(&need(&need_of), Tag::Need)), Ok(need_of));
 
-        for (compressed, references, len) in [(false, false, 24), (true, false, 25), (false, true, 25)] {
+        for (compressed, references, len) in
+            [(false, false, 24), (true, false, 25), (false, true, 25)]
+        {
             let encodings = Encodings { compressed, references };
             let wanted = Fetch { key: RelayKey(5), offset: 9, encodings };
             let bytes = fetch(wanted);
-            assert_eq!((decode_fetch(body(&bytes, Tag::Fetch)), bytes.len() - 5), (Ok(wanted), len));
-            let from = Supplier::Receiver { node: 1, addr: "10.1.2.3:4".parse().unwrap(), encodings };
+            assert_eq!(
+                (decode_fetch(body(&bytes, Tag::Fetch)), bytes.len() - 5),
+                (Ok(wanted), len)
+            );
+            let from =
+                Supplier::Receiver { node: 1, addr: "10.1.2.3:4".parse().unwrap(), encodings };
             assert_eq!(decode_supplier(body(&supplier(&from), Tag::Supplier)), Ok(from));
         }
         assert!(decode_fetch(&[0; 25]).is_err() && decode_fetch(&[4; 25]).is_err());
 
         for addr in ["10.1.2.3:4433", "[2001:db8::1]:9"] {
-            let from =
-                Supplier::Receiver { node: 77, addr: addr.parse().unwrap(), encodings: Encodings::default() };
+            let from = Supplier::Receiver {
+                node: 77,
+                addr: addr.parse().unwrap(),
+                encodings: Encodings::default(),
+            };
             let bytes = supplier(&from);
             assert_eq!(decode_supplier(body(&bytes, Tag::Supplier)), Ok(from));
             assert!(decode_supplier(&bytes[5..bytes.len() - 1]).is_err());
         }
-        assert_eq!(decode_supplier(body(&supplier(&Supplier::Sender), Tag::Supplier)), Ok(Supplier::Sender));
+        assert_eq!(
+            decode_supplier(body(&supplier(&Supplier::Sender), Tag::Supplier)),
+            Ok(Supplier::Sender)
+        );
         assert!(decode_supplier(&[2]).is_err());
         assert!(decode_supplier(&[0, 0]).is_err());
     }

@@ -8,8 +8,8 @@ use crate::Digest;
 const PARTS: u64 = 16;
 const PART: u64 = 4096;
 
-/// Returns the digest of the size and of 16 parts of the content: the first one, the last one, and others at
-/// equal distances. Shorter content is sampled completely.
+/// Returns the digest of the size and of 16 parts of the content: the first one, the last one, and
+/// others at equal distances. Shorter content is sampled completely.
 ///
 /// Different content can have the same sample.
 pub(crate) fn sample<T: AsRef<[u8]>, E>(

@@ -11,8 +11,8 @@ use crate::protocol::framing::{HEADER_LEN, Malformed};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{Header, MAX_BLOCK};
 
-/// Content of this length is read into a buffer of the pool. The first such content of a stream arrives in parts of this
-/// length instead, so that its announcement alone takes little memory.
+/// Content of this length is read into a buffer of the pool. The first such content of a stream
+/// arrives in parts of this length instead, so that its announcement alone takes little memory.
 const LARGE_CONTENT: usize = MAX_BLOCK as usize / 4;
 
 /// The receiving half of a stream, with buffers for its content.
@@ -49,7 +49,8 @@ impl MessageReader {
 
     /// Reads the body of a message. Not cancel-safe.
     ///
-    /// [`Header::decode`] has checked the length. The largest body that is read in this way has 3 MiB.
+    /// [`Header::decode`] has checked the length. The largest body that is read in this way has
+    /// 3 MiB.
     pub(crate) async fn body(&mut self, header: Header) -> Result<Vec<u8>, TransferError> {
         let mut body = vec![0; header.len];
         self.read_exact(&mut body).await?;
@@ -93,7 +94,8 @@ impl MessageReader {
 
     /// Fills `out`, and calls `arrived` for each part of it.
     ///
-    /// A packet is copied while it is in the processor's cache, and the next packet reuses its memory.
+    /// A packet is copied while it is in the processor's cache, and the next packet reuses its
+    /// memory.
     async fn fill(&mut self, out: &mut [u8], arrived: impl Fn()) -> Result<(), StreamError> {
         let mut rest = &mut *out;
         while !rest.is_empty() {

@@ -5,8 +5,8 @@ use super::inode::MAX_INODE;
 
 /// First byte of each transfer stream.
 pub(crate) const VERSION: u8 = 1;
-/// First byte of a stream whose offer has an extension. Older receivers refuse it, and get an offer without an
-/// extension.
+/// First byte of a stream whose offer has an extension. Older receivers refuse it, and get an offer
+/// without an extension.
 pub(crate) const EXTENDED_VERSION: u8 = 2;
 
 /// Maximum block size in bytes. This version offers it for direct transfers.
@@ -17,7 +17,8 @@ pub(crate) const MIN_BLOCK: u32 = 4 << 10;
 /// allowed block size divides it.
 pub(crate) const CHECKPOINT: u64 = 4 << 20;
 
-/// Size of a page in bytes. File systems have no smaller holes. It divides every allowed block size.
+/// Size of a page in bytes. File systems have no smaller holes. It divides every allowed block
+/// size.
 pub(crate) const PAGE: usize = 4096;
 /// Maximum length of a map of pages in bytes.
 pub(crate) const MAX_MAP: usize = MAX_BLOCK as usize / PAGE / 8;

@@ -38,7 +38,10 @@ fn offer_has_the_documented_bytes() {
     let expected = [
         &[1, 58, 0, 0, 0][..],
         &[11],
-        &[0x10, 0x0f, 0x0e, 0x0d, 0x0c, 0x0b, 0x0a, 0x09, 0x08, 0x07, 0x06, 0x05, 0x04, 0x03, 0x02, 0x01],
+        &[
+            0x10, 0x0f, 0x0e, 0x0d, 0x0c, 0x0b, 0x0a, 0x09, 0x08, 0x07, 0x06, 0x05, 0x04, 0x03,
+            0x02, 0x01,
+        ],
         &[0, 0, 0x10, 0],
         &[5, 0, 0, 0, 0, 0, 0, 0],
         &[1],
@@ -55,7 +58,8 @@ fn offer_has_the_documented_bytes() {
 fn messages_survive_their_encoding() {
     let bytes = offer(&sample_offer());
     assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(sample_offer()));
-    let bare = OfferBody { resume: None, size: None, name: None, meta: Bytes::new(), ..sample_offer() };
+    let bare =
+        OfferBody { resume: None, size: None, name: None, meta: Bytes::new(), ..sample_offer() };
     let bytes = offer(&bare);
     assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(bare));
 
@@ -66,7 +70,8 @@ fn messages_survive_their_encoding() {
     assert_eq!(decode_offer(VERSION, split(&bytes).1), Ok(relayed));
     assert!(decode_offer(VERSION, &bytes[5..bytes.len() - 1]).is_err());
 
-    for (level, bits) in [(AckLevel::Received, 1), (AckLevel::Verified, 2), (AckLevel::Durable, 3)] {
+    for (level, bits) in [(AckLevel::Received, 1), (AckLevel::Verified, 2), (AckLevel::Durable, 3)]
+    {
         let asking = OfferBody { ack: Some(level), ..sample_offer() };
         let bytes = offer(&asking);
         assert_eq!(bytes[5], 11 | bits << 5);
@@ -117,15 +122,18 @@ fn messages_survive_their_encoding() {
     assert!(decode_accept(split(&accept(&between)).1).is_err());
     let span = Span { offset: 9, len: MAX_BLOCK };
     assert_eq!(decode_again(split(&again(span)).1), Ok(span));
-    for bad in
-        [Span { len: 0, ..span }, Span { len: MAX_BLOCK + 1, ..span }, Span { offset: u64::MAX, ..span }]
-    {
+    for bad in [
+        Span { len: 0, ..span },
+        Span { len: MAX_BLOCK + 1, ..span },
+        Span { offset: u64::MAX, ..span },
+    ] {
         assert!(decode_again(split(&again(bad)).1).is_err());
     }
     assert_eq!(decode_progress(split(&progress(9)).1), Ok(9));
     let digest = Digest::of(b"a");
     assert_eq!(decode_done(split(&done(3, digest)).1), Ok((3, digest)));
-    let body = Acknowledgement { level: AckLevel::Durable, size: 3, digest, name: Some("a (1)".into()) };
+    let body =
+        Acknowledgement { level: AckLevel::Durable, size: 3, digest, name: Some("a (1)".into()) };
     assert_eq!(decode_ack(split(&ack(&body)).1), Ok(body.clone()));
     assert_eq!(decode_query(split(&query(TransferId(8))).1), Ok(TransferId(8)));
     let refusal = Refusal::new(FailureCode::Busy, "later");
@@ -152,7 +160,8 @@ fn extension_has_the_documented_bytes() {
     };
     let extended = OfferBody { extension: Some(extension), ..sample_offer() };
     let bytes = offer(&extended);
-    let expected = [&[7][..], &0o640u16.to_le_bytes(), &(-2i64).to_le_bytes(), &3u32.to_le_bytes(), &[7; 32]];
+    let expected =
+        [&[7][..], &0o640u16.to_le_bytes(), &(-2i64).to_le_bytes(), &3u32.to_le_bytes(), &[7; 32]];
     assert_eq!(bytes[offer(&sample_offer()).len()..], expected.concat());
     assert_eq!(decode_offer(EXTENDED_VERSION, split(&bytes).1), Ok(extended.clone()));
     assert!(decode_offer(VERSION, split(&bytes).1).is_err());

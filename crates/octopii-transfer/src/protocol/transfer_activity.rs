@@ -10,8 +10,8 @@ use crate::protocol::abort::AbortFlag;
 /// Time limit for a side that is alive but does not work, in idle timeouts.
 const PATIENCE: u32 = 10;
 
-/// Time limit for a receiver that only reports that it works, in idle timeouts. Also, the receiver has the
-/// time in which a slow disk reads or writes the content in transfer.
+/// Time limit for a receiver that only reports that it works, in idle timeouts. Also, the receiver
+/// has the time in which a slow disk reads or writes the content in transfer.
 const WORK_PATIENCE: u32 = 20;
 /// Rate of a slow disk, in bytes per second.
 const SLOW_DISK: u64 = 4 << 20;
@@ -42,7 +42,8 @@ impl TransferActivity {
         Self { abort, ..Self::default() }
     }
 
-    /// Returns whether the transfer has failed or was stopped. Work on blocking threads must then change nothing more.
+    /// Returns whether the transfer has failed or was stopped. Work on blocking threads must then
+    /// change nothing more.
     pub(crate) fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed) || self.abort.is_set()
     }
@@ -60,8 +61,8 @@ impl TransferActivity {
 
     /// Records a progress report from the receiver of a chunk.
     ///
-    /// A report without new content counts as work only if the receiver has all content. The receiver then
-    /// checks the content of its partial file, and syncs the file.
+    /// A report without new content counts as work only if the receiver has all content. The
+    /// receiver then checks the content of its partial file, and syncs the file.
     pub(crate) fn progress(&self, is_new: bool, is_complete: bool) {
         match is_new {
             true => self.advance(),
@@ -85,15 +86,15 @@ impl TransferActivity {
         !self.has_ended()
     }
 
-    /// Counts this side as working until the returned guards are dropped. Only for work that has a time limit
-    /// of its own.
+    /// Counts this side as working until the returned guards are dropped. Only for work that has a
+    /// time limit of its own.
     pub(crate) fn working(&self) -> [StallGuard; 2] {
         self.own.fetch_add(1, Ordering::Relaxed);
         [self.moved.busy(), self.advanced.busy()]
     }
 
-    /// Suppresses all time limits until the returned guards are dropped. Used while this side does not read
-    /// messages, because the other side is not silent then.
+    /// Suppresses all time limits until the returned guards are dropped. Used while this side does
+    /// not read messages, because the other side is not silent then.
     pub(crate) fn pause_reading(&self) -> [StallGuard; 3] {
         [self.heard.busy(), self.moved.busy(), self.advanced.busy()]
     }
@@ -103,14 +104,16 @@ impl TransferActivity {
         EndOnDrop(Arc::clone(self))
     }
 
-    /// Returns whether this side has worked since the last call with the same `since`, or works now.
+    /// Returns whether this side has worked since the last call with the same `since`, or works
+    /// now.
     pub(crate) fn has_worked(&self, since: &mut u64) -> bool {
         let own = self.own.load(Ordering::Relaxed);
         let before = std::mem::replace(since, own);
         own != before || self.moved.is_busy()
     }
 
-    /// Waits until the other side was silent for `idle`, or neither side worked for ten times as long.
+    /// Waits until the other side was silent for `idle`, or neither side worked for ten times as
+    /// long.
     pub(crate) async fn stalled(&self, idle: Duration) -> TransferError {
         let patience = idle.saturating_mul(PATIENCE);
         tokio::select! {
@@ -125,9 +128,9 @@ impl TransferActivity {
         TransferError::Stalled { idle }
     }
 
-    /// Waits like [`stalled`](Self::stalled), with an additional limit for a receiver that only reports that
-    /// it works. This limit is twenty times `idle`, plus the time in which a slow disk reads or writes
-    /// `under_way` bytes.
+    /// Waits like [`stalled`](Self::stalled), with an additional limit for a receiver that only
+    /// reports that it works. This limit is twenty times `idle`, plus the time in which a slow disk
+    /// reads or writes `under_way` bytes.
     pub(crate) async fn receiver_stalled(
         &self,
         idle: Duration,
@@ -197,8 +200,8 @@ impl StallDetector {
         self.busy.load(Ordering::Relaxed) > 0
     }
 
-    /// Waits until no step was counted for `idle`. Wakes up four times per `idle`, which is cheaper than a
-    /// timer for each read.
+    /// Waits until no step was counted for `idle`. Wakes up four times per `idle`, which is cheaper
+    /// than a timer for each read.
     async fn stalled(&self, idle: Duration) {
         let mut quiet = 0;
         let mut seen = self.count();
@@ -225,8 +228,8 @@ mod tests {
 
     const IDLE: Duration = Duration::from_secs(8);
 
-    /// Calls `sign` every second, with `under_way` bytes in transfer. Returns the time until the receiver
-    /// counts as stalled.
+    /// Calls `sign` every second, with `under_way` bytes in transfer. Returns the time until the
+    /// receiver counts as stalled.
     async fn stall(
         pulse: &TransferActivity,
         under_way: u64,
@@ -271,7 +274,8 @@ mod tests {
         assert_eq!(stall(&pulse, 0, TransferActivity::advance).await, None);
         for seconds in [0, 200] {
             let patience = IDLE * WORK_PATIENCE + Duration::from_secs(seconds);
-            let waited = stall(&pulse, seconds * SLOW_DISK, |pulse| pulse.alive(true)).await.unwrap();
+            let waited =
+                stall(&pulse, seconds * SLOW_DISK, |pulse| pulse.alive(true)).await.unwrap();
             assert!((patience..=patience + 2 * IDLE).contains(&waited), "{seconds}: {waited:?}");
         }
     }

@@ -26,7 +26,9 @@ use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{Announced, Resources};
 use crate::tracker::{Subject, Tracked};
 use crate::warnings::Warnings;
-use crate::{Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name};
+use crate::{
+    Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name,
+};
 
 /// Maximum wait for an earlier transfer of the same content to release it.
 const HANDOVER: Duration = Duration::from_secs(5);
@@ -69,8 +71,9 @@ pub(crate) enum Content {
     Existing(Box<ExistingFile>, AckLevel),
 }
 
-/// Decides about an offer and opens its destination. On a full disk, a file of a directory waits until the files
-/// beside it have replaced their older versions. Abandoned partial files are swept before a file is refused.
+/// Decides about an offer and opens its destination. On a full disk, a file of a directory waits
+/// until the files beside it have replaced their older versions. Abandoned partial files are swept
+/// before a file is refused.
 pub(crate) async fn accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
@@ -85,8 +88,8 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
-    // The files of a directory pass only if its policy has admitted their sender. This check precedes the claim,
-    // which ends another transfer of the same content.
+    // The files of a directory pass only if its policy has admitted their sender. This check
+    // precedes the claim, which ends another transfer of the same content.
     if let Err(denied) = connection.rights().check(Right::SendFiles)
         && !shared.parents(&offer).is_some_and(|parents| parents.expects(&offer))
     {
@@ -97,7 +100,8 @@ pub(crate) async fn accept(
             return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
         }
     }
-    let may_free_space = || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
+    let may_free_space =
+        || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
     let mut attempts = 0;
     let mut has_swept = false;
     loop {
@@ -105,7 +109,8 @@ pub(crate) async fn accept(
         let mut could_free_space = may_free_space();
         match try_accept(shared, body, Arc::clone(&offer), &mut could_free_space).await {
             Err(refusal)
-                if refusal.code == FailureCode::StorageFull && (could_free_space || may_free_space()) => {}
+                if refusal.code == FailureCode::StorageFull
+                    && (could_free_space || may_free_space()) => {}
             Err(refusal) if refusal.code == FailureCode::StorageFull && !has_swept => {
                 has_swept = true;
                 sweep_for_space(shared, &offer, body).await;
@@ -145,7 +150,8 @@ async fn try_accept(
         .resume
         .filter(|_| body.size.is_some() && body.block_size >= SMALLEST_BLOCK)
         .map(|key| JournalHeader { key, size: body.size, block_size: body.block_size });
-    let busy = || Refusal::new(FailureCode::Busy, "an earlier transfer of this content has not ended yet");
+    let busy =
+        || Refusal::new(FailureCode::Busy, "an earlier transfer of this content has not ended yet");
     let claim = match body.resume {
         None => None,
         Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),
@@ -165,8 +171,16 @@ async fn try_accept(
             let expects_name = body.extension.is_some();
             let tracked = Arc::new(track(shared, &offer));
             tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
-            let session =
-                Session { offer, policy, relay_offer, claim, registration, expects_name, warnings, tracked };
+            let session = Session {
+                offer,
+                policy,
+                relay_offer,
+                claim,
+                registration,
+                expects_name,
+                warnings,
+                tracked,
+            };
             Ok(Accepted { session, content, acceptance, slot })
         }
         Err(refusal) => {
@@ -179,7 +193,8 @@ async fn try_accept(
 pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
     let name = offer.name.as_deref().map(decode_name);
     let name = name.as_deref().map(Path::new);
-    let subject = Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };
+    let subject =
+        Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };
     shared.tracker.begin_chunk(&subject, offer.size, &offer.meta)
 }
 
@@ -199,8 +214,9 @@ async fn prepare(
     };
     let (destination, is_privileged) = ask_policy(shared, policy, offer, body).await?;
     let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
-    let admit =
-        |inode| ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings)).admit(inode, "".as_ref());
+    let admit = |inode| {
+        ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings)).admit(inode, "".as_ref())
+    };
     let archived = body.inode.clone().map(admit);
     let mut older = None;
     if let Destination::File { dir, name, existing } = &destination {
@@ -231,8 +247,13 @@ async fn prepare(
                 extension,
                 archived: archived.clone(),
             })
-            && let Some(mut file) =
-                ExistingFile::find(&shared.executor, &shared.resources, offered, &shared.failed_syncs).await
+            && let Some(mut file) = ExistingFile::find(
+                &shared.executor,
+                &shared.resources,
+                offered,
+                &shared.failed_syncs,
+            )
+            .await
             && policy.required_digest(offer).is_none_or(|required| required == file.digest)
         {
             file.metadata.warnings = Arc::clone(warnings);
@@ -257,8 +278,10 @@ async fn prepare(
         let offer = Arc::clone(offer);
         let checking = move || {
             check_name_is_free(&*vfs, &path, existing)?;
-            let replaced = || OlderVersion::open(&*vfs, &path).filter(|_| existing == Existing::Replace);
-            let older = || policy.older_version(&offer).and_then(OlderVersion::new).or_else(replaced);
+            let replaced =
+                || OlderVersion::open(&*vfs, &path).filter(|_| existing == Existing::Replace);
+            let older =
+                || policy.older_version(&offer).and_then(OlderVersion::new).or_else(replaced);
             Ok(has_references.then(older).flatten())
         };
         older = shared.executor.blocking(checking).await.map_err(refuse)?;
@@ -312,17 +335,26 @@ async fn ask_policy(
     shared.executor.blocking(deciding).await
 }
 
-/// Turns on what both sides support: compression, relaying, and differences from an `older` version.
+/// Turns on what both sides support: compression, relaying, and differences from an `older`
+/// version.
 async fn negotiate(
     shared: &ReceiverState,
     body: &OfferBody,
     sink: &mut OpenDestination,
     mut older: Option<OlderVersion>,
 ) -> (Acceptance, Option<Arc<RelayOffer>>) {
-    let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
+    let decompresses =
+        body.compressed && shared.options.decompress && sink.checker.enable_compression();
     let shelve = |key| {
         let file = Arc::clone(sink.store.file()?.file());
-        shared.relay_store.put(key, file, body.size, body.block_size, decompresses, sink.checker.offset())
+        shared.relay_store.put(
+            key,
+            file,
+            body.size,
+            body.block_size,
+            decompresses,
+            sink.checker.offset(),
+        )
     };
     let relay_offer = body.relay.and_then(shelve).map(Arc::new);
     if relay_offer.is_some() {
@@ -359,7 +391,9 @@ fn level(
 ) -> Result<AckLevel, Refusal> {
     match destination {
         // If the new content is not durable, a power cut can lose both the old and the new file.
-        Destination::File { existing: Existing::Replace, .. } if !syncs_later => Ok(AckLevel::Durable),
+        Destination::File { existing: Existing::Replace, .. } if !syncs_later => {
+            Ok(AckLevel::Durable)
+        }
         Destination::File { .. } => Ok(wanted.unwrap_or(AckLevel::Durable).max(least)),
         Destination::Memory { .. } if wanted == Some(AckLevel::Durable) => Err(Refusal::new(
             FailureCode::AckLevel,
@@ -390,8 +424,9 @@ async fn open(
     loop {
         let resources = Arc::clone(resources);
         let to = Arc::clone(destination);
-        let opening =
-            shared.executor.blocking(move || OpenDestination::open(&resources, &to, announced, about, level));
+        let opening = shared
+            .executor
+            .blocking(move || OpenDestination::open(&resources, &to, announced, about, level));
         match opening.await? {
             Opened::Sink(sink) => {
                 if let (Some(file), Some(_)) = (sink.store.file(), &sink.journal) {
@@ -404,8 +439,8 @@ async fn open(
             Opened::InUse => {
                 attempts += 1;
                 if attempts == OPEN_ATTEMPTS {
-                    // Another process still uses the partial file. Receive the content from its beginning,
-                    // into a new partial file that cannot be resumed.
+                    // Another process still uses the partial file. Receive the content from its
+                    // beginning, into a new partial file that cannot be resumed.
                     about = None;
                 }
                 sleep(OPEN_PERIOD).await;

@@ -20,11 +20,12 @@ use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
 use crate::receiver::write::storage::Announced;
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::{
-    AckLevel, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    TransferError, decode_name,
+    AckLevel, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk,
+    Refusal, TransferError, decode_name,
 };
 
-/// Size of a block in bytes. A transfer holds three: one arrives, one is hashed and written, and its aligned copy.
+/// Size of a block in bytes. A transfer holds three: one arrives, one is hashed and written, and
+/// its aligned copy.
 const BLOCK: usize = 1 << 20;
 
 /// Content of a chunk. An error ends the transfer.
@@ -57,7 +58,8 @@ pub(crate) async fn receive(
         uploads.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(uploads.entry((offer.name.clone(), digest)).or_default())
     };
-    // A repetition can arrive while the first upload is being synced. It must wait for that file to find it.
+    // A repetition can arrive while the first upload is being synced. It must wait for that file to
+    // find it.
     let _turn = lock.lock().await;
     let (sink, same) = match stored.is_ok() && !must_be_new {
         true => find_same(&shared, &destination, sink).await,
@@ -107,7 +109,8 @@ fn open(
                 check_destination_name(name)?;
                 shared.sweeper.sweep_once(dir, &[]);
                 let path = dir.join(decode_name(name));
-                // Only the content can tell a repetition from a conflict. The rename checks the name again.
+                // Only the content can tell a repetition from a conflict. The rename checks the
+                // name again.
                 let may_be_same = shared.vfs.metadata(&path).is_ok_and(|found| {
                     found.kind == FileKind::File && offer.size.is_none_or(|size| size == found.len)
                 });
@@ -122,20 +125,26 @@ fn open(
             Destination::Memory { .. } => {}
         }
         let resources = shared.resources_of(policy, offer);
-        let announced =
-            Announced { size: offer.size, stored: None, block_size: BLOCK as u32, attributes: None };
+        let announced = Announced {
+            size: offer.size,
+            stored: None,
+            block_size: BLOCK as u32,
+            attributes: None,
+        };
         match OpenDestination::open(&resources, &destination, announced, None, AckLevel::Durable)? {
             Opened::Sink(sink) => Ok(sink),
-            Opened::InUse => {
-                Err(TransferError::unacceptable(FailureCode::Busy, "the file is in use; try again later"))
-            }
+            Opened::InUse => Err(TransferError::unacceptable(
+                FailureCode::Busy,
+                "the file is in use; try again later",
+            )),
         }
     };
     let sink = opening().inspect_err(|error| notify(|| policy.failed(offer, error)));
     Ok((sink.map_err(|error| error.to_peer())?, destination))
 }
 
-/// Searches an existing file with the size and the sample of the stored content, as for the offer of a peer.
+/// Searches an existing file with the size and the sample of the stored content, as for the offer
+/// of a peer.
 async fn find_same(
     shared: &ReceiverState,
     destination: &Destination,
@@ -145,16 +154,24 @@ async fn find_same(
     let size = sink.checker.offset();
     let name = decode_name(name);
     let sampling = shared.executor.blocking(move || {
-        let sampled = sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }));
+        let sampled =
+            sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }));
         (
             sink,
-            sampled.inspect_err(|e| tracing::warn!("cannot compare an upload with existing files: {e}")).ok(),
+            sampled
+                .inspect_err(|e| {
+                    tracing::warn!("cannot compare an upload with existing files: {e}")
+                })
+                .ok(),
         )
     });
     let (sink, sample) = sampling.await;
     let extension = Extension { sample, ..Extension::default() };
-    let offered = OfferedFile { dir, name: &name, existing: *existing, size, extension, archived: None };
-    let found = ExistingFile::find(&shared.executor, &shared.resources, offered, &shared.failed_syncs).await;
+    let offered =
+        OfferedFile { dir, name: &name, existing: *existing, size, extension, archived: None };
+    let found =
+        ExistingFile::find(&shared.executor, &shared.resources, offered, &shared.failed_syncs)
+            .await;
     (sink, found)
 }
 
@@ -212,13 +229,17 @@ struct Blocks<'a> {
 }
 
 impl Blocks<'_> {
-    /// Returns the next block, which is empty at the end. It copies, because a short piece can hold a large buffer.
+    /// Returns the next block, which is empty at the end. It copies, because a short piece can hold
+    /// a large buffer.
     async fn next(&mut self) -> Result<Bytes, TransferError> {
         let mut block = BytesMut::new();
         let idle = self.shared.options.idle_timeout;
         while block.len() < BLOCK {
             if self.rest.is_empty() {
-                match timeout(idle, self.content.next()).await.map_err(|_| TransferError::Stalled { idle })? {
+                match timeout(idle, self.content.next())
+                    .await
+                    .map_err(|_| TransferError::Stalled { idle })?
+                {
                     Some(piece) => self.rest = piece.map_err(TransferError::Unacceptable)?,
                     None => break,
                 }

@@ -1,5 +1,5 @@
-//! Receiving chunks: admission, verification and storage of the content. [`relay`] fetches blocks from other
-//! receivers, and serves them.
+//! Receiving chunks: admission, verification and storage of the content. [`relay`] fetches blocks
+//! from other receivers, and serves them.
 
 pub(crate) mod admission;
 pub(crate) mod local;

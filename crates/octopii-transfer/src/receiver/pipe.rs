@@ -1,7 +1,8 @@
 //! A writer as the destination of a chunk.
 //!
-//! Written bytes cannot be taken back. A block therefore stays in memory until it is verified. A later attempt
-//! skips the bytes that the pipe has taken, and adds nothing before their digest has matched.
+//! Written bytes cannot be taken back. A block therefore stays in memory until it is verified. A
+//! later attempt skips the bytes that the pipe has taken, and adds nothing before their digest has
+//! matched.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -20,13 +21,16 @@ use crate::{Digest, FailureCode, TransferError};
 /// Maximum size of the blocks that wait behind a damaged one, in bytes.
 const MAX_HELD: usize = 64 << 20;
 
-/// A writer that receives one chunk, such as standard output. See [`ReceivePolicy::pipe`](crate::ReceivePolicy::pipe).
+/// A writer that receives one chunk, such as standard output. See
+/// [`ReceivePolicy::pipe`](crate::ReceivePolicy::pipe).
 ///
-/// The writer gets verified bytes in order, and is shut down after the last one. It runs on Octopii's threads. A
-/// slow writer slows the sender down, and causes no timeout. Senders of version 0.1.0 wait for five minutes.
+/// The writer gets verified bytes in order, and is shut down after the last one. It runs on
+/// Octopii's threads. A slow writer slows the sender down, and causes no timeout. Senders of
+/// version 0.1.0 wait for five minutes.
 ///
-/// After an interruption, pass the same pipe to the next attempt. The writer gets no byte twice. If the content
-/// has changed in the written part, the attempt fails. Clones are handles to the same pipe.
+/// After an interruption, pass the same pipe to the next attempt. The writer gets no byte twice. If
+/// the content has changed in the written part, the attempt fails. Clones are handles to the same
+/// pipe.
 #[derive(Clone)]
 pub struct Pipe {
     /// A transfer holds the lock from its offer to its end.
@@ -44,7 +48,8 @@ struct Output {
     /// Length and digest of the verified content that is written or in `unwritten`.
     taken: ResumePoint,
     unwritten: VecDeque<Bytes>,
-    /// Latest position at which a sender can resume without hashing, with the state of the hash there.
+    /// Latest position at which a sender can resume without hashing, with the state of the hash
+    /// there.
     checkpoint: Option<(Resumable, u64, HashState)>,
     /// Whether `taken` is the whole content.
     is_complete: bool,
@@ -65,7 +70,11 @@ impl Pipe {
             is_shut_down: false,
             error: None,
         };
-        Self { output: Arc::new(Mutex::new(output)), written: Arc::default(), is_writing: Arc::default() }
+        Self {
+            output: Arc::new(Mutex::new(output)),
+            written: Arc::default(),
+            is_writing: Arc::default(),
+        }
     }
 
     /// Returns the number of bytes that the writer has accepted.
@@ -73,7 +82,8 @@ impl Pipe {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Waits until no transfer uses the pipe. Until then, further offers are refused as busy. Cancel-safe.
+    /// Waits until no transfer uses the pipe. Until then, further offers are refused as busy.
+    /// Cancel-safe.
     pub async fn released(&self) {
         drop(self.output.lock().await);
     }
@@ -106,7 +116,8 @@ pub(crate) struct OpenPipe {
 }
 
 impl OpenPipe {
-    /// Locks the pipe. Also returns the offset at which the sender starts, and the hash of the content before it.
+    /// Locks the pipe. Also returns the offset at which the sender starts, and the hash of the
+    /// content before it.
     pub(crate) fn open(
         pipe: Pipe,
         about: Option<Resumable>,
@@ -120,10 +131,12 @@ impl OpenPipe {
         }
         pipe.is_writing.store(false, Ordering::Relaxed);
         let checkpoint = output.checkpoint.filter(|(earlier, ..)| Some(*earlier) == about);
-        let resumed = checkpoint.and_then(|(_, at, chain)| Some((at, PrefixHasher::after(chain, at)?)));
+        let resumed =
+            checkpoint.and_then(|(_, at, chain)| Some((at, PrefixHasher::after(chain, at)?)));
         let (offset, hasher) = resumed.unwrap_or_default();
         let skipped = (output.taken.bytes > 0).then(|| hasher.clone());
-        let open = Self { pipe, output, about, held: BTreeMap::new(), held_bytes: 0, offset, skipped };
+        let open =
+            Self { pipe, output, about, held: BTreeMap::new(), held_bytes: 0, offset, skipped };
         Ok((open, offset, hasher))
     }
 
@@ -134,8 +147,9 @@ impl OpenPipe {
         self.held_bytes += block.len();
         self.held_bytes -= self.held.insert(offset, block).map_or(0, |damaged| damaged.len());
         if self.held_bytes > MAX_HELD {
-            let message =
-                format!("a block was damaged in transit, and {MAX_HELD} bytes arrived before its repair");
+            let message = format!(
+                "a block was damaged in transit, and {MAX_HELD} bytes arrived before its repair"
+            );
             return Err(TransferError::DigestMismatch(message));
         }
         Ok(())
@@ -146,8 +160,8 @@ impl OpenPipe {
         self.held.get(&span.offset).map(|block| block.to_vec()).unwrap_or_default()
     }
 
-    /// Takes the blocks up to the end of the verified content. `chains` has the hash states at the ends of whole
-    /// blocks, by their offsets. Hashes skipped blocks, so it blocks the thread.
+    /// Takes the blocks up to the end of the verified content. `chains` has the hash states at the
+    /// ends of whole blocks, by their offsets. Hashes skipped blocks, so it blocks the thread.
     pub(crate) fn take(
         &mut self,
         verified: ResumePoint,
@@ -165,7 +179,8 @@ impl OpenPipe {
         for mut part in std::mem::replace(&mut self.held, unverified).into_values() {
             self.held_bytes -= part.len();
             if let Some(hasher) = &mut self.skipped {
-                let known = part.split_to((output.taken.bytes - self.offset).min(part.len() as u64) as usize);
+                let known = part
+                    .split_to((output.taken.bytes - self.offset).min(part.len() as u64) as usize);
                 hasher.update(&known);
                 self.offset += known.len() as u64;
                 if self.offset == output.taken.bytes {
@@ -187,7 +202,8 @@ impl OpenPipe {
             output.taken = verified;
         }
         if let Some(about @ (.., block_size)) = self.about {
-            let ends = chains.into_iter().map(|(at, chain)| (about, at + u64::from(block_size), chain));
+            let ends =
+                chains.into_iter().map(|(at, chain)| (about, at + u64::from(block_size), chain));
             output.checkpoint =
                 ends.rev().find(|(_, end, _)| end.is_multiple_of(CHECKPOINT)).or(output.checkpoint);
         }
@@ -254,7 +270,6 @@ impl fmt::Debug for OpenPipe {
 }
 
 fn other_content() -> TransferError {
-    let message =
-        "the content differs from the part that is already in the output: discard that, and start again";
+    let message = "the content differs from the part that is already in the output: discard that, and start again";
     TransferError::unacceptable(FailureCode::Rejected, message)
 }

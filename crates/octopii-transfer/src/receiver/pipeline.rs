@@ -1,7 +1,7 @@
 //! Stores an incoming chunk.
 //!
-//! Verifies and writes blocks on blocking threads, requests damaged blocks again, and regularly syncs the
-//! partial file and its journal.
+//! Verifies and writes blocks on blocking threads, requests damaged blocks again, and regularly
+//! syncs the partial file and its journal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +23,15 @@ use crate::receiver::write::earlier_content::{check_earlier, repair_earlier};
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::{Digest, TransferError};
 
-/// Blocks per call on a blocking thread. Several blocks share the cost of the change between threads.
+/// Blocks per call on a blocking thread. Several blocks share the cost of the change between
+/// threads.
 const STEP: usize = 2;
 
 /// Blocks behind a repaired one that are verified per call.
 const WAITING_STEP: usize = 64;
 
-/// Written bytes after which the file is synced in the background. This shortens the final sync, and a killed
-/// transfer loses less content.
+/// Written bytes after which the file is synced in the background. This shortens the final sync,
+/// and a killed transfer loses less content.
 const EARLY_SYNC: u64 = 16 << 20;
 
 /// The same limit for content with holes. Holes cost only the time to hash them again.
@@ -63,11 +64,11 @@ enum PipelineEnd {
 /// Reaction to a damaged block.
 #[derive(Debug)]
 pub(crate) enum DamagePolicy {
-    /// Request the block from the sender, and continue in the meantime. The channel has a capacity of
-    /// [`MAX_REPAIRS`] requests.
+    /// Request the block from the sender, and continue in the meantime. The channel has a capacity
+    /// of [`MAX_REPAIRS`] requests.
     Ask(mpsc::Sender<Span>),
-    /// Stop, so that the caller can get the block from another supplier. Only damaged blocks of an earlier
-    /// transfer are requested from the sender.
+    /// Stop, so that the caller can get the block from another supplier. Only damaged blocks of an
+    /// earlier transfer are requested from the sender.
     Stop(mpsc::Sender<Span>),
 }
 
@@ -141,7 +142,8 @@ impl WritePipeline {
 
     /// Stores blocks until the content is complete or no more blocks arrive.
     ///
-    /// After an error, the sink has been dropped on a blocking thread, and its partial file is removed.
+    /// After an error, the sink has been dropped on a blocking thread, and its partial file is
+    /// removed.
     pub(crate) async fn run(
         mut self,
         sink: Box<OpenDestination>,
@@ -159,7 +161,9 @@ impl WritePipeline {
             (Ok(PipelineEnd::Cut), sink) => Ok(WriteOutcome::Cut(sink?, self.stored)),
             (Err(error), sink) => {
                 self.executor
-                    .blocking(move || sink.into_iter().for_each(|mut sink| sink.store.set_keep(false)))
+                    .blocking(move || {
+                        sink.into_iter().for_each(|mut sink| sink.store.set_keep(false))
+                    })
                     .await;
                 Err(error)
             }
@@ -170,14 +174,16 @@ impl WritePipeline {
         self.sink.as_deref_mut().ok_or(TransferError::ShuttingDown)
     }
 
-    /// Runs `work` on a blocking thread. After an error, drops the sink there, and removes its partial file.
+    /// Runs `work` on a blocking thread. After an error, drops the sink there, and removes its
+    /// partial file.
     async fn with_sink<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut OpenDestination) -> Result<T, TransferError> + Send + 'static,
     ) -> Result<T, TransferError> {
         let mut sink = self.sink.take().ok_or(TransferError::ShuttingDown)?;
-        let work =
-            move || work(&mut sink).inspect_err(|_| sink.store.set_keep(false)).map(|done| (sink, done));
+        let work = move || {
+            work(&mut sink).inspect_err(|_| sink.store.set_keep(false)).map(|done| (sink, done))
+        };
         let (sink, done) = self.executor.blocking(work).await?;
         self.sink = Some(sink);
         Ok(done)
@@ -237,9 +243,13 @@ impl WritePipeline {
         }
     }
 
-    /// Writes the verified blocks, if the destination is a pipe. Waits for its writer while blocks can arrive.
-    /// After that, the transfer must end soon, because the next attempt waits for the pipe.
-    async fn write_pipe(&mut self, arrivals: &mut mpsc::Receiver<ReceivedItem>) -> Result<(), TransferError> {
+    /// Writes the verified blocks, if the destination is a pipe. Waits for its writer while blocks
+    /// can arrive. After that, the transfer must end soon, because the next attempt waits for the
+    /// pipe.
+    async fn write_pipe(
+        &mut self,
+        arrivals: &mut mpsc::Receiver<ReceivedItem>,
+    ) -> Result<(), TransferError> {
         if self.sink()?.store.pipe().is_none() {
             return Ok(());
         }
@@ -256,7 +266,8 @@ impl WritePipeline {
         Ok(())
     }
 
-    /// Writes the rest of the content, if the destination is a pipe. `digest` is that of the sender.
+    /// Writes the rest of the content, if the destination is a pipe. `digest` is that of the
+    /// sender.
     async fn close_pipe(&mut self, digest: Digest) -> Result<(), TransferError> {
         let sink = self.sink.as_mut().ok_or(TransferError::ShuttingDown)?;
         let verified = sink.verify(digest);
@@ -273,10 +284,10 @@ impl WritePipeline {
         match (self.mismatch, self.done) {
             (Some(span), _) => Some(PipelineEnd::Mismatch(span)),
             (None, Some(digest)) if whole => Some(PipelineEnd::Whole(digest)),
-            // No more blocks arrive. Only the check of the earlier content can still complete the chunk.
-            (None, done) => {
-                (!open && (done.is_none() || self.checking_earlier.is_none())).then_some(PipelineEnd::Cut)
-            }
+            // No more blocks arrive. Only the check of the earlier content can still complete the
+            // chunk.
+            (None, done) => (!open && (done.is_none() || self.checking_earlier.is_none()))
+                .then_some(PipelineEnd::Cut),
         }
     }
 
@@ -294,7 +305,9 @@ impl WritePipeline {
             if to_write.is_empty() {
                 return Ok(store);
             }
-            let write = move || store.write(&to_write).inspect_err(|_| store.set_keep(false)).map(|()| store);
+            let write = move || {
+                store.write(&to_write).inspect_err(|_| store.set_keep(false)).map(|()| store)
+            };
             self.executor.blocking(write).await
         };
         let checking = async {
@@ -336,7 +349,8 @@ impl WritePipeline {
         }
     }
 
-    /// Processes the repairs in the queue and drops the blocks. The sender sends each repair only once.
+    /// Processes the repairs in the queue and drops the blocks. The sender sends each repair only
+    /// once.
     async fn take_repairs(
         &mut self,
         arrivals: &mut mpsc::Receiver<ReceivedItem>,
@@ -361,7 +375,9 @@ impl WritePipeline {
         let mut stored = self.sink()?.checker.offset();
         while self.sink()?.checker.has_waiting() {
             self.advance(stored);
-            again = self.with_sink(|sink| sink.checker.check_waiting(&sink.store, WAITING_STEP)).await?;
+            again = self
+                .with_sink(|sink| sink.checker.check_waiting(&sink.store, WAITING_STEP))
+                .await?;
             stored = self.sink()?.checker.offset();
         }
         match (earlier, again) {
@@ -390,16 +406,20 @@ impl WritePipeline {
 
     /// Starts a sync in the background if one is due. At most one sync runs at a time.
     ///
-    /// After a failed sync, the transfer fails too: a later sync would not report the lost content again.
+    /// After a failed sync, the transfer fails too: a later sync would not report the lost content
+    /// again.
     async fn sync_early(&mut self) -> Result<(), TransferError> {
         let unsynced = self.stored - self.synced;
         let written = self.sink.as_ref().map_or(0, |sink| sink.store.written);
-        let is_due = written.saturating_sub(self.written) >= EARLY_SYNC || unsynced >= EARLY_SYNC_WITH_HOLES;
+        let is_due =
+            written.saturating_sub(self.written) >= EARLY_SYNC || unsynced >= EARLY_SYNC_WITH_HOLES;
         if unsynced < EARLY_SYNC || !is_due {
             return Ok(());
         }
         self.finish_sync().await?;
-        let Some(sink) = self.sink.as_mut().filter(|sink| sink.is_synced_early()) else { return Ok(()) };
+        let Some(sink) = self.sink.as_mut().filter(|sink| sink.is_synced_early()) else {
+            return Ok(());
+        };
         let mut journal = sink.journal.take();
         let entries = journal
             .as_ref()
@@ -430,8 +450,9 @@ impl WritePipeline {
             });
             synced.map(|()| journal).map_err(failed)
         };
-        self.syncing =
-            Some(AbortOnDropHandle::new(self.executor.spawn(async move { executor.blocking(sync).await })));
+        self.syncing = Some(AbortOnDropHandle::new(
+            self.executor.spawn(async move { executor.blocking(sync).await }),
+        ));
         Ok(())
     }
 

@@ -16,8 +16,8 @@ use crate::{AckLevel, Digest, Existing, FailureCode, Pipe, Refusal, TransferErro
 
 /// Offer of a chunk.
 ///
-/// Only `peer` and `remote_addr` are verified. The other fields are untrusted. A name can be hostile. If the
-/// size is wrong, the transfer fails.
+/// Only `peer` and `remote_addr` are verified. The other fields are untrusted. A name can be
+/// hostile. If the size is wrong, the transfer fails.
 #[derive(Debug, Clone)]
 pub struct Offer {
     /// Id of the transfer, chosen by the sender.
@@ -25,7 +25,8 @@ pub struct Offer {
     /// Selects the policy. At most 64 bytes.
     pub purpose: String,
     /// Proposed name of the chunk. At most 1,024 bytes, with any characters. See
-    /// [`check_file_name`](crate::check_file_name), and [`decode_name`](crate::decode_name) for names that are not UTF-8.
+    /// [`check_file_name`](crate::check_file_name), and [`decode_name`](crate::decode_name) for
+    /// names that are not UTF-8.
     pub name: Option<String>,
     /// Size in bytes, holes included, if the sender knows it.
     pub size: Option<u64>,
@@ -40,15 +41,17 @@ pub struct Offer {
 /// Destination of an accepted chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Destination {
-    /// A file. It appears under its name complete and verified, or not at all. It is also durable, unless the
-    /// sender requested less (see [`ReceivePolicy::least_ack`]).
+    /// A file. It appears under its name complete and verified, or not at all. It is also durable,
+    /// unless the sender requested less (see [`ReceivePolicy::least_ack`]).
     File {
         /// Directory of the file. The receiver creates it if it is missing.
         dir: PathBuf,
-        /// Name of the file: a single path component that passes [`check_file_name`](crate::check_file_name).
-        /// Other names are refused. The receiver converts it with [`decode_name`](crate::decode_name).
+        /// Name of the file: a single path component that passes
+        /// [`check_file_name`](crate::check_file_name). Other names are refused. The receiver
+        /// converts it with [`decode_name`](crate::decode_name).
         name: String,
-        /// Treatment of an existing file with this name. [`ReceivedChunk::location`] contains the final name.
+        /// Treatment of an existing file with this name. [`ReceivedChunk::location`] contains the
+        /// final name.
         ///
         /// A file that replaces another is durable, even if the sender requested less (but see
         /// [`ReceivePolicy::syncs_later`]).
@@ -87,28 +90,31 @@ pub struct ReceivedChunk {
 
 /// Decides about the chunks of one purpose, and processes the results.
 ///
-/// All methods except `progress` run on blocking threads, possibly several at once. For each transfer, `accept` is called
-/// first, then `received` or `failed`.
+/// All methods except `progress` run on blocking threads, possibly several at once. For each
+/// transfer, `accept` is called first, then `received` or `failed`.
 ///
-/// A panic during the decision refuses the transfer. A panic in `progress`, `received` or `failed` is only logged.
+/// A panic during the decision refuses the transfer. A panic in `progress`, `received` or `failed`
+/// is only logged.
 pub trait ReceivePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal>;
 
-    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that do not permit it. Default: no.
+    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that
+    /// do not permit it. Default: no.
     fn admits_limited(&self, _offer: &Offer, _rights: &Rights) -> bool {
         false
     }
 
-    /// Called before [`accept`](Self::accept). The callback tells whether the offer would change the metadata of a file.
+    /// Called before [`accept`](Self::accept). The callback tells whether the offer would change
+    /// the metadata of a file.
     #[doc(hidden)]
     fn compare(&self, _offer: &Offer, _would_correct: &dyn Fn(&Path) -> bool) {}
 
-    /// Called for each 2 MiB, and at least five times per second, while content arrives. `verified` is the number
-    /// of verified bytes.
+    /// Called for each 2 MiB, and at least five times per second, while content arrives. `verified`
+    /// is the number of verified bytes.
     ///
-    /// Unlike the other methods, it runs on a thread of the network and must return quickly. The last call can
-    /// follow `received` or `failed`.
+    /// Unlike the other methods, it runs on a thread of the network and must return quickly. The
+    /// last call can follow `received` or `failed`.
     fn progress(&self, offer: &Offer, verified: u64) {
         let _ = (offer, verified);
     }
@@ -116,8 +122,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// Called when a chunk is stored, at [`ReceivedChunk::level`].
     ///
     /// The sender gets its acknowledgement after this method has returned, unless it requested
-    /// [`AckLevel::Received`]. If the node crashes in between, the file exists, but the sender has no
-    /// acknowledgement.
+    /// [`AckLevel::Received`]. If the node crashes in between, the file exists, but the sender has
+    /// no acknowledgement.
     ///
     /// A panic is logged. The receiver acknowledges the chunk all the same, because it is stored.
     fn received(&self, received: ReceivedChunk);
@@ -128,8 +134,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         let _ = (offer, error);
     }
 
-    /// Returns the SHA-256 that the content must have. The receiver discards other content. `None`, the default,
-    /// accepts any content.
+    /// Returns the SHA-256 that the content must have. The receiver discards other content. `None`,
+    /// the default, accepts any content.
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {
         let _ = offer;
         None
@@ -143,8 +149,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         AckLevel::Received
     }
 
-    /// Returns whether the policy syncs an accepted file itself, before anything depends on it. A file with
-    /// [`Existing::Replace`] is then only as durable as its sender requests. Default: no.
+    /// Returns whether the policy syncs an accepted file itself, before anything depends on it. A
+    /// file with [`Existing::Replace`] is then only as durable as its sender requests. Default: no.
     ///
     /// Like `progress`, it runs on a thread of the network and must return quickly.
     fn syncs_later(&self, offer: &Offer) -> bool {
@@ -152,25 +158,26 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         false
     }
 
-    /// Returns an older version of an accepted file. The sender then sends only the changes, if the file has more
-    /// than 1 MiB.
+    /// Returns an older version of an accepted file. The sender then sends only the changes, if the
+    /// file has more than 1 MiB.
     ///
-    /// The sender can request hashes of any parts of this file, and learn its content from them. Default: none, except for the file that a
-    /// destination with [`Existing::Replace`] replaces.
+    /// The sender can request hashes of any parts of this file, and learn its content from them.
+    /// Default: none, except for the file that a destination with [`Existing::Replace`] replaces.
     fn older_version(&self, offer: &Offer) -> Option<FileHandle> {
         let _ = offer;
         None
     }
 
-    /// Returns whether the sender of an accepted file can choose its owner, set-id bits and all extended
-    /// attributes. If this process runs as root, such a sender can gain the rights of root. Default: no.
+    /// Returns whether the sender of an accepted file can choose its owner, set-id bits and all
+    /// extended attributes. If this process runs as root, such a sender can gain the rights of
+    /// root. Default: no.
     fn is_privileged(&self, offer: &Offer) -> bool {
         let _ = offer;
         false
     }
 
-    /// Returns a writer for a chunk with the destination [`Destination::Memory`]. The content then passes through
-    /// it, and [`ReceivedChunk::location`] has no bytes. Default: none.
+    /// Returns a writer for a chunk with the destination [`Destination::Memory`]. The content then
+    /// passes through it, and [`ReceivedChunk::location`] has no bytes. Default: none.
     ///
     /// Like `progress`, it runs on a thread of the network and must return quickly.
     fn pipe(&self, offer: &Offer) -> Option<Pipe> {
@@ -186,8 +193,8 @@ pub trait ReceivePolicy: Send + Sync + 'static {
 
     /// Returns directories that can contain partial files of a crashed process.
     ///
-    /// The receiver removes these files when the policy is installed. In other directories, it removes them
-    /// before the first transfer.
+    /// The receiver removes these files when the policy is installed. In other directories, it
+    /// removes them before the first transfer.
     fn directories(&self) -> Vec<PathBuf> {
         Vec::new()
     }
@@ -208,10 +215,14 @@ where
 /// Returns the refusal after a panic of a policy. The text of the panic stays on this node.
 pub(crate) fn panicked<T>(_: Box<dyn Any + Send>) -> Result<T, Refusal> {
     tracing::error!("a receive policy panicked, so its transfer failed");
-    Err(Refusal::new(FailureCode::Io, "the receive policy has panicked: see the log of the receiver"))
+    Err(Refusal::new(
+        FailureCode::Io,
+        "the receive policy has panicked: see the log of the receiver",
+    ))
 }
 
-/// Tells a policy about a transfer. A panic must not change the outcome: the sender would repeat a stored transfer.
+/// Tells a policy about a transfer. A panic must not change the outcome: the sender would repeat a
+/// stored transfer.
 pub(crate) fn notify(call: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(call)).is_err() {
         tracing::error!("a receive policy panicked when it was told about a transfer");

@@ -18,15 +18,16 @@ use crate::receiver::write::older_version::OlderVersion;
 /// Maximum interval between progress messages.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 
-/// Verified bytes after which a progress message is sent at once. The sender limits the content between both
-/// sides, so it needs recent values.
+/// Verified bytes after which a progress message is sent at once. The sender limits the content
+/// between both sides, so it needs recent values.
 const PROGRESS_STEP: u64 = 2 << 20;
 
-/// Bytes from an older version that delay such a message, at most. They take no room between both sides.
+/// Bytes from an older version that delay such a message, at most. They take no room between both
+/// sides.
 const OMITTED_STEP: u64 = 62 << 20;
 
-/// Blocks in the queue between network and disk. With the blocks that are read, verified or written, a
-/// transfer holds up to 13 blocks.
+/// Blocks in the queue between network and disk. With the blocks that are read, verified or
+/// written, a transfer holds up to 13 blocks.
 pub(crate) const QUEUE: usize = 8;
 
 /// The task that writes to the sender.
@@ -40,8 +41,8 @@ pub(crate) struct Requests {
     pub(crate) pieces: mpsc::Sender<Vec<u8>>,
 }
 
-/// Starts a task that sends the acceptance, then progress and requests, and at last the result from the returned
-/// channel. If there is no result, it resets the stream.
+/// Starts a task that sends the acceptance, then progress and requests, and at last the result from
+/// the returned channel. If there is no result, it resets the stream.
 pub(crate) fn respond(
     executor: &Executor,
     mut send: SendStream,
@@ -78,7 +79,8 @@ pub(crate) fn respond(
                     // A replaced file keeps its disk space while it is open.
                     drop(older);
                     answer_and_finish(&mut send, &message).await?;
-                    // The transfer has ended when the sender has the result. `Transfer::drain` waits for that.
+                    // The transfer has ended when the sender has the result. `Transfer::drain`
+                    // waits for that.
                     return send.stopped().await.map(|_| ());
                 }
                 Some(need) = needed.recv() => send.write_all(&protocol::relay::need(&need)).await?,
@@ -93,7 +95,8 @@ pub(crate) fn respond(
                     tracked.advance(reported, 0);
                     send.write_all(&protocol::progress(reported)).await?;
                     if reported == before && pipe.as_ref().is_some_and(Pipe::is_writing) {
-                        // A report of 0 after a higher one tells the sender to wait without a time limit.
+                        // A report of 0 after a higher one tells the sender to wait without a time
+                        // limit.
                         send.write_all(&protocol::progress(0)).await?;
                     }
                     next_progress = Instant::now() + PROGRESS_PERIOD;
@@ -105,7 +108,10 @@ pub(crate) fn respond(
     (AbortOnDropHandle::new(responding), Requests { needs, again, pieces }, result)
 }
 
-pub(crate) async fn answer_and_finish(send: &mut SendStream, answer: &[u8]) -> Result<(), StreamError> {
+pub(crate) async fn answer_and_finish(
+    send: &mut SendStream,
+    answer: &[u8],
+) -> Result<(), StreamError> {
     send.write_all(answer).await?;
     send.finish()
 }

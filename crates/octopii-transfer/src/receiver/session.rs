@@ -1,7 +1,7 @@
 //! Receiver of a transfer stream.
 //!
-//! A transfer passes four states, and each step consumes the state before it: [`Accepted`], [`Stored`],
-//! [`Published`] and [`Answered`]. A failed transfer passes them too, with its error.
+//! A transfer passes four states, and each step consumes the state before it: [`Accepted`],
+//! [`Stored`], [`Published`] and [`Answered`]. A failed transfer passes them too, with its error.
 
 mod receiving;
 
@@ -26,7 +26,9 @@ use crate::receiver::state::ReceiverState;
 use crate::receiver::status::finished::FinishedTransfer;
 use crate::receiver::write::destination::Finished;
 use crate::tracker::count_refusal;
-use crate::{FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId, encode_name};
+use crate::{
+    FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId, encode_name,
+};
 
 /// Interval of progress messages before an offer is accepted.
 const DECISION_PERIOD: Duration = Duration::from_secs(1);
@@ -47,10 +49,18 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
     let limit = shared.options.offer_timeout;
     let opening = timeout(limit, read_opening(&mut recv)).await;
     let answer = match opening.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
-        Ok(Opening::Query(id)) => protocol::status(&shared.registry.status(connection.peer().node_id, id)),
+        Ok(Opening::Query(id)) => {
+            protocol::status(&shared.registry.status(connection.peer().node_id, id))
+        }
         Ok(Opening::Fetch(fetch)) => {
-            if let Err(e) =
-                relay::serve::serve(&shared.service, &shared.relay_store, &connection, &mut send, fetch).await
+            if let Err(e) = relay::serve::serve(
+                &shared.service,
+                &shared.relay_store,
+                &connection,
+                &mut send,
+                fetch,
+            )
+            .await
             {
                 tracing::debug!(peer = %connection.remote_addr(), "relaying a chunk ended early: {e}");
             }
@@ -76,8 +86,8 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
     }
 }
 
-/// Decides about an offer. Reports progress in the meantime, because the policy can take long, and so can the
-/// search for an existing file with the content.
+/// Decides about an offer. Reports progress in the meantime, because the policy can take long, and
+/// so can the search for an existing file with the content.
 async fn decide(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
@@ -156,7 +166,8 @@ impl Accepted {
         recv: &mut MessageReader,
     ) -> Stored {
         let Self { session, content, acceptance, slot } = self;
-        let older = if let Content::New(sink) = &content { sink.checker.older.clone() } else { None };
+        let older =
+            if let Content::New(sink) = &content { sink.checker.older.clone() } else { None };
         let mut answer = protocol::accept(&acceptance);
         if matches!(&content, Content::Existing(file, _) if file.is_corrected) {
             answer.splice(..0, protocol::progress(protocol::CORRECTED));
@@ -165,7 +176,8 @@ impl Accepted {
         let unanswered = (slot, last);
         let received = match content {
             Content::New(sink) => {
-                let receiving = Receiving { shared, body, session: &session, activity: Arc::default() };
+                let receiving =
+                    Receiving { shared, body, session: &session, activity: Arc::default() };
                 receiving.run(sink, acceptance.decompresses, recv, requests).await
             }
             Content::Existing(file, level) => {
@@ -175,9 +187,16 @@ impl Accepted {
             }
         };
         let unanswered = match &received {
-            Ok((sink, digest)) if sink.level == AckLevel::Received && sink.verify(*digest).is_ok() => {
+            Ok((sink, digest))
+                if sink.level == AckLevel::Received && sink.verify(*digest).is_ok() =>
+            {
                 let size = sink.checker.offset();
-                let ack = Acknowledgement { level: AckLevel::Received, size, digest: *digest, name: None };
+                let ack = Acknowledgement {
+                    level: AckLevel::Received,
+                    size,
+                    digest: *digest,
+                    name: None,
+                };
                 drop(unanswered.0);
                 // An error means that the stream is gone. The sender will query the status.
                 let _ = unanswered.1.send(protocol::ack(&ack));
@@ -206,14 +225,18 @@ impl Stored {
                 Location::File(path) if expects_name => {
                     // An older sender offers and accepts only UTF-8.
                     let is_encoded = offer.name.as_ref().is_some_and(|name| name.contains('\0'));
-                    path.file_name().filter(|name| is_encoded || name.to_str().is_some()).map(encode_name)
+                    path.file_name()
+                        .filter(|name| is_encoded || name.to_str().is_some())
+                        .map(encode_name)
                 }
                 _ => None,
             };
-            let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
+            let received =
+                ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
             notify(|| policy.received(received));
             if let (AckLevel::Durable, Some(outcomes)) = (level, &service.outcomes) {
-                let outcome = FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
+                let outcome =
+                    FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
                 if let Err(e) = outcomes.record(&outcome) {
                     tracing::warn!(target: "octopii::state", id = %offer.id, "the result of this transfer will be lost at a restart: {e}");
                 }
@@ -224,7 +247,8 @@ impl Stored {
             Ok(finished) => Ok(shared.executor.blocking(move || publish(finished)).await),
             Err(error) => Err(error),
         };
-        // The slot is free before the sender gets the result, so that it can send the next chunk at once.
+        // The slot is free before the sender gets the result, so that it can send the next chunk at
+        // once.
         Published { session, responding, last: unanswered.map(|(_slot, last)| last), result }
     }
 }
@@ -232,7 +256,8 @@ impl Stored {
 impl Published {
     /// Records the result and sends it. The policy gets an error before the sender does.
     async fn answer<'a>(self, shared: &'a ReceiverState, recv: &mut MessageReader) -> Answered<'a> {
-        let Session { offer, policy, registration, claim, relay_offer, warnings, tracked, .. } = self.session;
+        let Session { offer, policy, registration, claim, relay_offer, warnings, tracked, .. } =
+            self.session;
         tracked.advance(self.result.as_ref().map_or(0, |ack| ack.size), 0);
         tracked.end(self.result.is_ok());
         let result = self.result.map_err(|error| (error.to_peer(), error));
@@ -248,7 +273,8 @@ impl Published {
                 }
                 message.extend(protocol::ack(&ack));
                 // Earlier senders know no advice, and read nothing behind the acknowledgement.
-                message.extend(warnings.take_advice().iter().flat_map(|text| protocol::warning(text)));
+                message
+                    .extend(warnings.take_advice().iter().flat_map(|text| protocol::warning(text)));
                 (message, relay_offer.inspect(|offer| offer.complete()))
             }
             Err((refusal, error)) => {
@@ -260,7 +286,8 @@ impl Published {
                 (protocol::fail(&refusal), None)
             }
         };
-        let lent = relay_offer.as_ref().and_then(|_| shared.relay_store.fetch_slots.try_acquire().ok());
+        let lent =
+            relay_offer.as_ref().and_then(|_| shared.relay_store.fetch_slots.try_acquire().ok());
         // An error means that the stream is gone. The sender will query the status.
         let _ = self.last.map(|last| last.send(message));
         Answered { responding: self.responding, relay_offer, lent }
@@ -268,7 +295,8 @@ impl Published {
 }
 
 impl Answered<'_> {
-    /// Waits until the sender has the result. Other receivers can fetch the chunk until it ends its stream.
+    /// Waits until the sender has the result. Other receivers can fetch the chunk until it ends its
+    /// stream.
     async fn close(mut self, shared: &ReceiverState, mut recv: MessageReader) {
         let _ = timeout(shared.options.idle_timeout, &mut self.responding).await;
         if self.lent.is_some() {

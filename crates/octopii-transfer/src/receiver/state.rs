@@ -21,8 +21,8 @@ use crate::receiver::write::storage::Resources;
 use crate::shared::Shared;
 use crate::{Digest, FailureCode, Offer, ReceivePolicy, Refusal};
 
-/// Number of fetches by other receivers that this node serves, per transfer slot. Finished chunks that others
-/// can still fetch count too.
+/// Number of fetches by other receivers that this node serves, per transfer slot. Finished chunks
+/// that others can still fetch count too.
 const LENT_PER_SLOT: usize = 3;
 
 type UploadLock = Arc<tokio::sync::Mutex<()>>;
@@ -53,17 +53,19 @@ pub(crate) trait Parents: Send + Sync {
     /// Returns the slots for a chunk, or refuses it.
     fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal>;
 
-    /// Returns the disk space that the other running chunks of the same transfer can still take, in bytes.
+    /// Returns the disk space that the other running chunks of the same transfer can still take, in
+    /// bytes.
     fn promised_space(&self, offer: &Offer) -> u64;
 
     /// Returns the layout of the file that the policy has given this hidden name.
     fn layout(&self, offer: &Offer, name: &str) -> Layout;
 
-    /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there. Blocks.
+    /// Returns the name for the partial file of a resumable chunk, and moves an earlier one there.
+    /// Blocks.
     fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName>;
 
-    /// Lets the next sweep find the partial files beside the chunk, and returns those that its transfer can still continue.
-    /// Blocks.
+    /// Lets the next sweep find the partial files beside the chunk, and returns those that its
+    /// transfer can still continue. Blocks.
     fn schedule_sweep(&self, offer: &Offer, sweeper: &Sweeper) -> Vec<PartialName>;
 
     /// Returns whether other files of the same transfer take disk space that can become free soon.
@@ -126,7 +128,8 @@ impl ReceiverState {
         }
     }
 
-    /// Installs the policy for chunks of this purpose. The slots of `parents` replace those of the service.
+    /// Installs the policy for chunks of this purpose. The slots of `parents` replace those of the
+    /// service.
     pub(crate) fn install(
         &self,
         purpose: &str,
@@ -138,8 +141,11 @@ impl ReceiverState {
     }
 
     pub(crate) fn policy(&self, purpose: &str) -> Result<Arc<dyn ReceivePolicy>, Refusal> {
-        let policy = self.policies.read().get(purpose).map(|installed| Arc::clone(&installed.policy));
-        policy.ok_or_else(|| Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose"))
+        let policy =
+            self.policies.read().get(purpose).map(|installed| Arc::clone(&installed.policy));
+        policy.ok_or_else(|| {
+            Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose")
+        })
     }
 
     pub(crate) fn remove_policies(&self) {
@@ -161,8 +167,10 @@ impl ReceiverState {
             .parents(offer)
             .map_or_else(|| Ok(Arc::clone(&self.slots)), |parents| parents.slots(offer))?;
         slots.try_acquire_owned().map_err(|_| {
-            let message =
-                format!("{} transfers are being received; try again later", self.options.max_incoming);
+            let message = format!(
+                "{} transfers are being received; try again later",
+                self.options.max_incoming
+            );
             Refusal::new(FailureCode::Busy, message)
         })
     }

@@ -1,6 +1,7 @@
 //! Content for a single receiver: a source that can be read again, or a stream that cannot.
 //!
-//! One task reads and hashes the blocks on blocking threads. A bounded queue lets it run ahead of the network.
+//! One task reads and hashes the blocks on blocking threads. A bounded queue lets it run ahead of
+//! the network.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -22,7 +23,9 @@ use super::changing::{LOOKS, QUIET, Tolerance};
 use super::source::age;
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
-use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE};
+use crate::protocol::{
+    self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE,
+};
 use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{Content, Feed, Next, Step, Whole};
 use crate::sender::difference::{Differ, Turn};
@@ -31,14 +34,15 @@ use crate::sender::source::{BlockReader, DirFile, OpenSource};
 use crate::shared::Shared;
 use crate::{ChunkSource, Digest, TransferError, TransferPlan, encode_name};
 
-/// Blocks in the queue between the source and the network. The reader holds a similar number. It reads
-/// several blocks per call on a blocking thread, so that they share the cost of the change between threads.
+/// Blocks in the queue between the source and the network. The reader holds a similar number. It
+/// reads several blocks per call on a blocking thread, so that they share the cost of the change
+/// between threads.
 const QUEUE: usize = 4;
 
 /// Maximum distance between the sent and the verified content, in bytes.
 ///
-/// Holes cost almost no bandwidth. Without this limit, more blocks could be in flight than a receiver can
-/// store behind a damaged block.
+/// Holes cost almost no bandwidth. Without this limit, more blocks could be in flight than a
+/// receiver can store behind a damaged block.
 const MAX_AHEAD: u64 = 2 << 30;
 
 /// Number of sent blocks of a stream that stay in memory. More than are in flight when the
@@ -80,7 +84,10 @@ impl SendSource {
     }
 
     /// Blocks.
-    pub(crate) fn open(&self, vfs: &Arc<dyn octopii_vfs::Vfs>) -> Result<OpenSource, TransferError> {
+    pub(crate) fn open(
+        &self,
+        vfs: &Arc<dyn octopii_vfs::Vfs>,
+    ) -> Result<OpenSource, TransferError> {
         match self {
             Self::Chunk(chunk) => Ok(OpenSource::open(chunk, vfs)?),
             Self::DirFile(file) => OpenSource::beneath(file),
@@ -89,7 +96,8 @@ impl SendSource {
 }
 
 impl StoredSource {
-    /// Checks the plan and opens the source. Without another name, the chunk gets the name of the file.
+    /// Checks the plan and opens the source. Without another name, the chunk gets the name of the
+    /// file.
     pub(crate) async fn open(
         shared: &Arc<Shared>,
         source: SendSource,
@@ -99,11 +107,11 @@ impl StoredSource {
         plan.check()?;
         for _ in 1..LOOKS {
             let opened = Self::open_now(shared, source.clone(), plan).await?;
-            // A program that has just truncated the file is about to write it, which would pass for growth.
-            let is_truncated = opened
-                .source
-                .file()
-                .is_some_and(|(_, it)| it.len == 0 && age(Timestamp::from_nanos(it.modified_ns)) < QUIET);
+            // A program that has just truncated the file is about to write it, which would pass for
+            // growth.
+            let is_truncated = opened.source.file().is_some_and(|(_, it)| {
+                it.len == 0 && age(Timestamp::from_nanos(it.modified_ns)) < QUIET
+            });
             if !is_truncated {
                 return Ok(opened);
             }
@@ -131,14 +139,20 @@ impl StoredSource {
             }
             // Smaller content cannot be resumed. Content in memory can be resumed only by
             // retries of the same call.
-            let resumes = resume && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);
+            let resumes =
+                resume && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);
             let checkpoints = match (source.file(), state) {
                 (Some((target, version)), Some(dir)) if resumes => {
                     Checkpoints::of_file(&*vfs, &dir, target, version, &purpose, &name)
                 }
                 _ => Checkpoints::in_memory(),
             };
-            Ok(Self { source: Arc::new(source), checkpoints: Arc::new(checkpoints), resumes, digest })
+            Ok(Self {
+                source: Arc::new(source),
+                checkpoints: Arc::new(checkpoints),
+                resumes,
+                digest,
+            })
         };
         shared.executor.blocking(opening).await
     }
@@ -154,7 +168,8 @@ impl StoredSource {
         });
     }
 
-    /// Returns a reader for the content that the receiver lacks, or `None` if the receiver has other content.
+    /// Returns a reader for the content that the receiver lacks, or `None` if the receiver has
+    /// other content.
     pub(crate) async fn read_behind(
         &self,
         executor: &Executor,
@@ -162,12 +177,17 @@ impl StoredSource {
     ) -> Result<Option<BlockReader>, TransferError> {
         let source = Arc::clone(&self.source);
         let checkpoints = Arc::clone(&self.checkpoints);
-        let reader = executor.blocking(move || BlockReader::at(source, checkpoints, have.bytes)).await?;
+        let reader =
+            executor.blocking(move || BlockReader::at(source, checkpoints, have.bytes)).await?;
         Ok(Some(reader).filter(|reader| reader.digest() == have.prefix))
     }
 
     /// Reads a part again that was sent before.
-    pub(crate) async fn reread(&self, executor: &Executor, span: Span) -> Result<Bytes, TransferError> {
+    pub(crate) async fn reread(
+        &self,
+        executor: &Executor,
+        span: Span,
+    ) -> Result<Bytes, TransferError> {
         let source = Arc::clone(&self.source);
         executor.blocking(move || source.reread(span)).await
     }
@@ -206,8 +226,9 @@ impl Content for StoredContent {
             let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
             let differ = accepted.older_len.map(Differ::new);
             self.differ = differ.as_ref().map(|(differ, _)| Arc::clone(differ));
-            let older =
-                differ.map(|(differ, requests)| (differ, requests, self.turn.clone(), accepted.have.bytes));
+            let older = differ.map(|(differ, requests)| {
+                (differ, requests, self.turn.clone(), accepted.have.bytes)
+            });
             Ok(reader.map(|reader| {
                 let read = |blocks| read_stored(self.executor.clone(), Box::new(reader), blocks);
                 BlockQueue::start(&self.executor, read, older, verified)
@@ -220,8 +241,8 @@ impl Content for StoredContent {
         Box::pin(self.stored.reread(&self.executor, span))
     }
 
-    /// Replaces the secret of the resume keys. A key that depends only on the digest stays: the receiver
-    /// removes a partial file when its sender cancels the transfer.
+    /// Replaces the secret of the resume keys. A key that depends only on the digest stays: the
+    /// receiver removes a partial file when its sender cancels the transfer.
     fn renew(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let old = Arc::clone(&self.stored.checkpoints);
@@ -295,7 +316,8 @@ pub(crate) struct BlockQueue {
     is_done: bool,
 }
 
-/// The conversation about an older version, its requests, its claim to memory, and the offset of the first block.
+/// The conversation about an older version, its requests, its claim to memory, and the offset of
+/// the first block.
 type Older = (Arc<Differ>, mpsc::Receiver<Vec<u8>>, Turn, u64);
 
 impl BlockQueue {
@@ -312,7 +334,8 @@ impl BlockQueue {
         let differ = older.map(|(differ, requests, turn, from)| {
             let (shorter, referring) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, referring);
-            let refer = Arc::clone(&differ).encode_all(executor.clone(), turn, from, whole, shorter);
+            let refer =
+                Arc::clone(&differ).encode_all(executor.clone(), turn, from, whole, shorter);
             _encoding = Some(AbortOnDropHandle::new(executor.spawn(refer)));
             (differ, requests)
         });
@@ -329,7 +352,10 @@ impl Feed for BlockQueue {
             let max_ahead = || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead());
             let block = async {
                 // An error means that the session has ended.
-                let _ = self.verified.wait_for(|verified| taken < verified.saturating_add(max_ahead())).await;
+                let _ = self
+                    .verified
+                    .wait_for(|verified| taken < verified.saturating_add(max_ahead()))
+                    .await;
                 self.blocks.recv().await
             };
             let block = tokio::select! {
@@ -344,7 +370,8 @@ impl Feed for BlockQueue {
                 }
                 None if self.is_done => pending().await,
                 None => {
-                    let whole = (&mut self.reading).await.map_err(|_| TransferError::ShuttingDown)??;
+                    let whole =
+                        (&mut self.reading).await.map_err(|_| TransferError::ShuttingDown)??;
                     self.is_done = true;
                     Ok(Next::Done(whole))
                 }
@@ -353,14 +380,16 @@ impl Feed for BlockQueue {
     }
 }
 
-/// Reads and hashes a source to its end. The capacity of the queue limits how far it is ahead of the network.
+/// Reads and hashes a source to its end. The capacity of the queue limits how far it is ahead of
+/// the network.
 async fn read_stored(
     executor: Executor,
     mut reader: Box<BlockReader>,
     blocks: mpsc::Sender<Block>,
 ) -> Result<Whole, TransferError> {
     loop {
-        // Reserve all free places in the queue, at least one. An error means that the transfer has ended.
+        // Reserve all free places in the queue, at least one. An error means that the transfer has
+        // ended.
         let first = blocks.reserve().await.map_err(|_| TransferError::Cancelled)?;
         let others = blocks.try_reserve_many(blocks.capacity().min(QUEUE / 2));
         let permits: Vec<_> = std::iter::once(first).chain(others.into_iter().flatten()).collect();
@@ -434,10 +463,13 @@ impl Recent {
 
     fn find(&self, span: Span) -> Result<Bytes, TransferError> {
         let recent = self.0.lock();
-        let found = recent.iter().find(|b| b.offset == span.offset && b.content.len() == span.len as usize);
+        let found =
+            recent.iter().find(|b| b.offset == span.offset && b.content.len() == span.len as usize);
         found.map(|block| block.content.clone()).ok_or_else(|| {
-            let message =
-                format!("bytes from {} on were damaged, and a stream cannot be read again", span.offset);
+            let message = format!(
+                "bytes from {} on were damaged, and a stream cannot be read again",
+                span.offset
+            );
             TransferError::DigestMismatch(message)
         })
     }

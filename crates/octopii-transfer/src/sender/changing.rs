@@ -1,4 +1,5 @@
-//! Files that a program keeps rewriting, under [`TransferPlan::allow_changing`](crate::TransferPlan::allow_changing).
+//! Files that a program keeps rewriting, under
+//! [`TransferPlan::allow_changing`](crate::TransferPlan::allow_changing).
 
 use std::fmt;
 use std::path::Path;
@@ -11,11 +12,12 @@ use crate::display_path;
 use crate::plan::OnMixed;
 use crate::released_text::MIXED;
 
-/// Least distance between the time of a copy and that of any later write to its source. rsync compares whole seconds, FAT
-/// rounds to two, and its users allow two more.
+/// Least distance between the time of a copy and that of any later write to its source. rsync
+/// compares whole seconds, FAT rounds to two, and its users allow two more.
 pub(crate) const MARGIN: Duration = Duration::from_secs(5);
 
-/// A file that has not changed for this time counts as saved. Earlier, a program can have truncated it to write it.
+/// A file that has not changed for this time counts as saved. Earlier, a program can have truncated
+/// it to write it.
 pub(crate) const QUIET: Duration = Duration::from_millis(25);
 /// Number of times that the sender looks for a saved version.
 pub(crate) const LOOKS: usize = 4;
@@ -27,7 +29,8 @@ pub(crate) enum OnChange {
     Fail,
     /// It fails at once, because the second attempt will go on.
     FailEarly,
-    /// It goes on, if the name still has this inode. The receiver has the mode and the owner of no other one.
+    /// It goes on, if the name still has this inode. The receiver has the mode and the owner of no
+    /// other one.
     Continue { inode: u64 },
 }
 
@@ -60,7 +63,8 @@ impl fmt::Debug for Tolerance {
     }
 }
 
-/// Returns the time for a copy that can mix versions. The receiver needs it before the content is read.
+/// Returns the time for a copy that can mix versions. The receiver needs it before the content is
+/// read.
 pub(crate) fn backdated(modified: Timestamp) -> Timestamp {
     Timestamp { seconds: modified.seconds.saturating_sub_unsigned(MARGIN.as_secs()), ..modified }
 }

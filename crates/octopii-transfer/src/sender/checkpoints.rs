@@ -4,8 +4,8 @@
 //! They are stored in the state directory, so that another process can resume a transfer.
 //! `docs/formats/transfer.md` describes the files.
 //!
-//! Checkpoints only save time. If one is missing, damaged or outdated, the sender hashes or sends the content
-//! from its beginning.
+//! Checkpoints only save time. If one is missing, damaged or outdated, the sender hashes or sends
+//! the content from its beginning.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,8 @@ const ENTRY: usize = HashState::LEN + CHECKSUM;
 
 const SUFFIX: &str = ".sending";
 
-/// Maximum number of checkpoint files. Their age does not count, because a receiver continues a partial file of any age.
+/// Maximum number of checkpoint files. Their age does not count, because a receiver continues a
+/// partial file of any age.
 const MAX_FILES: usize = 1024;
 
 /// Resume secret and hash states of one version of a source.
@@ -47,10 +48,11 @@ impl Checkpoints {
         Self { key: ResumeKey(rand::random()), file: None, memory: Mutex::default() }
     }
 
-    /// Opens the checkpoints of a source file, or creates them with a new secret. They are stored in `dir`.
+    /// Opens the checkpoints of a source file, or creates them with a new secret. They are stored
+    /// in `dir`.
     ///
-    /// They belong to this `version` of `target`, sent with this purpose and name. If `dir` is not usable,
-    /// they exist in memory only. Blocks the thread.
+    /// They belong to this `version` of `target`, sent with this purpose and name. If `dir` is not
+    /// usable, they exist in memory only. Blocks the thread.
     pub(crate) fn of_file(
         vfs: &dyn Vfs,
         dir: &Path,
@@ -132,7 +134,8 @@ impl Checkpoints {
 
     fn create(vfs: &dyn Vfs, dir: &Path, path: &Path, version: &FileVersion) -> io::Result<Self> {
         vfs.create_dir_all(dir)?;
-        let key = key_before_growth(vfs, path, version).unwrap_or_else(|| ResumeKey(rand::random()));
+        let key =
+            key_before_growth(vfs, path, version).unwrap_or_else(|| ResumeKey(rand::random()));
         match vfs.remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
@@ -148,8 +151,8 @@ impl Checkpoints {
     }
 }
 
-/// Returns the resume key that all senders of the same content use for a receiver, so that one of them can
-/// continue the partial file of another.
+/// Returns the resume key that all senders of the same content use for a receiver, so that one of
+/// them can continue the partial file of another.
 pub(crate) fn content_key(content: &Digest, receiver: NodeId) -> ResumeKey {
     derive_key(&[b"octopii content", &content.0, &receiver.to_le_bytes()])
 }
@@ -162,7 +165,8 @@ fn derive_key(parts: &[&[u8]]) -> ResumeKey {
     ResumeKey(key)
 }
 
-/// Removes the oldest files beyond [`MAX_FILES`]. Returns the number of removed files. Blocks the thread.
+/// Removes the oldest files beyond [`MAX_FILES`]. Returns the number of removed files. Blocks the
+/// thread.
 pub(crate) fn tidy(vfs: &dyn Vfs, dir: &Path, now: SystemTime) -> io::Result<usize> {
     let entries = match vfs.read_dir(dir) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -212,10 +216,11 @@ fn decode_header(header: &[u8; HEADER], version: &FileVersion) -> Option<ResumeK
     (header[..] == encode_header(key, version)).then_some(key)
 }
 
-/// Returns the secret in the checkpoints at `path`, if they belong to the same file at a shorter length.
+/// Returns the secret in the checkpoints at `path`, if they belong to the same file at a shorter
+/// length.
 ///
-/// A receiver can then offer its partial file. The hash states are not kept, so the sender compares that content
-/// with the present file.
+/// A receiver can then offer its partial file. The hash states are not kept, so the sender compares
+/// that content with the present file.
 fn key_before_growth(vfs: &dyn Vfs, path: &Path, now: &FileVersion) -> Option<ResumeKey> {
     let mut header = [0; HEADER];
     vfs.open(path, OpenMode::Read).ok()?.read_exact_at(&mut header, 0).ok()?;

@@ -12,15 +12,16 @@ use crate::{Digest, TransferError};
 /// Size and digest of the whole content.
 pub(crate) type Whole = (u64, Digest);
 
-/// Boxed, so that the session is compiled once for all kinds of content. A block is long enough to hide the allocation.
+/// Boxed, so that the session is compiled once for all kinds of content. A block is long enough to
+/// hide the allocation.
 pub(crate) type Step<'a, T> = BoxFuture<'a, Result<T, TransferError>>;
 
 /// Content of a transfer, as one receiver gets it.
 pub(crate) trait Content: Send {
     /// Returns whether the receivers relay the content to each other.
     ///
-    /// Their sender does not wait for a busy receiver, because the others would wait too. It retries receivers
-    /// that it has never reached, because that delays no other.
+    /// Their sender does not wait for a busy receiver, because the others would wait too. It
+    /// retries receivers that it has never reached, because that delays no other.
     fn is_relayed(&self) -> bool {
         false
     }
@@ -31,7 +32,8 @@ pub(crate) trait Content: Send {
     /// Adds a description of the content to an offer for this receiver.
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody);
 
-    /// Starts behind the content that the receiver has. Returns `None` if the receiver has other content.
+    /// Starts behind the content that the receiver has. Returns `None` if the receiver has other
+    /// content.
     ///
     /// `verified` is the number of bytes that the receiver has verified.
     fn start(
@@ -70,7 +72,8 @@ pub(crate) trait Feed: Send {
     /// Waits for the next message. Cancel-safe.
     fn next(&mut self) -> Step<'_, Next>;
 
-    /// Waits until the receiver needs something else than the blocks after the last one. Cancel-safe.
+    /// Waits until the receiver needs something else than the blocks after the last one.
+    /// Cancel-safe.
     fn redirected(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }

@@ -1,11 +1,11 @@
 //! Encodes blocks as differences from an older version that a receiver has.
 //!
-//! The sender asks for signatures, and the receiver only answers. Blocks pass three steps in batches:
-//! `search` finds long pieces, and `batch` examines the gaps between them twice, with shorter pieces. Each step
-//! works on another batch, so their round trips overlap.
+//! The sender asks for signatures, and the receiver only answers. Blocks pass three steps in
+//! batches: `search` finds long pieces, and `batch` examines the gaps between them twice, with
+//! shorter pieces. Each step works on another batch, so their round trips overlap.
 //!
-//! Because the receiver only hashes, the search can change without a new format. Hashes are short, because a false
-//! match only damages a block, which is then repaired.
+//! Because the receiver only hashes, the search can change without a new format. Hashes are short,
+//! because a false match only damages a block, which is then repaired.
 
 mod batch;
 mod index;
@@ -32,24 +32,26 @@ use crate::sender::encoding::Block;
 /// Content of a batch in bytes. A transfer holds up to six batches.
 const BATCH: usize = 8 << 20;
 
-/// Maximum distance between the sent and the verified content, in bytes. If the older version changes, all
-/// references behind the verified content are damaged. The receiver can request
+/// Maximum distance between the sent and the verified content, in bytes. If the older version
+/// changes, all references behind the verified content are damaged. The receiver can request
 /// [`MAX_REPAIRS`](crate::protocol::MAX_REPAIRS) blocks again.
 const MAX_AHEAD: u64 = 192 << 20;
 
-/// The same limit after such a change. The receiver stores this content until it has the damaged blocks again.
+/// The same limit after such a change. The receiver stores this content until it has the damaged
+/// blocks again.
 const MAX_AHEAD_OF_REPAIRS: u64 = 32 << 20;
 
 /// Number of damaged blocks after which the older version counts as changed.
 const MAX_DAMAGED: usize = 32;
 
-/// The finest signatures cost 2 % of the content. A transfer can examine this number of bytes with them. Each byte
-/// that they save refunds [`REWARD`] examined bytes, and allows one more.
+/// The finest signatures cost 2 % of the content. A transfer can examine this number of bytes with
+/// them. Each byte that they save refunds [`REWARD`] examined bytes, and allows one more.
 const ALLOWANCE: i64 = 8 << 20;
 const REWARD: i64 = 16;
 const MAX_ALLOWANCE: i64 = 64 << 20;
 
-/// Without an allowance, one part in this number of the gaps is still examined. The content can change its nature.
+/// Without an allowance, one part in this number of the gaps is still examined. The content can
+/// change its nature.
 const RETRY: u64 = 32;
 
 /// The conversation with one receiver about its older version.
@@ -73,10 +75,14 @@ struct Waiting {
 impl Differ {
     /// Starts a conversation about an older version of this length.
     ///
-    /// The caller must send the messages of the returned queue to the receiver, also while it waits for blocks.
+    /// The caller must send the messages of the returned queue to the receiver, also while it waits
+    /// for blocks.
     pub(crate) fn new(older_len: u64) -> (Arc<Self>, mpsc::Receiver<Vec<u8>>) {
         let (requests, messages) = Requests::new(older_len);
-        (Arc::new(Self { requests, damaged: AtomicUsize::new(0), allowance: ALLOWANCE.into() }), messages)
+        (
+            Arc::new(Self { requests, damaged: AtomicUsize::new(0), allowance: ALLOWANCE.into() }),
+            messages,
+        )
     }
 
     /// Processes a message with signatures.
@@ -84,7 +90,8 @@ impl Differ {
         self.requests.answer(body)
     }
 
-    /// Counts a damaged block. A few are false matches or small changes of the older version, and have no effect.
+    /// Counts a damaged block. A few are false matches or small changes of the older version, and
+    /// have no effect.
     pub(crate) fn damaged(&self) {
         if self.damaged.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_DAMAGED {
             self.stop();
@@ -112,7 +119,10 @@ impl Differ {
         mut blocks: mpsc::Receiver<Block>,
         encoded: mpsc::Sender<Block>,
     ) {
-        let Some(_memory) = turn.wait(&self.requests, &mut from, &mut blocks, &encoded).await else { return };
+        let Some(_memory) = turn.wait(&self.requests, &mut from, &mut blocks, &encoded).await
+        else {
+            return;
+        };
         let (searched, medium) = mpsc::channel(1);
         let (refined, fine) = mpsc::channel(1);
         tokio::join!(
@@ -144,8 +154,10 @@ impl Differ {
             let gaps = batch.gaps(2 * PieceSize::MEDIUM.average());
             let was_compared = batch.shifts.is_some();
             let (verdict, found) = oneshot::channel();
-            let waiting =
-                Waiting { verdict: Some(verdict), ..self.request(batch, gaps, PieceSize::MEDIUM).await };
+            let waiting = Waiting {
+                verdict: Some(verdict),
+                ..self.request(batch, gaps, PieceSize::MEDIUM).await
+            };
             if next.send(waiting).await.is_err() || is_last {
                 return;
             }
@@ -198,7 +210,8 @@ impl Differ {
         }
     }
 
-    /// Selects the gaps for the finest pieces. A long gap is mostly new content, so only its ends are likely to match.
+    /// Selects the gaps for the finest pieces. A long gap is mostly new content, so only its ends
+    /// are likely to match.
     fn afford(&self, gaps: Vec<Gap>) -> Vec<Gap> {
         let before = self.allowance.load(Ordering::Relaxed);
         let retry = (gaps.iter().map(Gap::len).sum::<u64>() / RETRY).cast_signed();
@@ -209,8 +222,11 @@ impl Differ {
                 break;
             }
             // Half of the first allowance is reserved for the ends.
-            let parts =
-                if gap.len().cast_signed() <= (left - ALLOWANCE / 2) / 2 { vec![gap] } else { gap.ends() };
+            let parts = if gap.len().cast_signed() <= (left - ALLOWANCE / 2) / 2 {
+                vec![gap]
+            } else {
+                gap.ends()
+            };
             left -= parts.iter().map(Gap::len).sum::<u64>().cast_signed();
             selected.extend(parts);
         }
@@ -220,10 +236,17 @@ impl Differ {
 
     async fn request(&self, batch: Batch, gaps: Vec<Gap>, size: PieceSize) -> Waiting {
         let ranges = gaps.iter().flat_map(|gap| gap.older_ranges(size)).collect();
-        Waiting { batch, gaps, size, answer: self.requests.sign(size, ranges, false).await, verdict: None }
+        Waiting {
+            batch,
+            gaps,
+            size,
+            answer: self.requests.sign(size, ranges, false).await,
+            verdict: None,
+        }
     }
 
-    /// Waits for the signatures, and searches them in the gaps. Also returns the number of bytes found.
+    /// Waits for the signatures, and searches them in the gaps. Also returns the number of bytes
+    /// found.
     async fn refine(&self, executor: &Executor, waiting: Waiting) -> (Batch, u64) {
         let Waiting { mut batch, gaps, size, answer, verdict } = waiting;
         // An error means that no answer will come.

@@ -1,4 +1,5 @@
-//! Asks a receiver whether it needs a chunk: offers the chunk, and cancels the transfer after the answer.
+//! Asks a receiver whether it needs a chunk: offers the chunk, and cancels the transfer after the
+//! answer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::sender::session::SendSession;
 use crate::shared::Shared;
 use crate::{TransferError, TransferPlan};
 
-/// Returns whether the receiver at `addr` lacks the content. Must run on the executor of the service.
+/// Returns whether the receiver at `addr` lacks the content. Must run on the executor of the
+/// service.
 pub(crate) async fn would_send(
     shared: Arc<Shared>,
     addr: SocketAddr,
@@ -50,8 +52,11 @@ impl Content for Question {
         _verified: watch::Receiver<u64>,
     ) -> Step<'_, Option<Box<dyn Feed>>> {
         Box::pin(async move {
-            if accepted.exists && self.stored.read_behind(&self.executor, accepted.have).await?.is_none() {
-                // The existing file only resembles the content. The policy decides at the next offer.
+            if accepted.exists
+                && self.stored.read_behind(&self.executor, accepted.have).await?.is_none()
+            {
+                // The existing file only resembles the content. The policy decides at the next
+                // offer.
                 return Ok(None);
             }
             self.is_needed = Some(!accepted.exists);
@@ -60,8 +65,8 @@ impl Content for Question {
     }
 
     fn reread(&mut self, _span: Span) -> Step<'_, Bytes> {
-        Box::pin(
-            async move { Err(TransferError::Protocol("the receiver requests content that was not sent")) },
-        )
+        Box::pin(async move {
+            Err(TransferError::Protocol("the receiver requests content that was not sent"))
+        })
     }
 }

@@ -1,8 +1,8 @@
 //! Blocks, and the encoding in which they are sent.
 //!
-//! A block without its pages of zeroes is *sparse*. [`Block::new`] detects these pages. [`BlockCompressor`] then
-//! selects the smaller encoding for a receiver that decompresses. Blocks can also refer to an
-//! older version: see `difference.rs`.
+//! A block without its pages of zeroes is *sparse*. [`Block::new`] detects these pages.
+//! [`BlockCompressor`] then selects the smaller encoding for a receiver that decompresses. Blocks
+//! can also refer to an older version: see `difference.rs`.
 
 use std::num::NonZeroU64;
 
@@ -38,7 +38,8 @@ enum BlockEncoding {
 impl Block {
     /// Creates an uncompressed block. Blocks the thread while it searches for pages of zeroes.
     pub(crate) fn new(offset: u64, content: Bytes, prefix: Digest) -> Self {
-        let encoding = ZeroPageMap::of(&content).map_or(BlockEncoding::Plain, BlockEncoding::Sparse);
+        let encoding =
+            ZeroPageMap::of(&content).map_or(BlockEncoding::Plain, BlockEncoding::Sparse);
         Self { offset, content, prefix, encoding }
     }
 
@@ -67,13 +68,15 @@ impl Block {
         self.encoding = BlockEncoding::Difference(difference);
     }
 
-    /// Compresses the block, or the literal bytes of its difference, if that reduces the bytes to send.
+    /// Compresses the block, or the literal bytes of its difference, if that reduces the bytes to
+    /// send.
     fn compress(&mut self, compressor: &mut Compressor) {
         let before = self.sent_len();
         if let BlockEncoding::Difference(Difference { literals, .. }) = &mut self.encoding {
             *literals = compressor.compress(literals).unwrap_or_else(|| literals.clone());
         } else if before > 0
-            && let Some(frame) = compressor.compress(&self.content).filter(|frame| frame.len() < before)
+            && let Some(frame) =
+                compressor.compress(&self.content).filter(|frame| frame.len() < before)
         {
             self.encoding = BlockEncoding::Compressed(frame);
         }
@@ -85,20 +88,26 @@ impl Block {
         let Self { offset, content, encoding, .. } = self;
         match encoding {
             BlockEncoding::Plain => (protocol::data_start(offset, content.len()), vec![content]),
-            BlockEncoding::Sparse(pages) => (protocol::sparse_start(offset, &pages), pages.slices(&content)),
+            BlockEncoding::Sparse(pages) => {
+                (protocol::sparse_start(offset, &pages), pages.slices(&content))
+            }
             BlockEncoding::Compressed(frame) => {
                 (protocol::compressed_start(offset, content.len(), frame.len()), vec![frame])
             }
             BlockEncoding::Difference(difference) => {
                 let start = protocol::difference_start(offset, &difference);
-                (start, Some(difference.literals).filter(|sent| !sent.is_empty()).into_iter().collect())
+                (
+                    start,
+                    Some(difference.literals).filter(|sent| !sent.is_empty()).into_iter().collect(),
+                )
             }
         }
     }
 }
 
-/// Compresses the blocks of one attempt, each directly before it is sent. The level thus suits the current state of
-/// the link. Meanwhile, the transport sends earlier blocks, and the source reads later ones.
+/// Compresses the blocks of one attempt, each directly before it is sent. The level thus suits the
+/// current state of the link. Meanwhile, the transport sends earlier blocks, and the source reads
+/// later ones.
 pub(crate) struct BlockCompressor {
     /// `None` without compression, and while a blocking thread uses it.
     compressor: Option<Compressor>,
@@ -120,8 +129,8 @@ impl BlockCompressor {
     ) -> Block {
         let len = block.sent_len();
         // The few new bytes of a block cost little beside its digest.
-        let is_cheap =
-            matches!(block.encoding, BlockEncoding::Difference(_)) && len <= block.content.len() / 8;
+        let is_cheap = matches!(block.encoding, BlockEncoding::Difference(_))
+            && len <= block.content.len() / 8;
         let pays = |compressor: &mut Compressor| {
             len > 0 && (compressor.tune(len, connection, self.rate_limit) || is_cheap)
         };

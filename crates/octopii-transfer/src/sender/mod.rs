@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::sender::block_source::{ByteStream, SendSource, StoredContent, StoredSource, StreamContent};
+use crate::sender::block_source::{
+    ByteStream, SendSource, StoredContent, StoredSource, StreamContent,
+};
 use crate::sender::content::Content;
 use crate::sender::session::{OpenStream, SendSession};
 use crate::shared::Shared;
@@ -40,7 +42,8 @@ impl SendOutcome {
     }
 }
 
-/// Sends a chunk to `addr` and waits for the acknowledgement. Must run on the executor of the service.
+/// Sends a chunk to `addr` and waits for the acknowledgement. Must run on the executor of the
+/// service.
 pub(crate) async fn send(
     shared: Arc<Shared>,
     addr: SocketAddr,

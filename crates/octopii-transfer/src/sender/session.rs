@@ -1,8 +1,8 @@
 //! Transfer to one receiver, with retries.
 //!
-//! After a lost connection, the session queries the status before it offers the chunk again. A [`Content`]
-//! supplies the blocks: `block_source` for a single receiver, `fanout` for receivers that relay them to each
-//! other.
+//! After a lost connection, the session queries the status before it offers the chunk again. A
+//! [`Content`] supplies the blocks: `block_source` for a single receiver, `fanout` for receivers
+//! that relay them to each other.
 
 mod conversation;
 pub(crate) mod in_transit;
@@ -32,7 +32,8 @@ use crate::sender::session::status_query::{connect, final_status, is_outcome_unc
 use crate::shared::Shared;
 use crate::tracker::{Subject, Tracked};
 use crate::{
-    FailureCode, Receipt, Refusal, TransferError, TransferId, TransferPlan, check_file_name, decode_name,
+    FailureCode, Receipt, Refusal, TransferError, TransferId, TransferPlan, check_file_name,
+    decode_name,
 };
 
 /// Maximum number of partial files with other content that a session rejects.
@@ -47,7 +48,8 @@ pub(crate) struct OpenStream {
 
 impl OpenStream {
     pub(crate) fn finish(mut self) {
-        // An error means that the receiver has closed the stream, as it may after its acknowledgement.
+        // An error means that the receiver has closed the stream, as it may after its
+        // acknowledgement.
         let _ = self.send.finish();
     }
 }
@@ -73,11 +75,12 @@ pub(crate) struct SendSession {
     is_older: AtomicBool,
     /// Whether the latest offer had an inode.
     has_inode: AtomicBool,
-    /// Whether the latest offer had a field that version 0.1.0 lacks, and whether the receiver has refused one.
+    /// Whether the latest offer had a field that version 0.1.0 lacks, and whether the receiver has
+    /// refused one.
     has_new_field: AtomicBool,
     is_released: AtomicBool,
-    /// Number of times that the receiver had other content than this. After that, it is not asked to compare existing
-    /// files.
+    /// Number of times that the receiver had other content than this. After that, it is not asked
+    /// to compare existing files.
     other_content: AtomicU32,
     attempt: Mutex<Attempt>,
     meter: Meter,
@@ -93,7 +96,8 @@ struct Attempt {
 }
 
 impl SendSession {
-    /// Creates a session for content of this size, or of unknown size. The time limit counts from `started`.
+    /// Creates a session for content of this size, or of unknown size. The time limit counts from
+    /// `started`.
     pub(crate) fn new(
         shared: Arc<Shared>,
         addr: SocketAddr,
@@ -127,7 +131,8 @@ impl SendSession {
         }
     }
 
-    /// Sends the content, and waits for the acknowledgement. Also returns the stream, if it is still open.
+    /// Sends the content, and waits for the acknowledgement. Also returns the stream, if it is
+    /// still open.
     pub(crate) async fn run(&self, content: &mut dyn Content) -> (SendOutcome, Option<OpenStream>) {
         let result = within(&self.plan, self.started, self.run_with_retries(content)).await;
         let result = result.unwrap_or_else(|after| {
@@ -149,7 +154,8 @@ impl SendSession {
                 let resumed = self.resumed.load(Ordering::Relaxed);
                 let tree = None;
                 let name = name.map(|name| PathBuf::from(decode_name(&name)));
-                let receipt = Receipt { id, digest, bytes, name, resumed, sent_bytes, level, duration, tree };
+                let receipt =
+                    Receipt { id, digest, bytes, name, resumed, sent_bytes, level, duration, tree };
                 (Ok(receipt), stream)
             }
         };
@@ -164,7 +170,8 @@ impl SendSession {
         if self.whole().is_some() { self.outcome_unknown(error) } else { error }
     }
 
-    /// Retries until the receiver has acknowledged the chunk, or until a retry is useless or not allowed.
+    /// Retries until the receiver has acknowledged the chunk, or until a retry is useless or not
+    /// allowed.
     async fn run_with_retries(
         &self,
         content: &mut dyn Content,
@@ -179,9 +186,9 @@ impl SendSession {
                     *self.attempt.lock() = Attempt::default();
                     continue;
                 }
-                Ok(None) => {
-                    TransferError::Protocol("the receiver claims to have content that it never received")
-                }
+                Ok(None) => TransferError::Protocol(
+                    "the receiver claims to have content that it never received",
+                ),
                 Err(error) => error,
             };
             content.interrupted();
@@ -189,7 +196,9 @@ impl SendSession {
                 content.is_relayed() || self.connected.load(Ordering::Relaxed),
                 self.verified() > before,
             );
-            if let Some(ack) = self.resolve(error, content.is_repeatable().then_some(&mut retry)).await? {
+            if let Some(ack) =
+                self.resolve(error, content.is_repeatable().then_some(&mut retry)).await?
+            {
                 return Ok((self.finish(ack), None));
             }
             *self.attempt.lock() = Attempt::default();
@@ -202,10 +211,11 @@ impl SendSession {
         ack
     }
 
-    /// Resolves the outcome of a failed attempt. Returns the acknowledgement if the receiver has the chunk
-    /// nevertheless, and `None` if the chunk can be offered again.
+    /// Resolves the outcome of a failed attempt. Returns the acknowledgement if the receiver has
+    /// the chunk nevertheless, and `None` if the chunk can be offered again.
     ///
-    /// Without a query, the receiver could store the chunk twice. `retry` is `None` if no retry is possible.
+    /// Without a query, the receiver could store the chunk twice. `retry` is `None` if no retry is
+    /// possible.
     async fn resolve(
         &self,
         mut error: TransferError,
@@ -230,7 +240,9 @@ impl SendSession {
                         }
                     }
                     // The receiver can have stored the chunk before it restarted.
-                    Some(TransferStatus::Unknown) if has_all => return Err(self.outcome_unknown(error)),
+                    Some(TransferStatus::Unknown) if has_all => {
+                        return Err(self.outcome_unknown(error));
+                    }
                     Some(TransferStatus::Unknown) => may_offer = true,
                     Some(TransferStatus::Receiving { .. }) | None => {}
                 }
@@ -247,11 +259,12 @@ impl SendSession {
         }
     }
 
-    /// Connects, and offers the chunk until the receiver is not busy. If other chunks already wait for this
-    /// receiver, waits first. Returns `None` if the receiver has other content.
+    /// Connects, and offers the chunk until the receiver is not busy. If other chunks already wait
+    /// for this receiver, waits first. Returns `None` if the receiver has other content.
     ///
-    /// Returns the refusal if no transfer to this receiver was active for the idle timeout, or for most of a longer time
-    /// limit. Active transfers have idle timeouts of their own, so this always ends.
+    /// Returns the refusal if no transfer to this receiver was active for the idle timeout, or for
+    /// most of a longer time limit. Active transfers have idle timeouts of their own, so this
+    /// always ends.
     async fn attempt(
         &self,
         content: &mut dyn Content,
@@ -272,20 +285,24 @@ impl SendSession {
         loop {
             let (send, recv) = connection.open(StreamKind::Transfer).await?;
             let is_older = self.is_older.load(Ordering::Relaxed);
-            let opening = vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
-            let totals = || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
+            let opening =
+                vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
+            let totals =
+                || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
             let before = totals();
             let outcome = self.converse(&connection, send, recv, opening, content).await;
-            // A stream takes megabytes after its receiver has died. If they have never left this node, the receiver
-            // cannot have stored the chunk, and so can get another offer.
+            // A stream takes megabytes after its receiver has died. If they have never left this
+            // node, the receiver cannot have stored the chunk, and so can get another offer.
             if outcome.is_err() && connection.is_closed() && !content.is_relayed() {
                 let (transmitted, written) = totals();
                 self.attempt.lock().whole.take_if(|_| transmitted - before.0 < written - before.1);
             }
             let refused = match outcome {
                 Err(TransferError::Refused { peer, refusal })
-                    if matches!(refusal.code, FailureCode::Protocol | FailureCode::UnsupportedVersion)
-                        && self.has_new_field.load(Ordering::Relaxed) =>
+                    if matches!(
+                        refusal.code,
+                        FailureCode::Protocol | FailureCode::UnsupportedVersion
+                    ) && self.has_new_field.load(Ordering::Relaxed) =>
                 {
                     if self.has_inode.load(Ordering::Relaxed) {
                         tracing::warn!(%peer, "the receiver cannot keep owners and extended attributes: update it");
@@ -299,12 +316,18 @@ impl SendSession {
                     self.is_older.store(true, Ordering::Relaxed);
                     continue;
                 }
-                Err(TransferError::Refused { peer, refusal }) if refusal.code == FailureCode::BadName => {
-                    return Err(TransferError::Refused { peer, refusal: self.explain_bad_name(refusal) });
+                Err(TransferError::Refused { peer, refusal })
+                    if refusal.code == FailureCode::BadName =>
+                {
+                    return Err(TransferError::Refused {
+                        peer,
+                        refusal: self.explain_bad_name(refusal),
+                    });
                 }
                 Err(error) if is_busy(&error) => error,
                 outcome => {
-                    let open = |(ack, send)| (ack, OpenStream { _connection: connection.clone(), send });
+                    let open =
+                        |(ack, send)| (ack, OpenStream { _connection: connection.clone(), send });
                     return outcome.map(|acknowledged| acknowledged.map(open));
                 }
             };
@@ -343,7 +366,11 @@ impl SendSession {
 
     /// Returns the id of the latest attempt.
     fn id(&self) -> TransferId {
-        *self.attempt.lock().id.get_or_insert_with(|| self.plan.id.unwrap_or_else(TransferId::random))
+        *self
+            .attempt
+            .lock()
+            .id
+            .get_or_insert_with(|| self.plan.id.unwrap_or_else(TransferId::random))
     }
 
     /// Returns size and digest of the content, if `done` was sent in the latest attempt.

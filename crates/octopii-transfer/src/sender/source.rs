@@ -9,7 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use octopii_transport::Executor;
-use octopii_vfs::{DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
+use octopii_vfs::{
+    DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile,
+};
 
 use super::changing::{MARGIN, OnChange, Tolerance, backdated};
 use crate::digest::PrefixHasher;
@@ -31,15 +33,16 @@ const LAST_PART: u64 = 64;
 /// Minimum number of blocks that are read ahead of their hashing.
 const READ_AHEAD: usize = 3;
 
-/// A listed file above this length gets a sample when it is opened, so that it can grow during its transfer. A smaller
-/// one is sent again if it grows, which costs less than a sample of each.
+/// A listed file above this length gets a sample when it is opened, so that it can grow during its
+/// transfer. A smaller one is sent again if it grows, which costs less than a sample of each.
 const SAMPLED: u64 = 4 << 20;
 
 /// Source of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChunkSource {
-    /// A file of any size. It is read during the transfer, and symbolic links are followed. A file that
-    /// grows meanwhile arrives up to its length at the start. After any other change, the transfer fails.
+    /// A file of any size. It is read during the transfer, and symbolic links are followed. A file
+    /// that grows meanwhile arrives up to its length at the start. After any other change, the
+    /// transfer fails.
     ///
     /// Holes are not read. If the receiver stores the chunk in a file, that has holes too.
     File(PathBuf),
@@ -59,8 +62,8 @@ impl ChunkSource {
 
 /// A file in an open directory.
 ///
-/// The sender opens it relative to that directory and follows no links. Renames by other processes therefore
-/// cannot redirect the path.
+/// The sender opens it relative to that directory and follows no links. Renames by other processes
+/// therefore cannot redirect the path.
 #[derive(Debug, Clone)]
 pub(crate) struct DirFile {
     pub(crate) root: DirHandle,
@@ -71,16 +74,19 @@ pub(crate) struct DirFile {
     /// Length and time of modification in the manifest.
     pub(crate) len: u64,
     pub(crate) modified_ns: i128,
-    /// Sample of the content that the receiver expects. Without it, a listed file must not have grown yet.
+    /// Sample of the content that the receiver expects. Without it, a listed file must not have
+    /// grown yet.
     pub(crate) sample: Option<Digest>,
-    /// Whether the manifest of a directory contains the attributes of the file. Its offer then omits them.
+    /// Whether the manifest of a directory contains the attributes of the file. Its offer then
+    /// omits them.
     pub(crate) is_listed: bool,
     /// The file, if it is open already. Another one can have its name by now.
     pub(crate) opened: Option<FileHandle>,
     pub(crate) on_change: OnChange,
 }
 
-/// An opened source. It can be read at any offset and any number of times. All functions block the thread.
+/// An opened source. It can be read at any offset and any number of times. All functions block the
+/// thread.
 #[derive(Debug)]
 pub(crate) struct OpenSource {
     content: SourceContent,
@@ -89,7 +95,8 @@ pub(crate) struct OpenSource {
     pub(crate) extension: Extension,
     /// Metadata for the offer, in an archive transfer.
     pub(crate) inode: Option<Inode>,
-    /// Sample of the content at the start. It tells a file that has grown from a longer one that has replaced it.
+    /// Sample of the content at the start. It tells a file that has grown from a longer one that
+    /// has replaced it.
     sample: Option<Digest>,
     /// Whether a change can leave the time of the file as it is.
     has_coarse_time: bool,
@@ -114,7 +121,9 @@ enum SourceContent {
 impl OpenSource {
     pub(crate) fn open(source: &ChunkSource, vfs: &Arc<dyn Vfs>) -> Result<Self, SourceError> {
         let (content, size) = match source {
-            ChunkSource::Memory(bytes) => (SourceContent::Memory(bytes.clone()), bytes.len() as u64),
+            ChunkSource::Memory(bytes) => {
+                (SourceContent::Memory(bytes.clone()), bytes.len() as u64)
+            }
             ChunkSource::File(path) => {
                 let unreadable = |error| unreadable(path, error);
                 // The target of a link is sent. A pipe must be detected first, because `open`
@@ -128,7 +137,10 @@ impl OpenSource {
                 let file = vfs.open(&target, OpenMode::Read).map_err(unreadable)?;
                 let version = file.version().map_err(unreadable)?;
                 let stored = stored(&*file, version.len).map_err(unreadable)?;
-                (SourceContent::File { path: path.clone(), target, file, version, stored }, version.len)
+                (
+                    SourceContent::File { path: path.clone(), target, file, version, stored },
+                    version.len,
+                )
             }
         };
         Self::new(content, size).describe()
@@ -157,9 +169,12 @@ impl OpenSource {
     fn describe(mut self) -> Result<Self, SourceError> {
         if let SourceContent::File { path, file, version, .. } = &self.content {
             // Set-id and sticky bits are not sent.
-            let mode =
-                file.mode().map_err(|error| unreadable(path, error))?.map(|mode| (mode & 0o777) as u16);
-            self.extension.attributes = mode.map(|mode| (mode, Timestamp::from_nanos(version.modified_ns)));
+            let mode = file
+                .mode()
+                .map_err(|error| unreadable(path, error))?
+                .map(|mode| (mode & 0o777) as u16);
+            self.extension.attributes =
+                mode.map(|mode| (mode, Timestamp::from_nanos(version.modified_ns)));
         }
         // An unreadable source fails when it is sent.
         self.sample = self.read_sample().ok();
@@ -170,7 +185,8 @@ impl OpenSource {
     /// Adds the owner and the extended attributes of a file for the offer.
     pub(crate) fn with_inode(mut self) -> Result<Self, SourceError> {
         if let SourceContent::File { path, file, version, .. } = &self.content {
-            let read = file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
+            let read =
+                file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
             let (status, attributes) = read.map_err(|error| unreadable(path, error))?;
             let warn = |cause: &str| tracing::warn!("{}: {cause}", crate::display_path(path));
             let modified = Timestamp::from_nanos(version.modified_ns);
@@ -184,14 +200,17 @@ impl OpenSource {
         self.tolerance = Some(tolerance);
         let plain = self.extension.attributes.as_mut().map(|(_, modified)| modified);
         let archived = self.inode.as_mut().map(|inode| &mut inode.modified);
-        for modified in plain.into_iter().chain(archived).filter(|modified| age(**modified) < MARGIN) {
+        for modified in
+            plain.into_iter().chain(archived).filter(|modified| age(**modified) < MARGIN)
+        {
             *modified = backdated(*modified);
         }
     }
 
     /// Reports a change, or fails.
     fn accept_change(&self) -> Result<(), TransferError> {
-        let (Some(tolerance), SourceContent::File { path, .. }) = (&self.tolerance, &self.content) else {
+        let (Some(tolerance), SourceContent::File { path, .. }) = (&self.tolerance, &self.content)
+        else {
             return Err(self.changed());
         };
         tolerance.report(path);
@@ -202,7 +221,8 @@ impl OpenSource {
         sample(self.size, |offset, len| self.content_at(offset, len))
     }
 
-    /// Opens a file. A listed one must still have the content of the manifest, and can have more behind it.
+    /// Opens a file. A listed one must still have the content of the manifest, and can have more
+    /// behind it.
     pub(crate) fn beneath(source: &DirFile) -> Result<Self, TransferError> {
         let path = source.root_path.join(&source.path);
         let unreadable = |error| unreadable(&path, error);
@@ -218,7 +238,8 @@ impl OpenSource {
         let stored = stored(&*file, size).map_err(unreadable)?;
         // The checkpoints of a file must not depend on the other sources of a view.
         let is_composed = source.root_path.as_os_str().is_empty();
-        let origin = if is_composed && size > CHECKPOINT { source.root.origin(&source.path) } else { None };
+        let origin =
+            if is_composed && size > CHECKPOINT { source.root.origin(&source.path) } else { None };
         let target = origin.unwrap_or_else(|| path.clone());
         let content = SourceContent::File { target, path, file, version, stored };
         let fails_early = source.on_change == OnChange::FailEarly;
@@ -232,7 +253,8 @@ impl OpenSource {
         let is_same = (version.len, version.modified_ns) == (source.len, source.modified_ns);
         if is_same && size > SAMPLED && opened.sample.is_none() {
             let sample = opened.read_sample()?;
-            // Without a sample, this fails after any change. The sample is therefore of the listed content.
+            // Without a sample, this fails after any change. The sample is therefore of the listed
+            // content.
             opened.needs_second_read()?;
             opened.sample = Some(sample);
         }
@@ -263,8 +285,8 @@ impl OpenSource {
         }
     }
 
-    /// Reads a part of the content again. Returns an error if the source has changed since it was opened, unless it
-    /// has grown. The receiver checks the part with the digest of the first read.
+    /// Reads a part of the content again. Returns an error if the source has changed since it was
+    /// opened, unless it has grown. The receiver checks the part with the digest of the first read.
     pub(crate) fn reread(&self, span: Span) -> Result<Bytes, TransferError> {
         if span.offset.checked_add(span.len.into()).is_none_or(|end| end > self.size) {
             return Err(TransferError::Protocol(
@@ -305,8 +327,8 @@ impl OpenSource {
         Ok(buffer.freeze())
     }
 
-    /// Reads a whole buffer. If the file may change and has shrunk, zeroes stand for its lost end, because the receiver
-    /// expects the offered length.
+    /// Reads a whole buffer. If the file may change and has shrunk, zeroes stand for its lost end,
+    /// because the receiver expects the offered length.
     fn fill(&self, file: &dyn VfsFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let len = read_available(file, buffer, offset)?;
         if len < buffer.len() {
@@ -345,10 +367,12 @@ impl OpenSource {
         Ok(buffer.freeze())
     }
 
-    /// Returns whether only a second read can show that the content is unchanged. Fails if length and time show a
-    /// change other than growth. The file can have been renamed.
+    /// Returns whether only a second read can show that the content is unchanged. Fails if length
+    /// and time show a change other than growth. The file can have been renamed.
     fn needs_second_read(&self) -> Result<bool, TransferError> {
-        let SourceContent::File { path, file, version, .. } = &self.content else { return Ok(false) };
+        let SourceContent::File { path, file, version, .. } = &self.content else {
+            return Ok(false);
+        };
         let now = file.version().map_err(|error| unreadable(path, error))?;
         if now.len > self.size && self.sample.is_some() {
             Ok(true)
@@ -378,7 +402,8 @@ impl OpenSource {
     }
 }
 
-/// Reads and hashes a source from an offset to its end. All functions but [`read`](Self::read) block the thread.
+/// Reads and hashes a source from an offset to its end. All functions but [`read`](Self::read)
+/// block the thread.
 #[derive(Debug)]
 pub(crate) struct BlockReader {
     source: Arc<OpenSource>,
@@ -392,9 +417,10 @@ pub(crate) struct BlockReader {
 
 /// Proof that a file had the sent content at one moment, for a file whose time cannot show that.
 ///
-/// Every byte is read once before that moment, and once after it. The rest of the content is therefore hashed in
-/// advance, and the part that was sent is hashed again. That takes long for a large file, so it happens in steps
-/// between the last blocks. The receiver would end a silent transfer.
+/// Every byte is read once before that moment, and once after it. The rest of the content is
+/// therefore hashed in advance, and the part that was sent is hashed again. That takes long for a
+/// large file, so it happens in steps between the last blocks. The receiver would end a silent
+/// transfer.
 #[derive(Debug)]
 struct SecondRead {
     /// Part of the sent content that is not hashed again yet.
@@ -417,7 +443,8 @@ impl BlockReader {
         }
     }
 
-    /// Starts at `offset`. If there is no checkpoint for this offset, hashes the content before it first.
+    /// Starts at `offset`. If there is no checkpoint for this offset, hashes the content before it
+    /// first.
     pub(crate) fn at(
         source: Arc<OpenSource>,
         checkpoints: Arc<Checkpoints>,
@@ -450,8 +477,8 @@ impl BlockReader {
         self.hasher.prefix()
     }
 
-    /// Returns the [next blocks](Self::next_blocks). While one thread hashes them, another one reads those behind them.
-    /// `block_size` must be the same in each call.
+    /// Returns the [next blocks](Self::next_blocks). While one thread hashes them, another one
+    /// reads those behind them. `block_size` must be the same in each call.
     pub(crate) async fn read(
         mut self: Box<Self>,
         executor: &Executor,
@@ -464,8 +491,8 @@ impl BlockReader {
         // A `SecondRead` counts on the order of the reads in the last part.
         let offsets: Vec<_> =
             offsets.filter(|at| !source.is_in_last_part(at + u64::from(block_size))).collect();
-        let hashing =
-            executor.blocking(move || self.next_blocks(block_size, wanted).map(|blocks| (self, blocks)));
+        let hashing = executor
+            .blocking(move || self.next_blocks(block_size, wanted).map(|blocks| (self, blocks)));
         if offsets.is_empty() {
             return hashing.await;
         }
@@ -487,7 +514,8 @@ impl BlockReader {
         std::iter::from_fn(|| self.next_block(block_size).transpose()).take(wanted).collect()
     }
 
-    /// Reads the next block, or returns `None` at the end. The last block can be shorter than `block_size`.
+    /// Reads the next block, or returns `None` at the end. The last block can be shorter than
+    /// `block_size`.
     fn next_block(&mut self, block_size: u32) -> Result<Option<Block>, TransferError> {
         let offset = self.offset;
         let len = (self.source.size - offset).min(u64::from(block_size)) as usize;
@@ -519,7 +547,8 @@ impl BlockReader {
         }
     }
 
-    /// Checks that the content is not a mix of two versions. The check is complete at the end of the content.
+    /// Checks that the content is not a mix of two versions. The check is complete at the end of
+    /// the content.
     fn check_one_version(&mut self, block_size: u32) -> Result<(), TransferError> {
         let source = &*self.source;
         let rest = self.source.size - self.offset;
@@ -533,10 +562,15 @@ impl BlockReader {
             let mut whole = self.hasher.clone();
             source.hash(&mut whole, self.offset..source.size)?;
             let expected = (self.hasher.prefix(), whole.prefix());
-            self.second_read =
-                Some(SecondRead { left: 0..self.offset, hasher: PrefixHasher::default(), expected });
+            self.second_read = Some(SecondRead {
+                left: 0..self.offset,
+                hasher: PrefixHasher::default(),
+                expected,
+            });
         }
-        let Some(SecondRead { left, hasher, expected }) = &mut self.second_read else { return Ok(()) };
+        let Some(SecondRead { left, hasher, expected }) = &mut self.second_read else {
+            return Ok(());
+        };
         let end = left.start + (left.end - left.start) / (rest.div_ceil(block_size.into()) + 1);
         source.hash(hasher, left.start..end)?;
         left.start = end;
@@ -544,13 +578,18 @@ impl BlockReader {
             return Ok(());
         }
         let is_one_version = *expected == (hasher.prefix(), self.hasher.prefix());
-        let is_first_version = source.sample.is_none() || source.sample == Some(source.read_sample()?);
+        let is_first_version =
+            source.sample.is_none() || source.sample == Some(source.read_sample()?);
         if is_one_version && is_first_version { Ok(()) } else { Err(source.changed()) }
     }
 }
 
 /// Reads until the buffer is full or the file ends. Returns the number of bytes.
-pub(crate) fn read_available(file: &dyn VfsFile, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+pub(crate) fn read_available(
+    file: &dyn VfsFile,
+    buffer: &mut [u8],
+    offset: u64,
+) -> io::Result<usize> {
     let mut len = 0;
     while len < buffer.len() {
         match file.read_at(&mut buffer[len..], offset + len as u64) {
@@ -566,14 +605,20 @@ pub(crate) fn read_available(file: &dyn VfsFile, buffer: &mut [u8], offset: u64)
 /// Returns the time since a modification. It is zero for a time in the future.
 pub(crate) fn age(modified: Timestamp) -> Duration {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    now.saturating_sub(Duration::new(modified.seconds.try_into().unwrap_or(0), modified.nanoseconds))
+    now.saturating_sub(Duration::new(
+        modified.seconds.try_into().unwrap_or(0),
+        modified.nanoseconds,
+    ))
 }
 
 /// Returns the approximate number of bytes outside holes, or `None` if the file has no holes.
 fn stored(file: &dyn VfsFile, len: u64) -> io::Result<Option<u64>> {
     let stored = file.allocated_bytes()?;
-    // Some file systems compress files, so a smaller disk space does not prove that there are holes.
-    if stored >= len || file.next_data_range(0)?.is_some_and(|data| data.start == 0 && data.end >= len) {
+    // Some file systems compress files, so a smaller disk space does not prove that there are
+    // holes.
+    if stored >= len
+        || file.next_data_range(0)?.is_some_and(|data| data.start == 0 && data.end >= len)
+    {
         return Ok(None);
     }
     Ok(Some(stored))
@@ -596,9 +641,11 @@ mod tests {
     async fn last_part_is_not_read_ahead() {
         const BLOCK: u32 = 4096;
         let content: Bytes = (0..640 * BLOCK).map(|i| (i / 1000) as u8).collect();
-        let source = OpenSource::open(&ChunkSource::Memory(content.clone()), &RealVfs::shared()).unwrap();
+        let source =
+            OpenSource::open(&ChunkSource::Memory(content.clone()), &RealVfs::shared()).unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let mut reader = Box::new(BlockReader::new(Arc::new(source), Arc::new(Checkpoints::in_memory())));
+        let mut reader =
+            Box::new(BlockReader::new(Arc::new(source), Arc::new(Checkpoints::in_memory())));
         let mut ahead_until = 0;
         for wanted in [1, 8, 2].into_iter().cycle() {
             let (rest, blocks) = reader.read(&executor, BLOCK, wanted).await.unwrap();

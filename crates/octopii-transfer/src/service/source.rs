@@ -35,24 +35,27 @@ impl Source {
     /// Sends a stream of unknown length, for example standard input, to one peer. Give it a
     /// [name](crate::TransferPlan::name).
     ///
-    /// The stream is read once, so its transfer is neither retried nor resumed. If the content is incomplete, the
-    /// reader must return an error.
+    /// The stream is read once, so its transfer is neither retried nor resumed. If the content is
+    /// incomplete, the reader must return an error.
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(Content::Stream(Box::pin(reader)))
     }
 
-    /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of `dir`, unless the plan
-    /// copies links.
+    /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of
+    /// `dir`, unless the plan copies links.
     ///
-    /// For serving a fetch: a file is offered even in a dry run, and the caller of the fetch refuses it.
+    /// For serving a fetch: a file is offered even in a dry run, and the caller of the fetch
+    /// refuses it.
     #[doc(hidden)]
     pub fn shared(dir: SharedDir, path: PathBuf) -> Self {
         Self(Content::Shared(dir, path))
     }
 
-    /// Sends `root`, which composes its entries from other directories. Give it a [name](crate::TransferPlan::name).
+    /// Sends `root`, which composes its entries from other directories. Give it a
+    /// [name](crate::TransferPlan::name).
     ///
-    /// `path` is the real directory in which the entries have the same paths, without links. It is empty if there is none.
+    /// `path` is the real directory in which the entries have the same paths, without links. It is
+    /// empty if there is none.
     #[doc(hidden)]
     pub fn view(root: DirHandle, path: PathBuf) -> Self {
         Self(Content::Shared(SharedDir(SourceDir::view(root, path)), PathBuf::new()))
@@ -75,10 +78,12 @@ impl Source {
         let vfs = Arc::clone(&shared.vfs);
         let executor = shared.executor.clone();
         let look: Box<dyn FnOnce() -> Result<Opened, TransferError> + Send> = match self.0 {
-            Content::Path(path) => Box::new(move || match only_directory || is_directory(&*vfs, &path) {
-                true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?.copying(links)?)),
-                false => Ok(Opened::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
-            }),
+            Content::Path(path) => {
+                Box::new(move || match only_directory || is_directory(&*vfs, &path) {
+                    true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?.copying(links)?)),
+                    false => Ok(Opened::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
+                })
+            }
             Content::Shared(dir, path) => Box::new(move || match dir.file(&path)? {
                 Some(file) => Ok(Opened::Chunk(SendSource::DirFile(file))),
                 None => Ok(Opened::Directory(dir.0.open_beneath(&path)?.copying(links)?)),
@@ -94,7 +99,8 @@ impl Source {
     }
 }
 
-/// Returns whether the path leads to a directory. The transfer reports the error of a path that cannot be read. Blocks.
+/// Returns whether the path leads to a directory. The transfer reports the error of a path that
+/// cannot be read. Blocks.
 pub(crate) fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
     let found = vfs.canonicalize(path).and_then(|target| vfs.metadata(&target));
     found.is_ok_and(|found| found.kind == FileKind::Directory)
@@ -103,7 +109,9 @@ pub(crate) fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Content::Path(path) | Content::Chunk(ChunkSource::File(path)) | Content::Shared(_, path) => {
+            Content::Path(path)
+            | Content::Chunk(ChunkSource::File(path))
+            | Content::Shared(_, path) => {
                 write!(f, "{path:?}")
             }
             Content::Chunk(ChunkSource::Memory(bytes)) => write!(f, "{} bytes", bytes.len()),

@@ -24,7 +24,9 @@ async fn files_of_all_sizes_are_verified_and_durable() {
         let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
         assert_eq!(receipt.digest, Digest::of(&data));
         assert_eq!((receipt.bytes, receipt.level), (len as u64, AckLevel::Durable));
-        let chunk = arrived.try_recv().expect("the policy gets the chunk before the sender gets the receipt");
+        let chunk = arrived
+            .try_recv()
+            .expect("the policy gets the chunk before the sender gets the receipt");
         assert_eq!((chunk.digest, chunk.size), (receipt.digest, receipt.bytes));
         assert_eq!(chunk.offer.peer.node_id, 1);
         assert_eq!(chunk.location, Location::File(b.inbox().join(&name)));
@@ -33,7 +35,8 @@ async fn files_of_all_sizes_are_verified_and_durable() {
     assert_eq!(names(&b.inbox()).len(), 6, "unexpected files: {:?}", names(&b.inbox()));
 }
 
-/// Another node can get an address later. It must not receive a file that was meant for the previous node.
+/// Another node can get an address later. It must not receive a file that was meant for the
+/// previous node.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_is_sent_only_to_the_expected_node() {
     let (a, b) = (Node::new(1), Node::new(2));
@@ -42,7 +45,10 @@ async fn content_is_sent_only_to_the_expected_node() {
     let meant = |node| SendOptions { node: Some(node), ..SendOptions::new("file") };
     let error = a.transfer.send(b.addr(), &source, meant(3)).await.unwrap_err();
     assert!(
-        matches!(error, TransferError::Connect(ConnectError::WrongNode { expected: 3, found: 2, .. })),
+        matches!(
+            error,
+            TransferError::Connect(ConnectError::WrongNode { expected: 3, found: 2, .. })
+        ),
         "{error}"
     );
     assert!(arrived.try_recv().is_err() && names(&b.inbox()).is_empty());
@@ -58,14 +64,21 @@ async fn memory_is_received_into_memory() {
     let events = b.receive_into("blob", Destination::Memory { limit: 8 << 20 });
     for len in [0, 1, BLOCK, 3 * BLOCK + 17] {
         let data = content(len);
-        let options =
-            SendOptions { meta: "hello".into(), name: Some("../x".into()), ..SendOptions::new("blob") };
+        let options = SendOptions {
+            meta: "hello".into(),
+            name: Some("../x".into()),
+            ..SendOptions::new("blob")
+        };
         let source = ChunkSource::Memory(data.clone().into());
         let receipt = a.transfer.send(b.addr(), &source, options).await.unwrap();
         assert_eq!((receipt.digest, receipt.level), (Digest::of(&data), AckLevel::Verified));
         let chunk = events.try_recv().unwrap().received();
         assert_eq!(&chunk.offer.meta[..], b"hello");
-        assert_eq!(chunk.offer.name.as_deref(), Some("../x"), "the policy gets the proposed name unchanged");
+        assert_eq!(
+            chunk.offer.name.as_deref(),
+            Some("../x"),
+            "the policy gets the proposed name unchanged"
+        );
         assert!(chunk.location == Location::Memory(data.into()));
     }
 }
@@ -87,8 +100,11 @@ async fn memory_destination_limits_the_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_memory_destinations_share_a_limit() {
     let a = Node::new(1);
-    let b =
-        Node::with(2, RealVfs::shared(), octopii_transfer::TransferOptions { max_memory: 1000, ..quick() });
+    let b = Node::with(
+        2,
+        RealVfs::shared(),
+        octopii_transfer::TransferOptions { max_memory: 1000, ..quick() },
+    );
     let _events = b.receive_into("blob", Destination::Memory { limit: 1 << 20 });
     let source = ChunkSource::Memory(vec![0; 1001].into());
     let error = a.transfer.send(b.addr(), &source, SendOptions::new("blob")).await.unwrap_err();
@@ -121,7 +137,8 @@ async fn unknown_purpose_is_refused() {
 async fn node_without_the_service_refuses_transfers() {
     let (a, b) = (Node::new(1), endpoint(2));
     let source = ChunkSource::Memory(content(BLOCK * 5).into());
-    let error = a.transfer.send(b.local_addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let error =
+        a.transfer.send(b.local_addr(), &source, SendOptions::new("file")).await.unwrap_err();
     assert!(
         matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::UnknownPurpose),
         "{error}"
@@ -141,8 +158,11 @@ async fn only_regular_files_are_sent() {
     assert!(matches!(error, TransferError::Source(SourceError::Directory(_))), "{error}");
     let socket = a.dir.path().join("socket");
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-    let error =
-        a.transfer.send(b.addr(), &ChunkSource::File(socket), SendOptions::new("file")).await.unwrap_err();
+    let error = a
+        .transfer
+        .send(b.addr(), &ChunkSource::File(socket), SendOptions::new("file"))
+        .await
+        .unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotAFile(_))), "{error}");
     assert!(names(&b.inbox()).is_empty());
 }
@@ -158,7 +178,8 @@ async fn link_to_a_file_is_sent_as_the_file() {
     assert_eq!(read(&b.inbox().join("link")), b"content");
 }
 
-/// Truncates, extends or rewrites the source during the transfer. It must never arrive as if it were whole.
+/// Truncates, extends or rewrites the source during the transfer. It must never arrive as if it
+/// were whole.
 ///
 /// After the rewrite, only the time of modification differs.
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +199,8 @@ async fn source_changed_during_the_transfer_is_an_error() {
         let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
         let error = a.transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap_err();
         assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
-        crate::nodes::eventually("removal of the partial file", || names(&b.inbox()).is_empty()).await;
+        crate::nodes::eventually("removal of the partial file", || names(&b.inbox()).is_empty())
+            .await;
     }
 }
 
@@ -223,8 +245,8 @@ async fn second_service_on_an_endpoint_is_an_error() {
     assert!(octopii_transfer::Transfer::start(&a.endpoint, RealVfs::shared(), quick()).is_err());
 }
 
-/// Runs on one thread, with blocking work in place, as in the simulator. No part of a transfer may block
-/// while it waits for another part.
+/// Runs on one thread, with blocking work in place, as in the simulator. No part of a transfer may
+/// block while it waits for another part.
 #[tokio::test]
 async fn transfers_work_on_one_thread() {
     let executor = Executor::simulated(tokio::runtime::Handle::current());
@@ -232,7 +254,8 @@ async fn transfers_work_on_one_thread() {
     b.open_inbox();
     let data = content(40 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
-    let results = a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
+    let results =
+        a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
     assert!(results.iter().all(|r| r.success), "{results:?}");
     assert_eq!(names(&b.inbox()), ["f", "f (1)"]);
     assert!(read(&b.inbox().join("f (1)")) == data);

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transfer::{ChunkSource, Destination, Existing, SendOptions, TransferError, TransferOptions};
+use octopii_transfer::{
+    ChunkSource, Destination, Existing, SendOptions, TransferError, TransferOptions,
+};
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 use tokio::sync::Notify;
@@ -97,13 +99,16 @@ async fn silent_receiver_times_out() {
     let options = SendOptions { timeout: Some(limit), ..SendOptions::new("file") };
     let error = a.transfer.send(silent.local_addr(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Timeout { .. }), "{error}");
-    assert!(started.elapsed() >= limit && started.elapsed() < SendOptions::new("file").idle_timeout);
+    assert!(
+        started.elapsed() >= limit && started.elapsed() < SendOptions::new("file").idle_timeout
+    );
 
     let options = SendOptions { idle_timeout: limit, ..SendOptions::new("file") };
     let error = a.transfer.send(silent.local_addr(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Stalled { .. }), "{error}");
 
-    // The content fits into the windows. The sender has sent everything, but does not get the result.
+    // The content fits into the windows. The sender has sent everything, but does not get the
+    // result.
     let options = SendOptions { timeout: Some(limit), ..SendOptions::new("file") };
     let small = ChunkSource::Memory("x".into());
     let error = a.transfer.send(silent.local_addr(), &small, options).await.unwrap_err();
@@ -114,14 +119,15 @@ async fn silent_receiver_times_out() {
 async fn unreachable_peer_is_a_connect_error() {
     let a = Node::new(1);
     let deaf = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let options = SendOptions { timeout: Some(Duration::from_millis(300)), ..SendOptions::new("file") };
+    let options =
+        SendOptions { timeout: Some(Duration::from_millis(300)), ..SendOptions::new("file") };
     let source = ChunkSource::Memory("x".into());
     let error = a.transfer.send(deaf.local_addr().unwrap(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Connect(_)), "{error}");
 }
 
-/// Regression test: `octopii recv --count 1` stopped after it had stored the file and before it sent the
-/// acknowledgement. The sender waited for half a minute, and got no result.
+/// Regression test: `octopii recv --count 1` stopped after it had stored the file and before it
+/// sent the acknowledgement. The sender waited for half a minute, and got no result.
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_receiver_reports_all_results() {
     for _ in 0..20 {
@@ -130,7 +136,9 @@ async fn drained_receiver_reports_all_results() {
         let to = b.addr();
         let source = ChunkSource::Memory(content(3 * BLOCK).into());
         let sending =
-            tokio::spawn(async move { a.transfer.send(to, &source, SendOptions::new("file")).await });
+            tokio::spawn(
+                async move { a.transfer.send(to, &source, SendOptions::new("file")).await },
+            );
         // The receiver calls the policy before it sends the acknowledgement.
         tokio::task::spawn_blocking(move || arrivals.recv().unwrap()).await.unwrap();
         b.transfer.drain(Duration::from_secs(5)).await;

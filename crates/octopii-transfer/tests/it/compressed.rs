@@ -5,13 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Location, ReceivedChunk, SendOptions, TransferError, TransferOptions,
+    ChunkSource, Destination, Digest, Location, ReceivedChunk, SendOptions, TransferError,
+    TransferOptions,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 
 use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read};
-use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, done, message, opening, read_offer, repair};
+use crate::raw::{
+    ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, done, message, opening, read_offer, repair,
+};
 use crate::resume::Scene;
 
 const COMPRESSED: u8 = 18;
@@ -19,7 +22,8 @@ const WAIT: Duration = Duration::from_secs(15);
 
 /// Lines that compress to about a third.
 pub(crate) fn text(len: usize) -> Vec<u8> {
-    let line = |n: u64| format!("{n:>12} took {} ns\n", n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % 1_000_000);
+    let line =
+        |n: u64| format!("{n:>12} took {} ns\n", n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % 1_000_000);
     let mut text = Vec::new();
     let mut n = 0;
     while text.len() < len {
@@ -61,7 +65,8 @@ async fn compressible_blocks_are_sent_compressed() {
         let chunk = arrived.recv_timeout(WAIT).unwrap();
         assert!(read(path(&chunk)) == data);
     }
-    let stream = a.transfer.send_stream(b.addr(), std::io::Cursor::new(data.clone()), compressing());
+    let stream =
+        a.transfer.send_stream(b.addr(), std::io::Cursor::new(data.clone()), compressing());
     let receipt = stream.await.unwrap();
     assert!(receipt.sent_bytes < receipt.bytes / 2 && receipt.digest == Digest::of(&data));
     assert!(read(path(&arrived.recv_timeout(WAIT).unwrap())) == data);
@@ -128,8 +133,8 @@ pub(crate) fn frame(content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns invalid frames. The receiver must request only their block again, and must not use more memory than
-/// for a block.
+/// Returns invalid frames. The receiver must request only their block again, and must not use more
+/// memory than for a block.
 fn bad_frames(content: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let good = frame(content);
     let mut flipped = good.clone();
@@ -207,7 +212,11 @@ async fn invalid_compressed_blocks_end_the_transfer() {
             block(b"", &content, BLOCK, &small),
         ),
         ("not smaller", compressed_opening(2, BLOCK), block(b"", &small, small.len(), &small)),
-        ("longer than a block", compressed_opening(3, 2 * BLOCK), block(b"", &content, BLOCK + 1, &small)),
+        (
+            "longer than a block",
+            compressed_opening(3, 2 * BLOCK),
+            block(b"", &content, BLOCK + 1, &small),
+        ),
         ("of length 0", compressed_opening(4, BLOCK), block(b"", b"", 0, &small)),
         ("of 4 GiB", compressed_opening(5, BLOCK), block(b"", &content, u32::MAX as usize, &small)),
     ];
@@ -264,7 +273,8 @@ async fn compressed_transfer_resumes() {
     let slowly = SendOptions { rate_limit: NonZeroU64::new(16 * BLOCK as u64), ..compressing() };
     scene.cut_with(&scene.sender(1), 24 * BLOCK, slowly).await;
     let source = ChunkSource::File(scene.path.clone());
-    let receipt = scene.sender(3).transfer.send(scene.b.addr(), &source, compressing()).await.unwrap();
+    let receipt =
+        scene.sender(3).transfer.send(scene.b.addr(), &source, compressing()).await.unwrap();
     assert!(receipt.resumed >= 16 << 20, "{}", receipt.resumed);
     assert!(receipt.sent_bytes < (receipt.bytes - receipt.resumed) / 2, "{}", receipt.sent_bytes);
     scene.arrived_whole(&receipt);
@@ -278,8 +288,11 @@ async fn automatic_level_compresses_for_a_slow_link() {
     let data = [text(2 * BLOCK), content(BLOCK), text(2 * BLOCK)].concat();
     let (compress, rate_limit) = (Some(SendOptions::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
     let options = SendOptions { compress, rate_limit, ..SendOptions::new("file") };
-    let receipt =
-        a.transfer.send(b.addr(), &ChunkSource::Memory(data.clone().into()), options).await.unwrap();
+    let receipt = a
+        .transfer
+        .send(b.addr(), &ChunkSource::Memory(data.clone().into()), options)
+        .await
+        .unwrap();
     assert!(receipt.sent_bytes < 3 * BLOCK as u64, "{}", receipt.sent_bytes);
     assert!(read(path(&arrived.recv_timeout(WAIT).unwrap())) == data);
 }

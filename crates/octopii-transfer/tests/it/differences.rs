@@ -1,4 +1,5 @@
-//! Fine differences from an older version: their bytes on the network, false matches, and their messages.
+//! Fine differences from an older version: their bytes on the network, false matches, and their
+//! messages.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +11,9 @@ use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLay
 
 use crate::nodes::{BLOCK, Node, content, endpoint, quick, read};
 use crate::older_versions::{nodes, offer};
-use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, ack_body, done, message, repair};
+use crate::raw::{
+    ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, ack_body, done, message, repair,
+};
 
 const SIGN: u8 = 24;
 const SIGNATURES: u8 = 25;
@@ -18,7 +21,8 @@ const DIFFERENCE: u8 = 26;
 const PAGES: u8 = 27;
 const PATCH: u8 = 28;
 
-/// Replaces the file `f`. Returns the content bytes that were sent, and the bytes of all packets in both directions.
+/// Replaces the file `f`. Returns the content bytes that were sent, and the bytes of all packets in
+/// both directions.
 async fn send((a, b): (Node, Node), new: &[u8], compress: Option<i32>) -> (usize, usize) {
     let source = ChunkSource::File(a.source("f", new));
     let options = SendOptions { compress, ..SendOptions::new("file") };
@@ -39,8 +43,10 @@ async fn scattered_rows_cost_less_than_a_page_each() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn appended_log_costs_its_new_bytes_and_is_compressed() {
-    let lines = |range: std::ops::Range<u32>| range.map(|n| format!("request {n} took {} ms\n", n % 977));
-    let (old, added): (String, String) = (lines(0..200_000).collect(), lines(200_000..202_000).collect());
+    let lines =
+        |range: std::ops::Range<u32>| range.map(|n| format!("request {n} took {} ms\n", n % 977));
+    let (old, added): (String, String) =
+        (lines(0..200_000).collect(), lines(200_000..202_000).collect());
     let new = [old.as_bytes(), added.as_bytes()].concat();
     let (sent, _) = send(nodes(old.as_bytes()), &new, None).await;
     assert!((added.len()..added.len() + 2048).contains(&sent), "{sent} of {}", added.len());
@@ -90,13 +96,15 @@ impl FileLayer for MisreadFile {
     fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
         let len = self.0.read_at(out, offset)?;
         let (start, mut offsets) = (offset as usize, self.1.0.lock().unwrap());
-        offsets.extract_if(.., |at| (start..start + len).contains(at)).for_each(|at| out[at - start] ^= 1);
+        offsets
+            .extract_if(.., |at| (start..start + len).contains(at))
+            .for_each(|at| out[at - start] ^= 1);
         Ok(len)
     }
 }
 
-/// Three pieces of the older version have the hash of other content. One is the first damage, one waits behind
-/// it, and one comes after the repairs.
+/// Three pieces of the older version have the hash of other content. One is the first damage, one
+/// waits behind it, and one comes after the repairs.
 #[tokio::test(flavor = "multi_thread")]
 async fn false_match_is_repaired_and_costs_one_piece() {
     let (old, offsets) = (content(64 * BLOCK), vec![5000, BLOCK + 77, 60 * BLOCK]);
@@ -137,8 +145,11 @@ async fn messages_have_the_documented_bytes_and_patches_are_verified() {
     let hash = xxhash_rust::xxh3::xxh3_64_with_seed(&old[5..25], 9).to_le_bytes();
     assert_eq!(raw.read().await, (SIGNATURES, [&[11, 40], &hash[..6]].concat()));
     // The reference is wrong by one byte.
-    raw.write(&message(DIFFERENCE, &[&[0; 8][..], &[2, 82, 12, 12], b"new", &Digest::of(&new).0].concat()))
-        .await;
+    raw.write(&message(
+        DIFFERENCE,
+        &[&[0; 8][..], &[2, 82, 12, 12], b"new", &Digest::of(&new).0].concat(),
+    ))
+    .await;
     let span = [&[0; 8][..], &23u32.to_le_bytes()].concat();
     let hash = xxhash_rust::xxh3::xxh3_64(&[&old[6..26], b"new"].concat());
     assert_eq!(raw.read().await, (PAGES, [&span[..], &hash.to_le_bytes()].concat()));

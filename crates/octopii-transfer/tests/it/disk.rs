@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Progress, SendOptions, TransferError,
-    TransferOptions,
+    ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Progress, SendOptions,
+    TransferError, TransferOptions,
 };
 use octopii_vfs::{RealVfs, Vfs};
 
@@ -27,11 +27,14 @@ fn nodes_with(vfs: &RecordingVfs) -> (Node, Node, Receiver<Event>) {
 }
 
 async fn send(a: &Node, b: &Node, len: usize) -> Result<octopii_transfer::Receipt, TransferError> {
-    a.transfer.send(b.addr(), &ChunkSource::Memory(content(len).into()), SendOptions::new("file")).await
+    a.transfer
+        .send(b.addr(), &ChunkSource::Memory(content(len).into()), SendOptions::new("file"))
+        .await
 }
 
-/// The receiver writes, syncs, renames, syncs the directory, calls the policy and sends the acknowledgement,
-/// in this order. Each step ends before the next one. An earlier acknowledgement would not be durable.
+/// The receiver writes, syncs, renames, syncs the directory, calls the policy and sends the
+/// acknowledgement, in this order. Each step ends before the next one. An earlier acknowledgement
+/// would not be durable.
 #[tokio::test(flavor = "multi_thread")]
 async fn ack_follows_the_policy() {
     for existing in [Existing::KeepBoth, Existing::Replace] {
@@ -40,7 +43,10 @@ async fn ack_follows_the_policy() {
         RealVfs.create_dir_all(&b.inbox()).unwrap();
         struct Noting(RecordingVfs, Destination);
         impl octopii_transfer::ReceivePolicy for Noting {
-            fn accept(&self, _: &octopii_transfer::Offer) -> Result<Destination, octopii_transfer::Refusal> {
+            fn accept(
+                &self,
+                _: &octopii_transfer::Offer,
+            ) -> Result<Destination, octopii_transfer::Refusal> {
                 Ok(self.1.clone())
             }
             fn received(&self, _: octopii_transfer::ReceivedChunk) {
@@ -54,7 +60,15 @@ async fn ack_follows_the_policy() {
         vfs.note(Op::Acknowledged);
         assert_eq!(
             vfs.record(),
-            [Op::Allocate, Op::Write, Op::SyncData, Op::Rename, Op::SyncDir, Op::Received, Op::Acknowledged]
+            [
+                Op::Allocate,
+                Op::Write,
+                Op::SyncData,
+                Op::Rename,
+                Op::SyncDir,
+                Op::Received,
+                Op::Acknowledged
+            ]
         );
     }
 }
@@ -74,7 +88,8 @@ impl octopii_vfs::VfsLayer for SyncedDirs {
     }
 }
 
-/// A process has created the inbox, and was killed before it synced the name. A power cut would lose all files in it.
+/// A process has created the inbox, and was killed before it synced the name. A power cut would
+/// lose all files in it.
 #[tokio::test(flavor = "multi_thread")]
 async fn name_of_an_existing_inbox_is_synced() {
     for content in ["new file", "existing file", "directory"] {
@@ -92,7 +107,8 @@ async fn name_of_an_existing_inbox_is_synced() {
             a.send_tree(&b).await.unwrap();
         } else {
             let source = ChunkSource::File(a.source("f", b"content"));
-            let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+            let receipt =
+                a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
             assert_eq!(receipt.sent_bytes > 0, content == "new file");
         }
         assert!(synced.0.lock().unwrap().iter().any(|dir| dir == b.dir.path()), "{content}");
@@ -201,7 +217,8 @@ async fn sender_does_not_run_ahead_of_a_blocked_disk() {
     vfs.hang(Op::Write);
     let sent = Arc::new(AtomicU64::new(0));
     let reported = Arc::clone(&sent);
-    let progress = Arc::new(move |progress: Progress| reported.store(progress.sent, Ordering::Relaxed));
+    let progress =
+        Arc::new(move |progress: Progress| reported.store(progress.sent, Ordering::Relaxed));
     let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
     let source = ChunkSource::Memory(content(64 * BLOCK).into());
     let sending = a.transfer.send(b.addr(), &source, options);

@@ -8,18 +8,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Receipt, SendOptions,
-    TransferError,
+    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, InboxPolicy, Receipt,
+    SendOptions, TransferError,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{Metadata, RealVfs, Vfs, VfsLayer};
 
 use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick};
-use crate::raw::{ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening};
+use crate::raw::{
+    ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening,
+};
 use crate::recording::{Op, RecordingVfs};
 use crate::tree::put;
 
-const ALL: [Existing; 4] = [Existing::KeepBoth, Existing::Replace, Existing::Skip, Existing::Refuse];
+const ALL: [Existing; 4] =
+    [Existing::KeepBoth, Existing::Replace, Existing::Skip, Existing::Refuse];
 
 /// Returns a sender, and a receiver whose inbox has the file `f.txt` with this content.
 fn nodes(existing: Existing, old: &[u8]) -> (Node, Node) {
@@ -124,7 +127,10 @@ async fn further_copy_costs_the_same_at_any_count() {
         }
 
         fn metadata(&self, path: &Path) -> std::io::Result<Metadata> {
-            self.0.fetch_add(usize::from(path.extension().is_some_and(|it| it == "txt")), Ordering::Relaxed);
+            self.0.fetch_add(
+                usize::from(path.extension().is_some_and(|it| it == "txt")),
+                Ordering::Relaxed,
+            );
             RealVfs.metadata(path)
         }
     }
@@ -224,7 +230,8 @@ async fn file_created_during_the_transfer_stays() {
 async fn old_file_stays_until_the_new_one_is_durable() {
     let vfs = RecordingVfs::default();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
-    let destination = Destination::File { dir: b.inbox(), name: "f.txt".into(), existing: Existing::Replace };
+    let destination =
+        Destination::File { dir: b.inbox(), name: "f.txt".into(), existing: Existing::Replace };
     let _events = b.receive_into("file", destination);
     fs::create_dir(b.inbox()).unwrap();
     fs::write(b.inbox().join("f.txt"), b"old").unwrap();
@@ -273,7 +280,8 @@ async fn older_receiver_gets_an_offer_of_its_version() {
     assert_eq!(receipt.unwrap().name, None);
 }
 
-/// Linux reports a failed writeback once. A second sync succeeds, although the content is only in memory.
+/// Linux reports a failed writeback once. A second sync succeeds, although the content is only in
+/// memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn existing_file_with_a_failed_sync_is_received_again() {
     let vfs = RecordingVfs::default();
@@ -291,7 +299,10 @@ async fn equal_content_gets_the_new_mode_only_if_it_is_replaced() {
         let (a, b) = nodes(existing, b"same");
         let path = a.source("f.txt", b"same");
         fs::set_permissions(&path, PermissionsExt::from_mode(0o751)).unwrap();
-        a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await.unwrap();
+        a.transfer
+            .send(b.addr(), &ChunkSource::File(path), SendOptions::new("file"))
+            .await
+            .unwrap();
         let mode = fs::metadata(b.inbox().join("f.txt")).unwrap().mode() & 0o777;
         assert_eq!(mode == 0o751, existing == Existing::Replace, "{existing}");
     }

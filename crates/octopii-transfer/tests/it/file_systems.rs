@@ -9,12 +9,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use octopii_transfer::{
     ChunkSource, Existing, FailureCode, InboxPolicy, SendOptions, TransferError, TransferOptions,
 };
-use octopii_vfs::{FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Timestamp, Vfs, VfsFile, VfsLayer};
+use octopii_vfs::{
+    FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Timestamp, Vfs, VfsFile, VfsLayer,
+};
 
 use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, send_and_cut};
 use crate::recording::{Op, RecordingVfs};
 
-/// A share with mandatory locks. It has no size, no modes, no reservations and no sync of directories.
+/// A share with mandatory locks. It has no size, no modes, no reservations and no sync of
+/// directories.
 #[derive(Debug)]
 struct Share;
 
@@ -67,19 +70,33 @@ async fn share_with_mandatory_locks_resumes_and_replaces() {
     let b = Node::with(2, Arc::new(Share), TransferOptions::default());
     b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
     let state_dir = Some(b.dir.path().join("state"));
-    let sender =
-        |id| Node::with(id, RealVfs::shared(), TransferOptions { state_dir: state_dir.clone(), ..quick() });
+    let sender = |id| {
+        Node::with(
+            id,
+            RealVfs::shared(),
+            TransferOptions { state_dir: state_dir.clone(), ..quick() },
+        )
+    };
     let path = b.source("f", &content(32 * BLOCK));
-    let slow = SendOptions { rate_limit: NonZeroU64::new(24 * BLOCK as u64), ..SendOptions::new("file") };
+    let slow =
+        SendOptions { rate_limit: NonZeroU64::new(24 * BLOCK as u64), ..SendOptions::new("file") };
     send_and_cut(&sender(1), &path, &b, 6 * BLOCK, slow).await;
     let journal = || names(&b.inbox()).into_iter().find(|name| name.ends_with(".journal"));
-    eventually("a record", || journal().is_some_and(|name| read(&b.inbox().join(name)).len() > 100)).await;
+    eventually("a record", || {
+        journal().is_some_and(|name| read(&b.inbox().join(name)).len() > 100)
+    })
+    .await;
     let (a, source) = (sender(3), ChunkSource::File(path));
-    assert!(a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap().resumed > 0);
+    assert!(
+        a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap().resumed > 0
+    );
     assert!(read(&b.inbox().join("f")) == content(32 * BLOCK));
     b.source("f", b"short");
     a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
-    assert_eq!((names(&b.inbox()), read(&b.inbox().join("f"))), (vec!["f".to_owned()], b"short".to_vec()));
+    assert_eq!(
+        (names(&b.inbox()), read(&b.inbox().join("f"))),
+        (vec!["f".to_owned()], b"short".to_vec())
+    );
 }
 
 /// Another program takes the space after the receiver has accepted the offer.
@@ -114,10 +131,12 @@ async fn errors_of_the_disk_name_cause_and_remedy() {
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), options));
     b.open_inbox();
     let source = ChunkSource::Memory(content(800).into());
-    let send = async || a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let send =
+        async || a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
     vfs.fail(Op::Rename, 0, 1, ErrorKind::PermissionDenied);
     let error = send().await.to_string();
-    let whole = "renaming the file to the destination failed at the receiver: permission denied; give";
+    let whole =
+        "renaming the file to the destination failed at the receiver: permission denied; give";
     assert!(error.contains(whole), "{error}");
     // FAT stores no file of 4 GiB, however empty it is.
     vfs.fail(Op::Allocate, 0, 1, ErrorKind::FileTooLarge);
@@ -129,7 +148,9 @@ async fn errors_of_the_disk_name_cause_and_remedy() {
     vfs.set_free(1500);
     let error = send().await.to_string();
     assert!(
-        error.contains("needs 800 more bytes, but only 500 are available, since 1000 must stay free"),
+        error.contains(
+            "needs 800 more bytes, but only 500 are available, since 1000 must stay free"
+        ),
         "{error}"
     );
 }

@@ -30,8 +30,9 @@ impl Side {
         let executor = Executor::new(runtime.handle().clone());
         // Room for one transfer, in number and in memory.
         let options = TransferOptions { max_incoming: 1, max_memory: SIZE as u64, ..quick() };
-        let nodes =
-            ids.iter().map(|&id| Node::on(endpoint_on(id, &executor), RealVfs::shared(), options.clone()));
+        let nodes = ids
+            .iter()
+            .map(|&id| Node::on(endpoint_on(id, &executor), RealVfs::shared(), options.clone()));
         Self { nodes: nodes.collect(), runtime }
     }
 
@@ -63,7 +64,8 @@ struct Costs {
     descriptors: usize,
 }
 
-/// Returns the number of open files below `dirs` in this process. Other tests use other directories.
+/// Returns the number of open files below `dirs` in this process. Other tests use other
+/// directories.
 fn descriptors(dirs: &[&Path]) -> usize {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
     // A file can be closed during the search.
@@ -95,10 +97,17 @@ fn call_off(purpose: &str, receivers: u64, end: End) {
     let source = ChunkSource::File(from.nodes[0].source("source", &content(SIZE)));
     driver.block_on(async {
         // Establishes all connections, also between the receivers. They stay open.
-        let chain = |options: SendOptions| Distribution { topology: Topology::Chain, ..options.into() };
+        let chain =
+            |options: SendOptions| Distribution { topology: Topology::Chain, ..options.into() };
         let small = ChunkSource::Memory(content(BLOCK).into());
         let how = chain(SendOptions { name: Some("f".into()), ..SendOptions::new("file") });
-        assert!(sender.send_to_all(&small, peers.clone(), how).await.iter().all(|result| result.success));
+        assert!(
+            sender
+                .send_to_all(&small, peers.clone(), how)
+                .await
+                .iter()
+                .all(|result| result.success)
+        );
         for node in &to.nodes {
             RealVfs.remove_file(&node.inbox().join("f")).unwrap();
         }
@@ -111,7 +120,8 @@ fn call_off(purpose: &str, receivers: u64, end: End) {
             progress: Some(Arc::new(move |progress| {
                 seen.fetch_max(progress.verified, Ordering::Relaxed);
             })),
-            // Slow enough that the last blocks have not left when a busy machine gets to call the transfer off.
+            // Slow enough that the last blocks have not left when a busy machine gets to call the
+            // transfer off.
             rate_limit: NonZeroU64::new(6 * BLOCK as u64),
             ..SendOptions::new(purpose)
         };
@@ -125,7 +135,8 @@ fn call_off(purpose: &str, receivers: u64, end: End) {
             };
             tokio::pin!(sending);
             let moving = async {
-                // After the first sync in the background. From then on, the receiver could keep content.
+                // After the first sync in the background. From then on, the receiver could keep
+                // content.
                 while verified.load(Ordering::Relaxed) < 17 * BLOCK as u64 {
                     sleep(Duration::from_millis(5)).await;
                 }
@@ -135,8 +146,14 @@ fn call_off(purpose: &str, receivers: u64, end: End) {
                 () = moving => {}
             }
             let busy = (from.costs(), to.costs());
-            assert!(busy.0.tasks > idle.0.tasks && busy.1.tasks > idle.1.tasks, "{busy:?} {idle:?}");
-            assert!(busy.0.descriptors > 0 && (busy.1.descriptors > 0) == (purpose == "file"), "{busy:?}");
+            assert!(
+                busy.0.tasks > idle.0.tasks && busy.1.tasks > idle.1.tasks,
+                "{busy:?} {idle:?}"
+            );
+            assert!(
+                busy.0.descriptors > 0 && (busy.1.descriptors > 0) == (purpose == "file"),
+                "{busy:?}"
+            );
             let begun = Instant::now();
             if end == End::Cut {
                 for &peer in &peers {
@@ -159,7 +176,9 @@ fn call_off(purpose: &str, receivers: u64, end: End) {
         println!("{purpose}, {receivers} receivers, {end:?}: free after {taken:?}");
         for node in &to.nodes {
             // A partial file and its journal, from which a later transfer can resume.
-            assert!(left(node).iter().all(|name| name.ends_with(".part") || name.ends_with(".journal")));
+            assert!(
+                left(node).iter().all(|name| name.ends_with(".part") || name.ends_with(".journal"))
+            );
         }
         // The only slot and all of the memory are free.
         for &peer in &peers {

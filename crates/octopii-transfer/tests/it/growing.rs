@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use octopii_transfer::{
-    ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError, TreeLimits,
-    TreeOptions, TreeRequest,
+    ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError,
+    TreeLimits, TreeOptions, TreeRequest,
 };
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
@@ -24,14 +24,17 @@ fn append(path: &Path) {
 /// Changes two bytes that no sample covers: one that was read, and one that was not.
 fn rewrite(path: &Path) {
     let file = File::options().write(true).open(path).unwrap();
-    [10_000, SIZE as u64 - 10_000].into_iter().for_each(|at| file.write_all_at(b"new", at).unwrap());
+    [10_000, SIZE as u64 - 10_000]
+        .into_iter()
+        .for_each(|at| file.write_all_at(b"new", at).unwrap());
 }
 
 const SIZE: usize = 9 * BLOCK + 5;
 
 type Change = Box<dyn FnOnce() + Send>;
 
-/// Makes the last of its changes when the sender reads the second block of a file, or opens the directory `tree`.
+/// Makes the last of its changes when the sender reads the second block of a file, or opens the
+/// directory `tree`.
 #[derive(Clone, Default)]
 struct Interfering(Arc<Mutex<Vec<Change>>>);
 
@@ -119,8 +122,11 @@ async fn growing_file_arrives_up_to_its_length_at_the_start() {
 async fn assert_is_not_stored(a: &Node, path: PathBuf) {
     let b = Node::new(2);
     b.open_inbox();
-    let error =
-        a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await.unwrap_err();
+    let error = a
+        .transfer
+        .send(b.addr(), &ChunkSource::File(path), SendOptions::new("file"))
+        .await
+        .unwrap_err();
     assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
     eventually("removal of the partial file", || names(&b.inbox()).is_empty()).await;
 }
@@ -136,13 +142,15 @@ async fn file_that_grows_and_is_rewritten_is_not_stored() {
     assert_is_not_stored(&a, path).await;
 }
 
-/// FAT stores every second second. The time lies in the future, so that it stays recent on a slow machine.
+/// FAT stores every second second. The time lies in the future, so that it stays recent on a slow
+/// machine.
 #[tokio::test(flavor = "multi_thread")]
 async fn rewrite_within_a_coarse_time_is_detected() {
     let time = SystemTime::UNIX_EPOCH
         + Duration::from_secs(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 600);
-    let set_time =
-        move |path: &Path| File::options().write(true).open(path).unwrap().set_modified(time).unwrap();
+    let set_time = move |path: &Path| {
+        File::options().write(true).open(path).unwrap().set_modified(time).unwrap()
+    };
     let (a, path) = sender(move |path| {
         rewrite(path);
         set_time(path);
@@ -151,7 +159,8 @@ async fn rewrite_within_a_coarse_time_is_detected() {
     assert_is_not_stored(&a, path).await;
 }
 
-/// Returns a sender whose directory has three files that were idle for a day. They change after the walk.
+/// Returns a sender whose directory has three files that were idle for a day. They change after the
+/// walk.
 fn tree_sender(change: fn(&Path)) -> Node {
     let vfs = Interfering::default();
     let node = Node::with(1, Arc::new(vfs.clone()), quick());
@@ -161,7 +170,8 @@ fn tree_sender(change: fn(&Path)) -> Node {
         let yesterday = SystemTime::now() - Duration::from_secs(86_400);
         File::open(tree.join(name)).unwrap().set_modified(yesterday).unwrap();
     }
-    // The first call opens the directory. The second one is for its mark. The third one ends the walk.
+    // The first call opens the directory. The second one is for its mark. The third one ends the
+    // walk.
     let second = move || LOGS.into_iter().for_each(|(name, _)| change(&tree.join(name)));
     vfs.0.lock().unwrap().extend([Box::new(second) as Change, Box::new(|| ()), Box::new(|| ())]);
     node
@@ -209,15 +219,21 @@ async fn large_file_of_a_directory_that_begins_to_grow_is_sent_once() {
         };
         // Without a journal, the first write is content that the sender has read.
         let options = SendOptions { resume: false, ..SendOptions::new("tree") };
-        let (report, ()) =
-            tokio::join!(a.transfer.send_tree(b.addr(), a.tree(), TreeOptions::from(options)), changing);
+        let (report, ()) = tokio::join!(
+            a.transfer.send_tree(b.addr(), a.tree(), TreeOptions::from(options)),
+            changing
+        );
         assert_eq!(failures(&report.unwrap()), []);
         let copy = read(&b.inbox().join("tree/log"));
         if is_rewritten {
             assert!(copy == read(&path));
         } else {
             let sent = a.endpoint.connect(b.addr()).await.unwrap().stats().bytes_sent as usize;
-            assert!(copy == listed && sent < listed.len() * 3 / 2, "{sent} bytes for {}", copy.len());
+            assert!(
+                copy == listed && sent < listed.len() * 3 / 2,
+                "{sent} bytes for {}",
+                copy.len()
+            );
         }
     }
 }
@@ -256,7 +272,10 @@ async fn saved_files_of_a_directory_arrive() {
                 [a.tree(), b.inbox().join("tree")].map(|root| read_tree_entry(&root.join(name)));
             // Only a longer file keeps the listed time, so that the next transfer sends it again.
             let has_right_time = if at < 4 { copy.2 == time } else { copy.2 < time };
-            assert!(copy.3 == content && copy.1 == mode && has_right_time, "{at} {name}: {report:?}");
+            assert!(
+                copy.3 == content && copy.1 == mode && has_right_time,
+                "{at} {name}: {report:?}"
+            );
             bytes += content.len() as u64;
         }
         assert_eq!((report.stored, report.stored_bytes, report.failed), (3, bytes, 0));
@@ -331,7 +350,10 @@ async fn growth_counts_for_the_limit_of_the_receiver() {
     let _trees = b.open_trees(|inbox| inbox.limits(TreeLimits { bytes, ..TreeLimits::default() }));
     let report = a.send_tree(&b).await.unwrap();
     // The refused file makes room for the others.
-    assert_eq!((report.stored, report.failed, failures(&report)[0].1), (2, 1, FailureReason::Limit));
+    assert_eq!(
+        (report.stored, report.failed, failures(&report)[0].1),
+        (2, 1, FailureReason::Limit)
+    );
 }
 
 /// The peers share a chunk of packs, which lacks one of their files.
@@ -382,12 +404,16 @@ async fn busy_logs_reach_several_peers_and_can_be_fetched() {
         assert_eq!(failures(&result.unwrap()), []);
     }
     let shared = SharedDir::open(&RealVfs::shared(), &tree).unwrap();
-    a.transfer.send_shared(peers[0].addr(), &shared, "large", TreeOptions::new("file")).await.unwrap();
+    a.transfer
+        .send_shared(peers[0].addr(), &shared, "large", TreeOptions::new("file"))
+        .await
+        .unwrap();
     writing.abort();
     for (peer, path) in
         [(0, "large"), (0, "tree/large"), (1, "tree/large"), (0, "tree/small"), (1, "tree/small")]
     {
-        let (copy, name) = (read(&peers[peer].inbox().join(path)), path.trim_start_matches("tree/"));
+        let (copy, name) =
+            (read(&peers[peer].inbox().join(path)), path.trim_start_matches("tree/"));
         assert!(copy.len() >= 100 && read(&tree.join(name)).starts_with(&copy), "{path}");
     }
 }

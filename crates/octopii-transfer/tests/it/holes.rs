@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Distribution, FailureCode, Location, Receipt, SendOptions, Topology,
-    TransferError,
+    ChunkSource, Destination, Digest, Distribution, FailureCode, Location, Receipt, SendOptions,
+    Topology, TransferError,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -34,7 +34,11 @@ pub(crate) fn sparse(node: &Node, name: &str, len: usize, stretches: &[(usize, &
     file.set_len(len as u64).unwrap();
     stretches.iter().for_each(|(at, content)| file.write_all_at(content, *at as u64).unwrap());
     file.sync_data().unwrap();
-    assert!(taken(&path) < len as u64 || len < PAGE, "the file system of {} has no holes", path.display());
+    assert!(
+        taken(&path) < len as u64 || len < PAGE,
+        "the file system of {} has no holes",
+        path.display()
+    );
     path
 }
 
@@ -42,7 +46,11 @@ pub(crate) async fn send(from: &Node, to: &Node, path: &Path) -> Result<Receipt,
     send_to(from, to.addr(), path).await
 }
 
-pub(crate) async fn send_to(from: &Node, to: SocketAddr, path: &Path) -> Result<Receipt, TransferError> {
+pub(crate) async fn send_to(
+    from: &Node,
+    to: SocketAddr,
+    path: &Path,
+) -> Result<Receipt, TransferError> {
     let source = ChunkSource::File(path.to_owned());
     from.transfer.send(to, &source, SendOptions::new("file")).await
 }
@@ -54,7 +62,11 @@ pub(crate) fn taken(path: &Path) -> u64 {
 
 /// Returns the number of bytes in pages with content.
 pub(crate) fn in_pages(content: &[u8]) -> u64 {
-    content.chunks(PAGE).filter(|page| page.iter().any(|byte| *byte != 0)).map(|page| page.len() as u64).sum()
+    content
+        .chunks(PAGE)
+        .filter(|page| page.iter().any(|byte| *byte != 0))
+        .map(|page| page.len() as u64)
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,9 +83,21 @@ async fn holes_are_neither_sent_nor_stored() {
         ("at the end, in a partial page", 6 * BLOCK + 77, vec![(0, &some[..100])]),
         ("in the middle", 6 * BLOCK, vec![(0, &some[..BLOCK]), (5 * BLOCK, &some[..BLOCK])]),
         ("smaller than a block", 2 * BLOCK, vec![(0, &some[..BLOCK / 2]), (BLOCK, &some[..BLOCK])]),
-        ("in pieces of blocks", 6 * BLOCK + 5, vec![(BLOCK / 2 + 9, &some[..]), (6 * BLOCK, b"end")]),
-        ("around bytes", 6 * BLOCK, vec![(PAGE - 1, b"xy"), (3 * BLOCK - 1, b"xy"), (5 * BLOCK, b"z")]),
-        ("everywhere", 2 * BLOCK, (0..2 * BLOCK).step_by(2 * PAGE).map(|at| (at, &some[..PAGE])).collect()),
+        (
+            "in pieces of blocks",
+            6 * BLOCK + 5,
+            vec![(BLOCK / 2 + 9, &some[..]), (6 * BLOCK, b"end")],
+        ),
+        (
+            "around bytes",
+            6 * BLOCK,
+            vec![(PAGE - 1, b"xy"), (3 * BLOCK - 1, b"xy"), (5 * BLOCK, b"z")],
+        ),
+        (
+            "everywhere",
+            2 * BLOCK,
+            (0..2 * BLOCK).step_by(2 * PAGE).map(|at| (at, &some[..PAGE])).collect(),
+        ),
     ];
     for (name, len, stretches) in cases {
         let source = sparse(&a, name, len, &stretches);
@@ -99,7 +123,8 @@ async fn progress_is_reported_per_block() {
     let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let page = content(PAGE);
-    let stretches: Stretches<'_> = (0..8 * BLOCK).step_by(2 * PAGE).map(|at| (at, &page[..])).collect();
+    let stretches: Stretches<'_> =
+        (0..8 * BLOCK).step_by(2 * PAGE).map(|at| (at, &page[..])).collect();
     let source = sparse(&a, "f", 8 * BLOCK, &stretches);
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
@@ -127,7 +152,8 @@ async fn written_zeroes_are_stored_but_not_sent() {
     let memory = ChunkSource::Memory(whole.clone().into());
     let receipt = a.transfer.send(b.addr(), &memory, options("memory")).await.unwrap();
     assert_eq!((receipt.digest, receipt.sent_bytes), (Digest::of(&whole), in_pages(&whole)));
-    let stream = a.transfer.send_stream(b.addr(), std::io::Cursor::new(whole.clone()), options("stream"));
+    let stream =
+        a.transfer.send_stream(b.addr(), std::io::Cursor::new(whole.clone()), options("stream"));
     let receipt = stream.await.unwrap();
     assert_eq!(receipt.digest, Digest::of(&whole));
     assert!(receipt.sent_bytes < 2 * BLOCK as u64, "{}", receipt.sent_bytes);
@@ -142,7 +168,8 @@ async fn holes_are_zeroes_in_memory() {
     let a = Node::new(1).on_disk();
     let b = Node::new(2).on_disk();
     let events = b.receive_into("file", Destination::Memory { limit: 64 << 20 });
-    let source = sparse(&a, "f", 5 * BLOCK + 1, &[(BLOCK + 1, b"here"), (3 * BLOCK, &content(BLOCK))]);
+    let source =
+        sparse(&a, "f", 5 * BLOCK + 1, &[(BLOCK + 1, b"here"), (3 * BLOCK, &content(BLOCK))]);
     let receipt = send(&a, &b, &source).await.unwrap();
     assert_eq!(receipt.sent_bytes, (PAGE + BLOCK) as u64);
     let chunk = events.recv_timeout(WAIT).unwrap().received();
@@ -196,7 +223,11 @@ async fn filled_hole_changes_the_source() {
     let (filled, path) = (AtomicBool::new(false), source.clone());
     let progress = Arc::new(move |_: octopii_transfer::Progress| {
         if !filled.swap(true, Ordering::Relaxed) {
-            RealVfs.open(&path, OpenMode::ReadWrite).unwrap().write_all_at(b"x", 50 * BLOCK as u64).unwrap();
+            RealVfs
+                .open(&path, OpenMode::ReadWrite)
+                .unwrap()
+                .write_all_at(b"x", 50 * BLOCK as u64)
+                .unwrap();
         }
     });
     let options = SendOptions { progress: Some(progress), ..SendOptions::new("file") };
@@ -233,7 +264,8 @@ fn scene(data: &[u8]) -> Scene {
     scene
 }
 
-/// Old content of the partial file must not show through a hole, neither in the resumed part nor behind it.
+/// Old content of the partial file must not show through a hole, neither in the resumed part nor
+/// behind it.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_sparse_file_resumes() {
     for stale in [false, true] {
@@ -241,7 +273,11 @@ async fn interrupted_sparse_file_resumes() {
         let scene = scene(&whole);
         let rate_limit = NonZeroU64::new(24 * BLOCK as u64);
         scene
-            .cut_with(&scene.sender(1), 48 * BLOCK, SendOptions { rate_limit, ..SendOptions::new("file") })
+            .cut_with(
+                &scene.sender(1),
+                48 * BLOCK,
+                SendOptions { rate_limit, ..SendOptions::new("file") },
+            )
             .await;
         let part = scene.left(".part");
         assert!(taken(&part) < RealVfs.open(&part, OpenMode::Read).unwrap().len().unwrap() * 3 / 4);
@@ -295,13 +331,19 @@ async fn sparse_blocks_are_compressed_if_smaller() {
     let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let (noise, lines) = (content(BLOCK / 2), text(BLOCK / 2));
-    let source = sparse(&a, "f", 8 * BLOCK, &[(BLOCK, &noise), (3 * BLOCK, &lines), (5 * BLOCK, &lines)]);
+    let source =
+        sparse(&a, "f", 8 * BLOCK, &[(BLOCK, &noise), (3 * BLOCK, &lines), (5 * BLOCK, &lines)]);
     let whole = read(&source);
     let options = SendOptions { compress: Some(3), ..SendOptions::new("file") };
-    let receipt = a.transfer.send(b.addr(), &ChunkSource::File(source.clone()), options).await.unwrap();
+    let receipt =
+        a.transfer.send(b.addr(), &ChunkSource::File(source.clone()), options).await.unwrap();
     assert_eq!(receipt.digest, Digest::of(&whole));
     let least = noise.len() as u64;
-    assert!((least..least + BLOCK as u64 / 2).contains(&receipt.sent_bytes), "{}", receipt.sent_bytes);
+    assert!(
+        (least..least + BLOCK as u64 / 2).contains(&receipt.sent_bytes),
+        "{}",
+        receipt.sent_bytes
+    );
     assert!(read(&b.inbox().join("f")) == whole);
     assert!(taken(&b.inbox().join("f")) <= taken(&source) + SLACK);
     // Here, compression would make the block longer than it is without its pages of zeroes.

@@ -9,7 +9,8 @@ use sha2::{Digest as _, Sha256};
 use crate::holes::{PAGE, SLACK, in_pages, send, send_to, sparse, taken};
 use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read};
 use crate::raw::{
-    ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, data, done, message, opening, read_offer, repair,
+    ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, data, done, message, opening, read_offer,
+    repair,
 };
 use crate::recording::{Op, RecordingVfs};
 
@@ -26,7 +27,8 @@ fn sparse_opening(id: u128, size: usize, block: usize, stored: u64) -> Vec<u8> {
 }
 
 fn block_body(offset: usize, len: usize, map: &[u8], content: &[u8], prefix: Digest) -> Vec<u8> {
-    [&(offset as u64).to_le_bytes()[..], &(len as u32).to_le_bytes(), map, content, &prefix.0].concat()
+    [&(offset as u64).to_le_bytes()[..], &(len as u32).to_le_bytes(), map, content, &prefix.0]
+        .concat()
 }
 
 /// The sparse message for the block behind `before`.
@@ -101,7 +103,9 @@ async fn omitted_content_damages_its_block() {
         let body = [&((n * BLOCK) as u64).to_le_bytes()[..], &whole[at(0)], &prefix.0];
         message(4, &body.concat())
     };
-    let asked = |n: usize| [&((n * BLOCK) as u64).to_le_bytes()[..], &(BLOCK as u32).to_le_bytes()].concat();
+    let asked = |n: usize| {
+        [&((n * BLOCK) as u64).to_le_bytes()[..], &(BLOCK as u32).to_le_bytes()].concat()
+    };
     let mut raw = Raw::open(&a.endpoint, b.addr()).await;
     raw.write(&sparse_opening(1, whole.len(), BLOCK, 0)).await;
     raw.expect_accept().await;
@@ -177,14 +181,16 @@ async fn sender_waits_for_progress_of_the_receiver() {
             assert_eq!((tag, &body[..8]), (SPARSE, &((n * BLOCK) as u64).to_le_bytes()[..]));
             assert_eq!(body.len(), 8 + 4 + 32 + 32);
         }
-        let more = tokio::time::timeout(Duration::from_millis(500), raw.recv.read_exact(&mut [0])).await;
+        let more =
+            tokio::time::timeout(Duration::from_millis(500), raw.recv.read_exact(&mut [0])).await;
         assert!(more.is_err(), "the sender did not wait");
         raw.write(&message(6, &(BLOCK as u64).to_le_bytes())).await;
         assert_eq!(raw.read().await.0, SPARSE);
         raw.connection.close("enough");
     };
     let path = source.clone();
-    let (sent, ()) = tokio::join!(async { send_to(&a, by_hand.local_addr(), &path).await }, receiving);
+    let (sent, ()) =
+        tokio::join!(async { send_to(&a, by_hand.local_addr(), &path).await }, receiving);
     assert!(matches!(sent, Err(TransferError::Lost(_))), "{sent:?}");
 }
 
@@ -203,7 +209,8 @@ async fn invalid_sparse_blocks_end_the_transfer() {
     let _arrived = b.open_inbox();
     let page = content(PAGE);
     let zeroes = Digest::of(&[0; PAGE]);
-    let body = |offset, len, map: &[u8], content: &[u8]| block_body(offset, len, map, content, zeroes);
+    let body =
+        |offset, len, map: &[u8], content: &[u8]| block_body(offset, len, map, content, zeroes);
     let cases = [
         ("of length 0", body(0, 0, &[], b""), 7),
         ("of length 0, with a map", body(0, 0, &[0], b""), 7),
@@ -237,11 +244,16 @@ async fn invalid_sparse_blocks_end_the_transfer() {
         ("a short block before another one", [block(b"", &[0; 100]), hole(0)].concat(), 7),
         (
             "after the end",
-            [hole(0), hole(1), hole(2), done(3 * PAGE as u64, Digest::of(&[0; 3 * PAGE])), hole(3)].concat(),
+            [hole(0), hole(1), hole(2), done(3 * PAGE as u64, Digest::of(&[0; 3 * PAGE])), hole(3)]
+                .concat(),
             7,
         ),
         ("fewer than announced", [hole(0), done(PAGE as u64, zeroes)].concat(), 11),
-        ("a message of relays", message(20, &[&[0; 8][..], &(PAGE as u32).to_le_bytes(), &[0]].concat()), 7),
+        (
+            "a message of relays",
+            message(20, &[&[0; 8][..], &(PAGE as u32).to_le_bytes(), &[0]].concat()),
+            7,
+        ),
     ];
     for (id, (what, bytes, code)) in (100..).zip(sequences) {
         let mut raw = Raw::open(&a.endpoint, b.addr()).await;
@@ -255,7 +267,8 @@ async fn invalid_sparse_blocks_end_the_transfer() {
         }
         assert_eq!((tag, u16::from_le_bytes([answer[0], answer[1]])), (FAIL, code), "{what}");
     }
-    let mut openings = vec![("more content than bytes", sparse_opening(1000, PAGE, PAGE, PAGE as u64 + 1))];
+    let mut openings =
+        vec![("more content than bytes", sparse_opening(1000, PAGE, PAGE, PAGE as u64 + 1))];
     let mut without_size = sparse_opening(1001, 0, PAGE, 0);
     without_size[6] &= !1;
     openings.push(("of unknown size", without_size));
@@ -271,7 +284,8 @@ async fn invalid_sparse_blocks_end_the_transfer() {
     let mut raw = Raw::open(&a.endpoint, b.addr()).await;
     raw.write(&[&[1][..], &hole(0)].concat()).await;
     raw.expect_failure(REFUSE, 7).await;
-    let left: Vec<_> = names(&b.inbox()).into_iter().filter(|name| !name.starts_with('f')).collect();
+    let left: Vec<_> =
+        names(&b.inbox()).into_iter().filter(|name| !name.starts_with('f')).collect();
     assert_eq!(left, [""; 0]);
 }
 
@@ -287,7 +301,10 @@ async fn sparse_file_needs_space_for_its_content_only() {
     let error = send(&a, &b, &source).await.unwrap_err();
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
     let bytes_sent = a.endpoint.connect(b.addr()).await.unwrap().stats().bytes_sent;
-    assert!(bytes_sent < BLOCK as u64, "the receiver refused the file only after {bytes_sent} bytes");
+    assert!(
+        bytes_sent < BLOCK as u64,
+        "the receiver refused the file only after {bytes_sent} bytes"
+    );
     assert_eq!(names(&b.inbox()), [""; 0]);
     disk.set_free(taken(&source) + 1000);
     send(&a, &b, &source).await.unwrap();
@@ -319,7 +336,8 @@ async fn sparse_file_needs_space_for_its_content_only() {
     disk.set_free(999);
     raw.write(&block(b"", &vec![0; BLOCK])).await;
     raw.expect_failure(FAIL, 5).await;
-    let hidden: Vec<_> = names(&b.inbox()).into_iter().filter(|name| name.starts_with('.')).collect();
+    let hidden: Vec<_> =
+        names(&b.inbox()).into_iter().filter(|name| name.starts_with('.')).collect();
     assert_eq!(hidden, [""; 0]);
 }
 

@@ -4,7 +4,8 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Existing, FailureCode, SendOptions, TransferError, TransferOptions,
+    ChunkSource, Destination, Digest, Existing, FailureCode, SendOptions, TransferError,
+    TransferOptions,
 };
 use octopii_transport::Endpoint;
 use octopii_vfs::RealVfs;
@@ -153,7 +154,8 @@ async fn protocol_violations_are_refused() {
     ];
     let later = later.map(|(what, bytes)| (what, None, bytes));
     // With an unknown size, short blocks are allowed.
-    let short = ("a block after a short one", Some(2), [data(b"", b"a"), data(b"a", b"b")].concat());
+    let short =
+        ("a block after a short one", Some(2), [data(b"", b"a"), data(b"a", b"b")].concat());
     for (i, (what, size, bytes)) in later.into_iter().chain([short]).enumerate() {
         let mut raw = scene.accepted(100 + i as u128, "file", size).await;
         raw.write(&bytes).await;
@@ -187,7 +189,9 @@ async fn stalled_sender_times_out() {
     let mut raw = scene.accepted(1, "file", Some(10_000)).await;
     raw.write(&data(b"", &content(SMALL as usize))[..2000]).await;
     raw.expect_failure(FAIL, 13).await;
-    assert!(started.elapsed() >= idle && started.elapsed() < TransferOptions::default().idle_timeout);
+    assert!(
+        started.elapsed() >= idle && started.elapsed() < TransferOptions::default().idle_timeout
+    );
     let error = scene.files.try_recv().unwrap().failed();
     assert!(matches!(error, TransferError::Stalled { .. }), "{error}");
     scene.is_well().await;
@@ -216,7 +220,8 @@ async fn trickling_sender_times_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_without_offer_times_out() {
-    let scene = scene_with(TransferOptions { offer_timeout: Duration::from_millis(200), ..quick() });
+    let scene =
+        scene_with(TransferOptions { offer_timeout: Duration::from_millis(200), ..quick() });
     let mut raw = scene.open().await;
     raw.write(&opening(1, "file", None, SMALL)[..20]).await;
     raw.expect_failure(REFUSE, 13).await;

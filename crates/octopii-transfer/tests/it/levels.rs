@@ -1,13 +1,14 @@
-//! Acknowledgement levels. The receiver reaches the requested level or a higher one, and reports it.
+//! Acknowledgement levels. The receiver reaches the requested level or a higher one, and reports
+//! it.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Distribution, Existing, FailureCode, Location, Offer,
-    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferId, TransferOptions,
-    TransferStatus,
+    AckLevel, ChunkSource, Destination, Digest, Distribution, Existing, FailureCode, Location,
+    Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferId,
+    TransferOptions, TransferStatus,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{RealVfs, Vfs};
@@ -62,8 +63,10 @@ fn scene(least: AckLevel, replace: bool, closed: bool) -> Scene {
     let existing = if replace { Existing::Replace } else { Existing::KeepBoth };
     let destination = Destination::File { dir: b.inbox(), name: "f".into(), existing };
     let door_of_policy = closed.then(|| Arc::new(Mutex::new(behind)));
-    b.transfer
-        .receive("file", Noting { vfs: vfs.clone(), destination, least, heard: tx, door: door_of_policy });
+    b.transfer.receive(
+        "file",
+        Noting { vfs: vfs.clone(), destination, least, heard: tx, door: door_of_policy },
+    );
     Scene { vfs, a, b, heard, door }
 }
 
@@ -71,12 +74,20 @@ fn asking(level: impl Into<Option<AckLevel>>) -> SendOptions {
     SendOptions { ack: level.into(), ..SendOptions::new("file") }
 }
 
-/// Lower levels omit only the syncs. At every level, the file gets its name after its digest was verified.
+/// Lower levels omit only the syncs. At every level, the file gets its name after its digest was
+/// verified.
 #[tokio::test(flavor = "multi_thread")]
 async fn ack_level_determines_syncs() {
     use AckLevel::{Durable, Received, Verified};
-    let synced =
-        [Op::Allocate, Op::Write, Op::SyncData, Op::Rename, Op::SyncDir, Op::Received, Op::Acknowledged];
+    let synced = [
+        Op::Allocate,
+        Op::Write,
+        Op::SyncData,
+        Op::Rename,
+        Op::SyncDir,
+        Op::Received,
+        Op::Acknowledged,
+    ];
     let named = [Op::Allocate, Op::Write, Op::Rename, Op::Received, Op::Acknowledged];
     let cases = [
         (None, Received, false, Durable, &synced[..]),
@@ -96,9 +107,14 @@ async fn ack_level_determines_syncs() {
             let scene = scene(least, replace, false);
             let data = content(blocks * BLOCK);
             let source = ChunkSource::Memory(data.clone().into());
-            let receipt = scene.a.transfer.send(scene.b.addr(), &source, asking(wanted)).await.unwrap();
+            let receipt =
+                scene.a.transfer.send(scene.b.addr(), &source, asking(wanted)).await.unwrap();
             scene.vfs.note(Op::Acknowledged);
-            assert_eq!((receipt.level, receipt.digest), (reached, Digest::of(&data)), "{wanted:?} {least:?}");
+            assert_eq!(
+                (receipt.level, receipt.digest),
+                (reached, Digest::of(&data)),
+                "{wanted:?} {least:?}"
+            );
             let mut record = scene.vfs.record();
             if blocks == 20 && reached == Durable {
                 let last = record.iter().rposition(|op| *op == Op::Write).unwrap();
@@ -113,8 +129,8 @@ async fn ack_level_determines_syncs() {
     }
 }
 
-/// The receiver acknowledges the chunk before it renames the file and calls the policy. Both still follow,
-/// and the status reports the result.
+/// The receiver acknowledges the chunk before it renames the file and calls the policy. Both still
+/// follow, and the status reports the result.
 #[tokio::test(flavor = "multi_thread")]
 async fn received_is_acknowledged_before_the_policy_returns() {
     let scene = scene(AckLevel::Received, false, true);
@@ -184,7 +200,10 @@ async fn memory_is_never_durable() {
         let receipt = a.transfer.send(b.addr(), &source, asking(wanted)).await.unwrap();
         assert_eq!(receipt.level, reached);
         let chunk = events.recv_timeout(WAIT).unwrap().received();
-        assert_eq!((chunk.level, chunk.location), (AckLevel::Verified, Location::Memory("abc".into())));
+        assert_eq!(
+            (chunk.level, chunk.location),
+            (AckLevel::Verified, Location::Memory("abc".into()))
+        );
     }
     let error = a.transfer.send(b.addr(), &source, asking(AckLevel::Durable)).await.unwrap_err();
     assert!(
@@ -242,7 +261,8 @@ async fn every_receiver_of_many_is_asked() {
     }
 }
 
-/// After a restart, the receiver remembers only durable transfers. Other files can be lost in a power cut.
+/// After a restart, the receiver remembers only durable transfers. Other files can be lost in a
+/// power cut.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_receiver_reports_durable_chunks_only() {
     let state = tempfile::tempdir().unwrap();
@@ -261,7 +281,9 @@ async fn restarted_receiver_reports_durable_chunks_only() {
     for (id, level) in (0..).map(TransferId).zip(levels) {
         let status = a.transfer.status(b.addr(), id).await.unwrap();
         match level {
-            AckLevel::Durable => assert!(matches!(status, TransferStatus::Finished(_)), "{status:?}"),
+            AckLevel::Durable => {
+                assert!(matches!(status, TransferStatus::Finished(_)), "{status:?}")
+            }
             _ => assert_eq!(status, TransferStatus::Unknown),
         }
     }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions,
-    SourceError, TransferError,
+    ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
+    SendOptions, SourceError, TransferError,
 };
 use octopii_transport::EndpointOptions;
 use octopii_vfs::RealVfs;
@@ -73,7 +73,8 @@ async fn unreadable_source_fails_for_each_peer() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let source = ChunkSource::File(a.dir.path().join("missing"));
-    let results = a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
+    let results =
+        a.transfer.send_to_all(&source, vec![b.addr(), b.addr()], SendOptions::new("file")).await;
     for result in results {
         assert!(
             matches!(result.error, Some(TransferError::Source(SourceError::NotFound(_)))),
@@ -83,11 +84,13 @@ async fn unreadable_source_fails_for_each_peer() {
     }
 }
 
-/// A host with two networks has two addresses. Neither of the transfers to this node may replace the other.
+/// A host with two networks has two addresses. Neither of the transfers to this node may replace
+/// the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_two_addresses_gets_both_transfers() {
     let a = Node::new(1);
-    let options = EndpointOptions { bind: "0.0.0.0:0".parse().unwrap(), ..EndpointOptions::default() };
+    let options =
+        EndpointOptions { bind: "0.0.0.0:0".parse().unwrap(), ..EndpointOptions::default() };
     let b = Node::on(endpoint_with(2, options), RealVfs::shared(), quick());
     let _inbox = b.open_inbox();
     let port = b.addr().port();
@@ -109,7 +112,8 @@ async fn node_with_two_addresses_gets_both_transfers() {
 /// The runtime of the caller is not the one of Octopii, and has no timer.
 #[test]
 fn calls_work_from_any_executor() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (a, b) = runtime.block_on(async { (Node::new(1), Node::new(2)) });
     b.open_inbox();
     let foreign = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -119,11 +123,16 @@ fn calls_work_from_any_executor() {
             timeout: Some(Duration::from_secs(15)),
             ..SendOptions::new("file")
         };
-        let receipt =
-            a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), options.clone()).await.unwrap();
+        let receipt = a
+            .transfer
+            .send(b.addr(), &ChunkSource::Memory("abc".into()), options.clone())
+            .await
+            .unwrap();
         a.transfer.status(b.addr(), receipt.id).await.unwrap();
-        let results =
-            a.transfer.send_to_all(&ChunkSource::Memory("abc".into()), vec![b.addr()], options).await;
+        let results = a
+            .transfer
+            .send_to_all(&ChunkSource::Memory("abc".into()), vec![b.addr()], options)
+            .await;
         assert!(results[0].success, "{results:?}");
     });
 }

@@ -7,8 +7,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Offer, ReceivePolicy, Refusal, SendOptions,
-    TransferError,
+    ChunkSource, Destination, Existing, FailureCode, InboxPolicy, Offer, ReceivePolicy, Refusal,
+    SendOptions, TransferError,
 };
 
 use crate::nodes::{BLOCK, Node, content, names, quick, read};
@@ -33,7 +33,8 @@ async fn inbox_refuses_unsafe_names() {
     ];
     for name in hostile {
         let options = SendOptions { name: Some(name.into()), ..SendOptions::new("file") };
-        let error = a.transfer.send(b.addr(), &ChunkSource::Memory("x".into()), options).await.unwrap_err();
+        let error =
+            a.transfer.send(b.addr(), &ChunkSource::Memory("x".into()), options).await.unwrap_err();
         assert!(
             matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::BadName),
             "{name:?}: {error}"
@@ -81,7 +82,8 @@ async fn names_of_255_bytes_in_any_encoding_arrive_and_get_numbers() {
         {
             std::fs::write(&source, content(len)).unwrap();
             let source = ChunkSource::File(source.clone());
-            let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+            let receipt =
+                a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
             assert!(read(&b.inbox().join(&expected)) == content(len));
             assert_eq!(receipt.name, Some(expected.into()));
         }
@@ -89,13 +91,18 @@ async fn names_of_255_bytes_in_any_encoding_arrive_and_get_numbers() {
     assert_eq!(std::fs::read_dir(b.inbox()).unwrap().count(), 4);
 }
 
-/// If a policy returns the name of the sender without a check, the file must still stay in its directory.
+/// If a policy returns the name of the sender without a check, the file must still stay in its
+/// directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn destination_name_cannot_leave_its_directory() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.receive_into(
         "file",
-        Destination::File { dir: b.inbox(), name: "../escaped".into(), existing: Existing::Replace },
+        Destination::File {
+            dir: b.inbox(),
+            name: "../escaped".into(),
+            existing: Existing::Replace,
+        },
     );
     let source = ChunkSource::Memory("x".into());
     let error = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
@@ -114,8 +121,12 @@ async fn concurrent_files_with_one_name_are_all_stored() {
         .map(|i| {
             let (a, addr) = (Arc::clone(&a), b.addr());
             tokio::spawn(async move {
-                let options = SendOptions { name: Some("same.bin".into()), ..SendOptions::new("file") };
-                a.transfer.send(addr, &ChunkSource::Memory(content(1000 + i).into()), options).await.unwrap();
+                let options =
+                    SendOptions { name: Some("same.bin".into()), ..SendOptions::new("file") };
+                a.transfer
+                    .send(addr, &ChunkSource::Memory(content(1000 + i).into()), options)
+                    .await
+                    .unwrap();
             })
         })
         .collect();
@@ -149,8 +160,10 @@ impl ReceivePolicy for Meeting {
         let mut come = self.come.lock().unwrap();
         *come += 1;
         self.changed.notify_all();
-        let waited =
-            self.changed.wait_timeout_while(come, Duration::from_secs(30), |come| *come < 2).unwrap();
+        let waited = self
+            .changed
+            .wait_timeout_while(come, Duration::from_secs(30), |come| *come < 2)
+            .unwrap();
         if waited.1.timed_out() {
             return Err(Refusal::rejected("nobody else has come"));
         }
@@ -184,7 +197,8 @@ async fn concurrent_files_with_one_name_never_mix() {
             .map(|(node, content)| {
                 let (source, to) = (ChunkSource::File(node.source("same.bin", content)), b.addr());
                 tokio::spawn(async move {
-                    let receipt = node.transfer.send(to, &source, SendOptions::new("file")).await.unwrap();
+                    let receipt =
+                        node.transfer.send(to, &source, SendOptions::new("file")).await.unwrap();
                     // The node owns the directory with the source.
                     drop(node);
                     receipt
@@ -244,5 +258,9 @@ async fn inbox_limits_the_size() {
         "{error}"
     );
     let receipt = send(10).await.unwrap();
-    assert_eq!(names(&b.inbox()), [format!("chunk-{}", receipt.id)], "memory has no name of its own");
+    assert_eq!(
+        names(&b.inbox()),
+        [format!("chunk-{}", receipt.id)],
+        "memory has no name of its own"
+    );
 }

@@ -41,7 +41,8 @@ impl Node {
         Self { endpoint, transfer, dir: tempfile::tempdir().unwrap() }
     }
 
-    /// Gives a new node a directory on the disk, for a test of inodes or blocks. Others can be in memory.
+    /// Gives a new node a directory on the disk, for a test of inodes or blocks. Others can be in
+    /// memory.
     pub(crate) fn on_disk(self) -> Self {
         Self { dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), ..self }
     }
@@ -54,7 +55,8 @@ impl Node {
         self.dir.path().join("inbox")
     }
 
-    /// Receives chunks with the purpose "file" into the inbox. The returned channel gets each received chunk.
+    /// Receives chunks with the purpose "file" into the inbox. The returned channel gets each
+    /// received chunk.
     pub(crate) fn open_inbox(&self) -> Receiver<ReceivedChunk> {
         let (tx, rx) = channel();
         self.transfer.receive(
@@ -121,10 +123,11 @@ impl ReceivePolicy for Fixed {
     }
 }
 
-/// Makes time independent of the load of the machine. For tests with `start_paused` and [`Node::stepped`].
+/// Makes time independent of the load of the machine. For tests with `start_paused` and
+/// [`Node::stepped`].
 ///
-/// The clock advances by a fixed step each time that all ready tasks have run. Left alone, a paused clock would jump
-/// to the next timer while a datagram waits in a socket.
+/// The clock advances by a fixed step each time that all ready tasks have run. Left alone, a paused
+/// clock would jump to the next timer while a datagram waits in a socket.
 pub(crate) fn step_clock() {
     tokio::spawn(async {
         loop {
@@ -178,7 +181,8 @@ pub(crate) fn content(len: usize) -> Vec<u8> {
     out
 }
 
-/// Returns all names in a directory, with hidden ones. Returns none if the directory does not exist.
+/// Returns all names in a directory, with hidden ones. Returns none if the directory does not
+/// exist.
 pub(crate) fn names(dir: &Path) -> Vec<String> {
     let entries = RealVfs.read_dir(dir).unwrap_or_default();
     entries.into_iter().map(|e| e.name.into_string().unwrap()).collect()
@@ -199,7 +203,8 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     panic!("{what} did not happen within 60 s");
 }
 
-/// Sends a file until about `bytes` are verified, then closes the connection. Returns the verified bytes.
+/// Sends a file until about `bytes` are verified, then closes the connection. Returns the verified
+/// bytes.
 pub(crate) async fn send_and_cut(
     sender: &Node,
     path: &Path,

@@ -49,7 +49,11 @@ async fn changes_of_one_percent_send_at_most_three() {
         new[at..at + (100 << 10)].copy_from_slice(&content(100 << 10));
     }
     let receipt = send(&old, &new, file()).await;
-    assert!((600 << 10..new.len() as u64 * 3 / 100).contains(&receipt.sent_bytes), "{}", receipt.sent_bytes);
+    assert!(
+        (600 << 10..new.len() as u64 * 3 / 100).contains(&receipt.sent_bytes),
+        "{}",
+        receipt.sent_bytes
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,10 +138,13 @@ pub(crate) fn offer(id: u128, size: usize) -> Vec<u8> {
     bytes
 }
 
-/// A block at the offset 0. A part is its offset in the older version, or `u64::MAX`, and its length.
+/// A block at the offset 0. A part is its offset in the older version, or `u64::MAX`, and its
+/// length.
 fn block(parts: &[(u64, u32)], sent: &[u8], whole: &[u8]) -> Vec<u8> {
-    let parts: Vec<u8> =
-        parts.iter().flat_map(|(at, len)| [&at.to_le_bytes()[..], &len.to_le_bytes()].concat()).collect();
+    let parts: Vec<u8> = parts
+        .iter()
+        .flat_map(|(at, len)| [&at.to_le_bytes()[..], &len.to_le_bytes()].concat())
+        .collect();
     let count = (parts.len() / 12) as u16;
     let (len, prefix) = ((whole.len() as u32).to_le_bytes(), Digest::of(whole).0);
     message(22, &[&[0; 8][..], &len, &count.to_le_bytes(), &parts, sent, &prefix].concat())

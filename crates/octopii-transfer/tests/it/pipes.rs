@@ -12,7 +12,9 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::nodes::{BLOCK, Node, content, endpoint, eventually, impatient, names, quick};
-use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, data, done, opening, opening_with, repair};
+use crate::raw::{
+    ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, data, done, opening, opening_with, repair,
+};
 
 const SMALL: usize = 4096;
 
@@ -101,7 +103,8 @@ async fn damaged_block_and_those_behind_it_wait_for_the_repair() {
     assert!(read.await.unwrap() == content);
 }
 
-/// The second attempt has other content, the third one less, and the fourth one another size of blocks.
+/// The second attempt has other content, the third one less, and the fourth one another size of
+/// blocks.
 #[tokio::test(flavor = "multi_thread")]
 async fn later_attempts_add_only_the_rest_of_the_same_content() {
     let (sender, (node, pipe, reader)) = (endpoint(1), receiver(quick()));
@@ -130,7 +133,8 @@ async fn later_attempts_add_only_the_rest_of_the_same_content() {
 async fn sender_resumes_at_the_last_checkpoint() {
     let (sender, (node, pipe, reader)) = (endpoint(1), receiver(quick()));
     let (content, read) = (content(6 * BLOCK), read_all(reader));
-    let offer = |id| opening_with(id, Some([7; 16]), "pipe", Some(content.len() as u64), BLOCK as u32);
+    let offer =
+        |id| opening_with(id, Some([7; 16]), "pipe", Some(content.len() as u64), BLOCK as u32);
     let mut raw = Raw::open(&sender, node.addr()).await;
     raw.write(&offer(1)).await;
     raw.expect_accept().await;
@@ -153,7 +157,9 @@ async fn stalled_reader_stops_the_sender_without_a_timeout() {
     let (reports, progress) = tokio::sync::watch::channel(0);
     let options = SendOptions {
         idle_timeout: Duration::from_millis(700),
-        progress: Some(std::sync::Arc::new(move |now| reports.send_modify(|sent| *sent = now.sent))),
+        progress: Some(std::sync::Arc::new(move |now| {
+            reports.send_modify(|sent| *sent = now.sent)
+        })),
         ..SendOptions::new("pipe")
     };
     let stalling = async {

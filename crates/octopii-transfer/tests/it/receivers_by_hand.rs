@@ -1,4 +1,5 @@
-//! Receivers that speak the protocol by hand, correctly or not. Most tests send both directly and in a chain.
+//! Receivers that speak the protocol by hand, correctly or not. Most tests send both directly and
+//! in a chain.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use tokio::sync::Notify;
 
 use crate::nodes::{Node, content, endpoint};
 use crate::raw::{
-    ACCEPT, ACK, AGAIN, Raw, accept_body, ack_body, answer_status, message, opening_with, read_offer,
+    ACCEPT, ACK, AGAIN, Raw, accept_body, ack_body, answer_status, message, opening_with,
+    read_offer,
 };
 
 const DONE: u8 = 5;
@@ -87,16 +89,16 @@ fn whole() -> Vec<u8> {
     ack_body(SIZE as u64, Digest::of(&content(SIZE)))
 }
 
-/// After the sender has lost a receiver, other receivers can supply the rest. The sender queries the status
-/// until it is final. Meanwhile, it must not offer the chunk again.
+/// After the sender has lost a receiver, other receivers can supply the rest. The sender queries
+/// the status until it is final. Meanwhile, it must not offer the chunk again.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_receiver_is_queried_before_retry() {
     for (topology, retries) in [(Topology::Direct, 3), (Topology::Chain, 0)] {
         let (result, _) = scene(topology)
             .send(retrying(retries), async |acceptor| {
                 let id = take_and_cut(acceptor).await;
-                // This takes longer than the time limit for a receiver that does not answer. The sender sends
-                // only queries, and no offer.
+                // This takes longer than the time limit for a receiver that does not answer. The
+                // sender sends only queries, and no offer.
                 for verified in [0, 0, 0, 30, 30, 30, 60, 60] {
                     assert_eq!(answer_status(acceptor, &receiving(verified)).await, id);
                 }
@@ -111,8 +113,11 @@ async fn lost_receiver_is_queried_before_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unresolved_result_is_outcome_unknown() {
     // The receiver has restarted, does not answer, or makes no progress.
-    let cases =
-        [(Topology::Chain, Some(vec![0])), (Topology::Direct, None), (Topology::Chain, Some(receiving(30)))];
+    let cases = [
+        (Topology::Chain, Some(vec![0])),
+        (Topology::Direct, None),
+        (Topology::Chain, Some(receiving(30))),
+    ];
     for (topology, answer) in cases {
         let options = SendOptions { idle_timeout: Duration::from_millis(1500), ..retrying(0) };
         let scene = scene(topology);
@@ -142,7 +147,9 @@ async fn unresolved_result_is_outcome_unknown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_transfer_is_offered_again() {
     // Both codes can report the lost connection: stalled and cancelled.
-    for (topology, code) in TOPOLOGIES.into_iter().flat_map(|topology| [(topology, 13), (topology, 14)]) {
+    for (topology, code) in
+        TOPOLOGIES.into_iter().flat_map(|topology| [(topology, 13), (topology, 14)])
+    {
         let failed = [&[3, code, 0, 2, 0][..], b"no"].concat();
         let (result, _) = scene(topology)
             .send(retrying(3), async |acceptor| {
@@ -163,8 +170,8 @@ async fn failed_transfer_is_offered_again() {
     }
 }
 
-/// A receiver that had all content can have stored the chunk before its restart. With another offer, it could
-/// store the chunk twice.
+/// A receiver that had all content can have stored the chunk before its restart. With another
+/// offer, it could store the chunk twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_receiver_with_all_content_gets_no_other_offer() {
     for topology in TOPOLOGIES {
@@ -180,24 +187,30 @@ async fn restarted_receiver_with_all_content_gets_no_other_offer() {
     }
 }
 
-/// The receiver dies while the sender still writes. The stream takes the rest, but cannot transmit it.
+/// The receiver dies while the sender still writes. The stream takes the rest, but cannot transmit
+/// it.
 #[tokio::test(flavor = "multi_thread")]
 async fn content_that_was_never_transmitted_is_offered_again() {
     let (a, executor) = (
         Node::new(1),
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(),
     );
-    let receiver = crate::nodes::endpoint_on(2, &octopii_transport::Executor::new(executor.handle().clone()));
+    let receiver =
+        crate::nodes::endpoint_on(2, &octopii_transport::Executor::new(executor.handle().clone()));
     let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
     let (content, has_written) = (content(2 << 20), Arc::new(Notify::new()));
-    let (size, digest, written) = (content.len() as u64, Digest::of(&content), Arc::clone(&has_written));
+    let (size, digest, written) =
+        (content.len() as u64, Digest::of(&content), Arc::clone(&has_written));
     let progress = Arc::new(move |now: octopii_transfer::Progress| {
         if now.sent == size {
             written.notify_one();
         }
     });
-    let options =
-        SendOptions { progress: Some(progress), rate_limit: NonZeroU64::new(8 << 20), ..retrying(3) };
+    let options = SendOptions {
+        progress: Some(progress),
+        rate_limit: NonZeroU64::new(8 << 20),
+        ..retrying(3)
+    };
     let receiving = async {
         let mut raw = Raw::accept(&mut acceptor).await;
         read_offer(&mut raw).await;
@@ -213,13 +226,14 @@ async fn content_that_was_never_transmitted_is_offered_again() {
         take_and_acknowledge(&mut acceptor, &ack_body(size, digest)).await;
     };
     let source = ChunkSource::Memory(content.into());
-    let (sent, ()) = tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
+    let (sent, ()) =
+        tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
     assert_eq!(sent.unwrap().digest, digest);
     executor.shutdown_background();
 }
 
-/// The sender sends its last message early to a receiver with another supplier. That receiver can still lack
-/// content when it restarts.
+/// The sender sends its last message early to a receiver with another supplier. That receiver can
+/// still lack content when it restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_receiver_without_all_content_gets_another_offer() {
     let Scene { a, receiver: relay, acceptor: mut at_relay, .. } = scene(Topology::Chain);
@@ -326,9 +340,13 @@ async fn resume_key_is_bound_to_receiver() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_ack_is_rejected() {
     let (right, size) = (Digest::of(&content(SIZE)), SIZE as u64);
-    let body = |level: u8, size: u64, digest: Digest| [&[level][..], &size.to_le_bytes(), &digest.0].concat();
-    let is_mismatch: fn(&TransferError) -> bool = |error| matches!(error, TransferError::DigestMismatch(_));
-    let is_protocol: fn(&TransferError) -> bool = |error| matches!(error, TransferError::Protocol(_));
+    let body = |level: u8, size: u64, digest: Digest| {
+        [&[level][..], &size.to_le_bytes(), &digest.0].concat()
+    };
+    let is_mismatch: fn(&TransferError) -> bool =
+        |error| matches!(error, TransferError::DigestMismatch(_));
+    let is_protocol: fn(&TransferError) -> bool =
+        |error| matches!(error, TransferError::Protocol(_));
     let cases = [
         (body(2, size, right), is_protocol),
         (body(1, size, right), is_protocol),
@@ -338,11 +356,13 @@ async fn invalid_ack_is_rejected() {
     ];
     let options = || SendOptions { ack: Some(AckLevel::Durable), ..retrying(0) };
     for topology in TOPOLOGIES {
-        let acknowledge = async |acceptor: &mut Acceptor| take_and_acknowledge(acceptor, &whole()).await;
+        let acknowledge =
+            async |acceptor: &mut Acceptor| take_and_acknowledge(acceptor, &whole()).await;
         let (result, _) = scene(topology).send(options(), acknowledge).await;
         assert!(result.success, "{result:?}");
         for (body, is_expected) in &cases {
-            let acknowledge = async |acceptor: &mut Acceptor| take_and_acknowledge(acceptor, body).await;
+            let acknowledge =
+                async |acceptor: &mut Acceptor| take_and_acknowledge(acceptor, body).await;
             let (acknowledged, _) = scene(topology).send(options(), acknowledge).await;
             // The same applies to the answer to a query.
             let answer = async |acceptor: &mut Acceptor| {

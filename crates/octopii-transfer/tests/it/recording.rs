@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use octopii_vfs::{DirHandle, FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
+use octopii_vfs::{
+    DirHandle, FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer,
+};
 
 use crate::tree::recording::RecordingDir;
 
@@ -59,7 +61,8 @@ struct State {
     ageless: bool,
     // Everything below this path appears to be on another file system.
     mounted: Option<PathBuf>,
-    // Set if a sync of the file system does nothing. Contains the files and directories with unsynced changes.
+    // Set if a sync of the file system does nothing. Contains the files and directories with
+    // unsynced changes.
     unsynced: Option<BTreeSet<PathBuf>>,
     rotten: Option<Rot>,
     // Lowest offset of all reads of content.
@@ -179,8 +182,8 @@ impl RecordingVfs {
         self.0.lock().unwrap().unsynced = Some(BTreeSet::new());
     }
 
-    /// Returns the paths in open directories whose content, names or attributes are not synced. `None` if syncs
-    /// of the file system work.
+    /// Returns the paths in open directories whose content, names or attributes are not synced.
+    /// `None` if syncs of the file system work.
     pub(crate) fn unsynced(&self) -> Option<BTreeSet<PathBuf>> {
         self.0.lock().unwrap().unsynced.clone()
     }
@@ -290,7 +293,10 @@ impl RecordingVfs {
 
 impl RecordingVfs {
     /// Counts an attempt to lock.
-    pub(crate) fn count_lock(&self, lock: io::Result<Box<dyn LockGuard>>) -> io::Result<Box<dyn LockGuard>> {
+    pub(crate) fn count_lock(
+        &self,
+        lock: io::Result<Box<dyn LockGuard>>,
+    ) -> io::Result<Box<dyn LockGuard>> {
         let mut state = self.0.lock().unwrap();
         match lock {
             Ok(lock) => {
@@ -308,7 +314,9 @@ impl RecordingVfs {
     pub(crate) fn read(&self, read: &mut [u8], offset: u64) {
         // The wait is limited, so that a failed test ends.
         for _ in 0..12_000 {
-            if read.len() < 64 << 10 || self.0.lock().unwrap().readable_below.is_none_or(|end| offset < end) {
+            if read.len() < 64 << 10
+                || self.0.lock().unwrap().readable_below.is_none_or(|end| offset < end)
+            {
                 break;
             }
             std::thread::park_timeout(Duration::from_millis(5));

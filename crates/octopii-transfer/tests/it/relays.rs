@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Distribution, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    SendOptions, Topology, TransferError, TransferOptions, TransferResult, TransferStatus,
+    AckLevel, ChunkSource, Destination, Distribution, Existing, Offer, ReceivePolicy,
+    ReceivedChunk, Refusal, SendOptions, Topology, TransferError, TransferOptions, TransferResult,
+    TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -43,7 +44,8 @@ fn assert_all_have(peers: &[Node], results: &[TransferResult], data: &[u8]) {
     }
 }
 
-/// The sender bypasses a relay that is slow or silent for some seconds. With a real clock, load would cause that.
+/// The sender bypasses a relay that is slow or silent for some seconds. With a real clock, load
+/// would cause that.
 #[tokio::test(start_paused = true)]
 async fn sender_uploads_chunk_about_once() {
     step_clock();
@@ -58,7 +60,8 @@ async fn sender_uploads_chunk_about_once() {
         let source = ChunkSource::File(a.source("f", &data));
         let before = uploaded(&a, &addrs(&peers)).await;
         // The size of the chunk is enough to select a chain.
-        let results = a.transfer.send_to_all(&source, addrs(&peers), SendOptions::new("file")).await;
+        let results =
+            a.transfer.send_to_all(&source, addrs(&peers), SendOptions::new("file")).await;
         assert_all_have(&peers, &results, &data);
         let sent = uploaded(&a, &addrs(&peers)).await - before;
         assert!(sent < len as u64 * 5 / 4, "{sent} bytes uploaded for {len}");
@@ -87,14 +90,19 @@ async fn receivers_into_memory_do_not_relay() {
     let a = Node::new(1);
     let peers: Vec<_> = (2..5).map(Node::new).collect();
     let data = content(9 * BLOCK);
-    let arrivals: Vec<_> =
-        peers.iter().map(|peer| peer.receive_into("file", Destination::Memory { limit: 64 << 20 })).collect();
+    let arrivals: Vec<_> = peers
+        .iter()
+        .map(|peer| peer.receive_into("file", Destination::Memory { limit: 64 << 20 }))
+        .collect();
     let source = ChunkSource::Memory(data.clone().into());
-    let results = a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
+    let results =
+        a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
     for (result, arrival) in results.iter().zip(arrivals) {
         assert!(result.success, "{result:?}");
         let chunk = arrival.recv().unwrap().received();
-        assert!(matches!(chunk.location, octopii_transfer::Location::Memory(bytes) if bytes == data));
+        assert!(
+            matches!(chunk.location, octopii_transfer::Location::Memory(bytes) if bytes == data)
+        );
     }
 }
 
@@ -108,8 +116,8 @@ async fn traffic(nodes: &[&Node], to: &[SocketAddr]) -> u64 {
     sum
 }
 
-/// A receiver detects wrong bytes at the end of their block. They cost this block and the blocks in flight
-/// behind it, and no file is wrong.
+/// A receiver detects wrong bytes at the end of their block. They cost this block and the blocks in
+/// flight behind it, and no file is wrong.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_relay_block_is_detected() {
     let a = Node::new(1);
@@ -121,7 +129,8 @@ async fn corrupt_relay_block_is_detected() {
     disks.iter().for_each(|disk| disk.rot(5 * BLOCK as u64 + 1234, 0, usize::MAX));
     let data = content(48 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
-    let results = a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
+    let results =
+        a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
     assert!(disks.iter().any(|disk| disk.lies() > 0), "no receiver relayed content");
     assert_all_have(&peers, &results, &data);
     let everyone: Vec<_> = peers.iter().chain([&a]).collect();
@@ -144,7 +153,8 @@ async fn source_read_error_is_detected() {
         let data = content(20 * BLOCK);
         disk.rot(5 * BLOCK as u64 + 1234, 1, times);
         let source = ChunkSource::File(a.source("f", &data));
-        let results = a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
+        let results =
+            a.transfer.send_to_all(&source, addrs(&peers), chain(SendOptions::new("file"))).await;
         assert!((1..20).contains(&disk.lies()), "{} wrong reads", disk.lies());
         if times == 1 {
             assert_all_have(&peers, &results, &data);
@@ -174,7 +184,8 @@ async fn lost_relay_is_bypassed() {
         let data = content(48 * BLOCK);
         let source = ChunkSource::File(a.source("f", &data));
         let options = SendOptions {
-            // When the receiver has a part of the chunk, its endpoint ends without closing the connection.
+            // When the receiver has a part of the chunk, its endpoint ends without closing the
+            // connection.
             progress: Some(Arc::new(move |progress| {
                 if progress.peer == doomed_addr
                     && progress.verified > 0
@@ -203,12 +214,13 @@ async fn slow_relay_is_bypassed() {
     let nodes = disks.iter().zip(2..);
     let peers: Vec<_> = nodes.map(|(disk, id)| Node::with(id, disk.shared(), quick())).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    // 256 reads would take 154 s. The relay must be much slower than the others on a busy machine too, but a block
-    // must take less than the 3 s of a stall.
+    // 256 reads would take 154 s. The relay must be much slower than the others on a busy machine
+    // too, but a block must take less than the 3 s of a stall.
     disks[0].set_read_delay(Duration::from_millis(600));
     let data = content(64 * BLOCK);
     let source = ChunkSource::File(a.source("f", &data));
-    let options = SendOptions { timeout: Some(Duration::from_secs(96)), ..SendOptions::new("file") };
+    let options =
+        SendOptions { timeout: Some(Duration::from_secs(96)), ..SendOptions::new("file") };
     let results = a.transfer.send_to_all(&source, addrs(&peers), chain(options)).await;
     assert_all_have(&peers, &results, &data);
 }
@@ -247,8 +259,11 @@ async fn call_returns_with_quorum_and_others_continue() {
         let peers: Vec<_> = (2..5).map(Node::new).collect();
         let _inboxes: Vec<_> = peers[..2].iter().map(Node::open_inbox).collect();
         let ((go, wait), (tx, rx)) = (channel(), channel());
-        let destination =
-            Destination::File { dir: peers[2].inbox(), name: "f".into(), existing: Existing::KeepBoth };
+        let destination = Destination::File {
+            dir: peers[2].inbox(),
+            name: "f".into(),
+            existing: Existing::KeepBoth,
+        };
         peers[2].transfer.receive("file", Late { go: Mutex::new(wait), destination, ended: tx });
         let data = content(9 * BLOCK);
         let source = ChunkSource::File(a.source("f", &data));
@@ -257,8 +272,9 @@ async fn call_returns_with_quorum_and_others_continue() {
         assert_all_have(&peers[..2], &results[..2], &data);
         assert!(matches!(results[2].error, Some(TransferError::Unfinished)), "{results:?}");
         go.send(()).unwrap();
-        let size =
-            tokio::task::spawn_blocking(move || rx.recv_timeout(Duration::from_secs(30))).await.unwrap();
+        let size = tokio::task::spawn_blocking(move || rx.recv_timeout(Duration::from_secs(30)))
+            .await
+            .unwrap();
         assert_eq!(size, Ok(Some(data.len() as u64)));
         assert!(read(&peers[2].inbox().join("f")) == data);
     }
@@ -272,8 +288,11 @@ async fn background_transfers_end_with_service() {
         let peers: Vec<_> = (2..4).map(Node::new).collect();
         let _inbox = peers[0].open_inbox();
         let ((go, wait), (tx, rx)) = (channel(), channel());
-        let destination =
-            Destination::File { dir: peers[1].inbox(), name: "f".into(), existing: Existing::KeepBoth };
+        let destination = Destination::File {
+            dir: peers[1].inbox(),
+            name: "f".into(),
+            existing: Existing::KeepBoth,
+        };
         peers[1].transfer.receive("file", Late { go: Mutex::new(wait), destination, ended: tx });
         let source = ChunkSource::Memory(content(9 * BLOCK).into());
         let send = SendOptions { name: Some("f".into()), ..SendOptions::new("file") };
@@ -283,8 +302,9 @@ async fn background_transfers_end_with_service() {
         let Node { endpoint: _open, transfer, .. } = a;
         drop(transfer);
         go.send(()).unwrap();
-        let ended =
-            tokio::task::spawn_blocking(move || rx.recv_timeout(Duration::from_secs(30))).await.unwrap();
+        let ended = tokio::task::spawn_blocking(move || rx.recv_timeout(Duration::from_secs(30)))
+            .await
+            .unwrap();
         assert_eq!(ended, Ok(None), "{topology:?}");
     }
 }
@@ -346,10 +366,14 @@ async fn chosen_id_applies_to_first_peer() {
     let results = a.transfer.send_to_all(&source, addrs(&peers), chain(options)).await;
     assert!(results.iter().all(|r| r.success), "{results:?}");
     let status = a.transfer.status(peers[0].addr(), id).await.unwrap();
-    assert!(matches!(&status, TransferStatus::Finished(ack) if ack.level == AckLevel::Durable), "{status:?}");
+    assert!(
+        matches!(&status, TransferStatus::Finished(ack) if ack.level == AckLevel::Durable),
+        "{status:?}"
+    );
 }
 
-/// For each peer: the bytes it had at the start of its latest attempt, and the bytes it has verified.
+/// For each peer: the bytes it had at the start of its latest attempt, and the bytes it has
+/// verified.
 #[derive(Clone, Default)]
 struct Watch(Arc<Mutex<BTreeMap<SocketAddr, (u64, u64)>>>);
 
@@ -395,7 +419,11 @@ async fn interrupted_receiver_resumes() {
         let sending = a.transfer.send_to_all(&source, addrs(&peers), how);
         let (results, ()) = tokio::join!(sending, cutting);
         assert_all_have(&peers, &results, &data);
-        assert!(watch.of(victim).0 >= 16 << 20, "the receiver did not resume: {:?}", watch.of(victim));
+        assert!(
+            watch.of(victim).0 >= 16 << 20,
+            "the receiver did not resume: {:?}",
+            watch.of(victim)
+        );
     }
 }
 
@@ -419,7 +447,8 @@ impl CutOff {
         disk.hang_reads_from(Some(40 * BLOCK as u64));
         let first = new.sender(1, disk.shared());
         let watch = Watch::default();
-        let sending = first.transfer.send_to_all(&new.source, addrs(&new.peers), chain(watch.options()));
+        let sending =
+            first.transfer.send_to_all(&new.source, addrs(&new.peers), chain(watch.options()));
         let cutting = async {
             while addrs(&new.peers).into_iter().any(|peer| watch.of(peer).1 < 24 * BLOCK as u64) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -461,8 +490,8 @@ fn parts(inbox: &Path) -> Vec<String> {
     names(inbox).into_iter().filter(|name| name.ends_with(".part")).collect()
 }
 
-/// Another process sends the same file again. The receivers detect and repair a block that was damaged on
-/// their disks in the meantime.
+/// Another process sends the same file again. The receivers detect and repair a block that was
+/// damaged on their disks in the meantime.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_distribution_resumes() {
     let cut_off = CutOff::new().await;
@@ -486,8 +515,8 @@ async fn resumed_distribution_hashes_only_missing_content() {
     assert_eq!(disk.lowest_read(), Some(had));
 }
 
-/// The sender has vouched for the hashed content. If the source changes afterwards, it must not send the new
-/// content again and again.
+/// The sender has vouched for the hashed content. If the source changes afterwards, it must not
+/// send the new content again and again.
 #[tokio::test(flavor = "multi_thread")]
 async fn change_after_hashing_is_an_error() {
     let a = Node::new(1);
@@ -503,7 +532,8 @@ async fn change_after_hashing_is_an_error() {
         }
     });
     let rate_limit = std::num::NonZeroU64::new(16 * BLOCK as u64);
-    let how = chain(SendOptions { progress: Some(progress), rate_limit, ..SendOptions::new("file") });
+    let how =
+        chain(SendOptions { progress: Some(progress), rate_limit, ..SendOptions::new("file") });
     let results = a.transfer.send_to_all(&ChunkSource::File(path), addrs(&peers), how).await;
     for result in results {
         assert!(matches!(result.error, Some(TransferError::SourceChanged(_))), "{result:?}");

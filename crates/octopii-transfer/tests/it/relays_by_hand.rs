@@ -4,12 +4,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Distribution, Existing, SendOptions, Topology, TransferOptions,
+    ChunkSource, Destination, Digest, Distribution, Existing, SendOptions, Topology,
+    TransferOptions,
 };
 use octopii_transport::{Acceptor, Endpoint, EndpointOptions, Limits, StreamError, StreamKind};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
-use crate::nodes::{Node, content, endpoint, endpoint_with, eventually, impatient, names, quick, read};
+use crate::nodes::{
+    Node, content, endpoint, endpoint_with, eventually, impatient, names, quick, read,
+};
 use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, REFUSE, Raw, accept_body, done, message, repair};
 
 const BLOCK: u32 = 4096;
@@ -42,7 +45,13 @@ fn offer(id: u128, purpose: &str, size: usize) -> Vec<u8> {
 }
 
 /// The same, with an optional resume key.
-fn offer_with(id: u128, purpose: &str, size: usize, block: u32, resume: Option<[u8; 16]>) -> Vec<u8> {
+fn offer_with(
+    id: u128,
+    purpose: &str,
+    size: usize,
+    block: u32,
+    resume: Option<[u8; 16]>,
+) -> Vec<u8> {
     let body = [
         &[1 | 2 | 4 | if resume.is_some() { 8 } else { 0 }][..],
         &id.to_le_bytes(),
@@ -75,8 +84,12 @@ fn vouch_for_all(data: &[u8]) -> Vec<u8> {
 fn supplied_by(relay: &Endpoint) -> Vec<u8> {
     let addr = relay.local_addr();
     let std::net::IpAddr::V4(ip) = addr.ip() else { panic!("an IPv4 address") };
-    let body =
-        [&[1][..], &relay.node_id().to_le_bytes(), &ip.to_ipv6_mapped().octets(), &addr.port().to_le_bytes()];
+    let body = [
+        &[1][..],
+        &relay.node_id().to_le_bytes(),
+        &ip.to_ipv6_mapped().octets(),
+        &addr.port().to_le_bytes(),
+    ];
     message(12, &body.concat())
 }
 
@@ -117,13 +130,16 @@ impl Scene {
 
 async fn expect_need(raw: &mut Raw, offset: u64, code: u16) {
     let (tag, body) = raw.read().await;
-    let found =
-        (tag, u64::from_le_bytes(body[..8].try_into().unwrap()), u16::from_le_bytes([body[8], body[9]]));
+    let found = (
+        tag,
+        u64::from_le_bytes(body[..8].try_into().unwrap()),
+        u16::from_le_bytes([body[8], body[9]]),
+    );
     assert_eq!(found, (NEED, offset, code));
 }
 
-/// The first relay sends wrong bytes, and the second one disconnects. Then the sender supplies the receiver,
-/// with blocks left over from an earlier supplier.
+/// The first relay sends wrong bytes, and the second one disconnects. Then the sender supplies the
+/// receiver, with blocks left over from an earlier supplier.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_gets_what_the_sender_vouches_for_whoever_supplies_it() {
     let mut scene = scene();
@@ -177,7 +193,11 @@ async fn contradictory_relay_messages_are_rejected() {
             "a short block before another",
             [
                 short(10),
-                message(11, &[[10, 0, 0, 0, 0, 0, 0, 0].as_slice(), &BLOCK.to_le_bytes(), &[0; 32]].concat()),
+                message(
+                    11,
+                    &[[10, 0, 0, 0, 0, 0, 0, 0].as_slice(), &BLOCK.to_le_bytes(), &[0; 32]]
+                        .concat(),
+                ),
             ]
             .concat(),
             7,
@@ -264,8 +284,8 @@ async fn only_who_knows_the_key_may_fetch() {
     raw.write(&done(data.len() as u64, Digest::of(&data))).await;
     let (tag, _) = raw.read().await;
     assert_eq!(tag, ACK);
-    // Other nodes can fetch the finished chunk until the sender ends its stream. The pause gives a receiver
-    // that removes the chunk too early the time to do so.
+    // Other nodes can fetch the finished chunk until the sender ends its stream. The pause gives a
+    // receiver that removes the chunk too early the time to do so.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let mut late = Raw::open(&scene.relay, scene.node.addr()).await;
     late.write(&fetch(KEY, u64::from(BLOCK))).await;
@@ -301,7 +321,11 @@ async fn a_fetch_that_nobody_reads_ends() {
     scene.node = Node::with(4, RealVfs::shared(), options);
     scene.node.receive_into(
         "file",
-        Destination::File { dir: scene.node.inbox(), name: "f".into(), existing: Existing::KeepBoth },
+        Destination::File {
+            dir: scene.node.inbox(),
+            name: "f".into(),
+            existing: Existing::KeepBoth,
+        },
     );
     let data = content(64 * BLOCK as usize);
     let mut raw = scene.offered(1, "file", data.len(), true).await;
@@ -312,7 +336,8 @@ async fn a_fetch_that_nobody_reads_ends() {
     assert_eq!(raw.read().await.0, ACK);
     let limits = Limits { stream_window: 64 << 10, ..Limits::default() };
     let slow = endpoint_with(5, EndpointOptions { limits, ..EndpointOptions::default() });
-    let fetch = [&[1][..], &message(14, &[&KEY.to_le_bytes()[..], &0u64.to_le_bytes()].concat())].concat();
+    let fetch =
+        [&[1][..], &message(14, &[&KEY.to_le_bytes()[..], &0u64.to_le_bytes()].concat())].concat();
     let mut fetching = Vec::new();
     for _ in 0..2 {
         let mut raw = Raw::open(&slow, scene.node.addr()).await;
@@ -335,18 +360,24 @@ async fn a_fetch_that_nobody_reads_ends() {
     assert_eq!(again.read().await.0, CONTENT);
 }
 
-/// A peer that waits for new content and disconnects frees its place at once, not with the next block.
+/// A peer that waits for new content and disconnects frees its place at once, not with the next
+/// block.
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnected_fetch_frees_its_slot() {
     let mut scene = scene();
     scene.node = Node::with(4, RealVfs::shared(), TransferOptions { max_incoming: 1, ..quick() });
     scene.node.receive_into(
         "file",
-        Destination::File { dir: scene.node.inbox(), name: "f".into(), existing: Existing::KeepBoth },
+        Destination::File {
+            dir: scene.node.inbox(),
+            name: "f".into(),
+            existing: Existing::KeepBoth,
+        },
     );
     let data = content(BLOCK as usize);
     let mut raw = scene.offered(1, "file", data.len(), true).await;
-    let fetch = [&[1][..], &message(14, &[&KEY.to_le_bytes()[..], &0u64.to_le_bytes()].concat())].concat();
+    let fetch =
+        [&[1][..], &message(14, &[&KEY.to_le_bytes()[..], &0u64.to_le_bytes()].concat())].concat();
     let fetched = async || {
         let mut raw = Raw::open(&scene.relay, scene.node.addr()).await;
         raw.write(&fetch).await;
@@ -383,7 +414,11 @@ async fn trickling_repair_times_out() {
     scene.node = Node::with(4, RealVfs::shared(), options);
     scene.node.receive_into(
         "file",
-        Destination::File { dir: scene.node.inbox(), name: "f".into(), existing: Existing::KeepBoth },
+        Destination::File {
+            dir: scene.node.inbox(),
+            name: "f".into(),
+            existing: Existing::KeepBoth,
+        },
     );
     let mut raw = scene.offered(1, "file", BLOCK as usize, true).await;
     let all = repair(0, &content(BLOCK as usize));
@@ -433,7 +468,8 @@ async fn a_relay_that_errs_does_not_get_in_the_way_of_repairs() {
     raw.connection.close("cut");
     let inbox = scene.node.inbox();
     let part = || names(&inbox).into_iter().find(|name| name.ends_with(".part"));
-    eventually("keeping", || part().is_some_and(|name| RealVfs.lock(&inbox.join(name)).is_ok())).await;
+    eventually("keeping", || part().is_some_and(|name| RealVfs.lock(&inbox.join(name)).is_ok()))
+        .await;
     let file = RealVfs.open(&inbox.join(part().unwrap()), OpenMode::ReadWrite).unwrap();
     file.write_all_at(b"damaged", 3 * BLOCK as u64).unwrap();
     let mut raw = Raw::open(&scene.sender, scene.node.addr()).await;
@@ -443,10 +479,17 @@ async fn a_relay_that_errs_does_not_get_in_the_way_of_repairs() {
     assert_eq!(raw.read().await, (ACCEPT, accepted));
     let damaged = [&(3 * BLOCK as u64).to_le_bytes()[..], &(BLOCK as u32).to_le_bytes()].concat();
     assert_eq!(raw.read().await, (AGAIN, damaged));
-    raw.write(&[vouch(16), done(data.len() as u64, Digest::of(&data)), supplied_by(&scene.relay)].concat())
-        .await;
+    raw.write(
+        &[vouch(16), done(data.len() as u64, Digest::of(&data)), supplied_by(&scene.relay)]
+            .concat(),
+    )
+    .await;
     let (mut feed, _) = scene.fetched().await;
-    feed.write(&message(CONTENT, &[&(16 * BLOCK as u64).to_le_bytes()[..], &vec![1; BLOCK]].concat())).await;
+    feed.write(&message(
+        CONTENT,
+        &[&(16 * BLOCK as u64).to_le_bytes()[..], &vec![1; BLOCK]].concat(),
+    ))
+    .await;
     expect_need(&mut raw, 16 * BLOCK as u64, 10).await;
     raw.write(&repair(3 * BLOCK, &data[3 * BLOCK..4 * BLOCK])).await;
     for i in 16..24 {
@@ -464,21 +507,25 @@ async fn a_relay_must_be_who_the_sender_says() {
     let mut raw = scene.offered(1, "file", data.len(), true).await;
     let addr = scene.relay.local_addr();
     let std::net::IpAddr::V4(ip) = addr.ip() else { panic!("an IPv4 address") };
-    let body = [&[1][..], &77u64.to_le_bytes(), &ip.to_ipv6_mapped().octets(), &addr.port().to_le_bytes()];
+    let body =
+        [&[1][..], &77u64.to_le_bytes(), &ip.to_ipv6_mapped().octets(), &addr.port().to_le_bytes()];
     raw.write(&message(12, &body.concat())).await;
     let (tag, body) = raw.read().await;
     assert_eq!((tag, &body[..8]), (NEED, &[0; 8][..]));
-    raw.write(&[crate::raw::data(b"", &data), done(data.len() as u64, Digest::of(&data))].concat()).await;
+    raw.write(&[crate::raw::data(b"", &data), done(data.len() as u64, Digest::of(&data))].concat())
+        .await;
     assert_eq!(raw.read().await.0, ACK);
 }
 
-/// A receiver requests its first block again, after the sender has stopped at its limit of content in transit.
-/// The receiver can verify nothing without this block, so the sender must not wait for progress.
+/// A receiver requests its first block again, after the sender has stopped at its limit of content
+/// in transit. The receiver can verify nothing without this block, so the sender must not wait for
+/// progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sender_that_waits_for_room_sends_a_damaged_block_again() {
     const DATA: u8 = 4;
     let (sender, receivers) = (Node::new(1), [endpoint(2), endpoint(3)]);
-    let mut acceptors = receivers.each_ref().map(|receiver| receiver.acceptor(StreamKind::Transfer).unwrap());
+    let mut acceptors =
+        receivers.each_ref().map(|receiver| receiver.acceptor(StreamKind::Transfer).unwrap());
     let source = ChunkSource::Memory(vec![7; 48 << 20].into());
     let options = Distribution { topology: Topology::Chain, ..SendOptions::new("file").into() };
     let sending = sender.transfer.send_to_all(
@@ -507,7 +554,8 @@ async fn a_sender_that_waits_for_room_sends_a_damaged_block_again() {
             loop {
                 let mut header = [0; 5];
                 raw.recv.read_exact(&mut header).await.expect("the sender does not give up");
-                let mut body = vec![0; u32::from_le_bytes(header[1..].try_into().unwrap()) as usize];
+                let mut body =
+                    vec![0; u32::from_le_bytes(header[1..].try_into().unwrap()) as usize];
                 raw.recv.read_exact(&mut body).await.unwrap();
                 if header[0] == DATA && body[..8] == [0; 8] {
                     break;

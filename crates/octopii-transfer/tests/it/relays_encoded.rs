@@ -6,7 +6,8 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 
 use octopii_transfer::{
-    ChunkSource, Digest, Distribution, Existing, InboxPolicy, SendOptions, Topology, TransferOptions,
+    ChunkSource, Digest, Distribution, Existing, InboxPolicy, SendOptions, Topology,
+    TransferOptions,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
@@ -36,7 +37,8 @@ fn options(compress: Option<i32>) -> SendOptions {
     SendOptions { compress, ..SendOptions::new("file") }
 }
 
-/// Sends `new` to all peers, and checks their files. Returns the content bytes that the sender has uploaded.
+/// Sends `new` to all peers, and checks their files. Returns the content bytes that the sender has
+/// uploaded.
 async fn distribute(a: &Node, peers: &[Node], new: &[u8], options: SendOptions) -> usize {
     let source = ChunkSource::File(a.source("f", new));
     let results = a.transfer.send_to_all(&source, addrs(peers), options).await;
@@ -50,7 +52,11 @@ async fn distribute(a: &Node, peers: &[Node], new: &[u8], options: SendOptions) 
 
 /// Returns the bytes of UDP payload that the peers have sent.
 fn relayed(peers: &[Node]) -> usize {
-    peers.iter().flat_map(|peer| peer.endpoint.connections()).map(|stats| stats.bytes_sent as usize).sum()
+    peers
+        .iter()
+        .flat_map(|peer| peer.endpoint.connections())
+        .map(|stats| stats.bytes_sent as usize)
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,7 +71,8 @@ async fn compressed_chunk_is_uploaded_once_and_stays_compressed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_that_declines_compression_gets_plain_blocks() {
-    let declining = Node::with(3, RealVfs::shared(), TransferOptions { decompress: false, ..quick() });
+    let declining =
+        Node::with(3, RealVfs::shared(), TransferOptions { decompress: false, ..quick() });
     let peers = [peer(2, None), with_inbox(declining, None), peer(4, None)];
     let data = text(9 * BLOCK);
     assert!(distribute(&Node::new(1), &peers, &data, options(Some(1))).await <= data.len());
@@ -84,7 +91,9 @@ async fn directory_is_compressed_and_uploaded_once() {
     let results = a.transfer.send_tree_to_all(a.tree(), to).await;
     let uploaded: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
     assert!(uploaded < 2 * BLOCK as u64, "{uploaded}");
-    peers.iter().for_each(|peer| assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree())));
+    peers
+        .iter()
+        .for_each(|peer| assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree())));
 }
 
 /// Version 0.1.0 refuses a relayed chunk with compression as a protocol violation.
@@ -152,7 +161,9 @@ async fn large_files_of_a_directory_share_one_difference() {
         let results = a.transfer.send_tree_to_all(a.tree(), to).await;
         let uploaded: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
         assert!(uploaded < most as u64, "{uploaded}");
-        peers.iter().for_each(|peer| assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree())));
+        peers.iter().for_each(|peer| {
+            assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()))
+        });
     }
 }
 
@@ -160,15 +171,22 @@ async fn large_files_of_a_directory_share_one_difference() {
 async fn peers_with_other_versions_get_the_right_file() {
     let old = content(9 * BLOCK);
     let (new, unrelated) = (changed(&old, &content(BLOCK)), content(9 * BLOCK + 1));
-    let versions =
-        [Some(&old[..]), None, Some(&old[BLOCK..]), Some(&unrelated), Some(&new), Some(&old), Some(b"x")];
+    let versions = [
+        Some(&old[..]),
+        None,
+        Some(&old[BLOCK..]),
+        Some(&unrelated),
+        Some(&new),
+        Some(&old),
+        Some(b"x"),
+    ];
     let peers: Vec<_> = (2..).zip(versions).map(|(id, old)| peer(id, old)).collect();
     let uploaded = distribute(&Node::new(1), &peers, &new, options(Some(1))).await;
     assert!(uploaded < 3 * new.len(), "{uploaded}");
 }
 
-/// Both versions have the same length and sample. Each differs from the new one where the other does not, so
-/// neither can use the difference of the other.
+/// Both versions have the same length and sample. Each differs from the new one where the other
+/// does not, so neither can use the difference of the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn versions_that_look_equal_get_a_difference_each() {
     let new = content(12 * BLOCK);
@@ -200,9 +218,13 @@ async fn difference_passes_a_lost_relay() {
                 drop(doomed.lock().unwrap().take());
             }
         });
-        let options =
-            SendOptions { progress: Some(progress), rate_limit: NonZeroU64::new(400_000), ..options(None) };
-        let mut results = a.transfer.send_to_all(&ChunkSource::File(a.source("f", &new)), to, options).await;
+        let options = SendOptions {
+            progress: Some(progress),
+            rate_limit: NonZeroU64::new(400_000),
+            ..options(None)
+        };
+        let mut results =
+            a.transfer.send_to_all(&ChunkSource::File(a.source("f", &new)), to, options).await;
         let uploaded: u64 = results.iter().map(|result| result.sent_bytes).sum();
         assert!(uploaded < 2 * BLOCK as u64, "{uploaded}");
         results.remove(victim);
@@ -211,23 +233,29 @@ async fn difference_passes_a_lost_relay() {
     }
 }
 
-/// The receiver has signed its file before the change, so the sender must search again behind the damaged block.
+/// The receiver has signed its file before the change, so the sender must search again behind the
+/// damaged block.
 #[tokio::test(flavor = "multi_thread")]
 async fn older_version_can_change_while_its_difference_is_relayed() {
     let old = content(12 * BLOCK);
     let new = changed(&old, &content(BLOCK));
     let peers = [2, 3].map(|id| peer(id, Some(&old)));
-    let files =
-        peers.each_ref().map(|peer| fs::File::options().write(true).open(peer.inbox().join("f")).unwrap());
+    let files = peers
+        .each_ref()
+        .map(|peer| fs::File::options().write(true).open(peer.inbox().join("f")).unwrap());
     let progress = Arc::new(move |now: octopii_transfer::Progress| {
         if now.sent > 0 {
-            let write =
-                |file| std::os::unix::fs::FileExt::write_all_at(file, b"other", 6 * BLOCK as u64).unwrap();
+            let write = |file| {
+                std::os::unix::fs::FileExt::write_all_at(file, b"other", 6 * BLOCK as u64).unwrap()
+            };
             files.iter().for_each(write);
         }
     });
-    let options =
-        SendOptions { progress: Some(progress), rate_limit: NonZeroU64::new(1_000_000), ..options(None) };
+    let options = SendOptions {
+        progress: Some(progress),
+        rate_limit: NonZeroU64::new(1_000_000),
+        ..options(None)
+    };
     let uploaded = distribute(&Node::new(1), &peers, &new, options).await;
     assert!((BLOCK / 4 + 11 * CHANGE..2 * BLOCK).contains(&uploaded), "{uploaded}");
 }

@@ -10,8 +10,8 @@ use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
 use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, read};
 use crate::raw::{
-    ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, ack_body, data, done, message, opening, opening_with, query,
-    read_offer, repair,
+    ACCEPT, ACK, AGAIN, FAIL, Raw, accept_body, ack_body, data, done, message, opening,
+    opening_with, query, read_offer, repair,
 };
 
 const SMALL: usize = 4096;
@@ -57,7 +57,11 @@ async fn only_damaged_blocks_are_requested_again() {
             raw.write(&done(10_000, Digest::of(&content))).await;
             for &i in damaged {
                 let block = &content[i * SMALL..content.len().min((i + 1) * SMALL)];
-                assert_eq!(raw.read().await, (AGAIN, ask(i * SMALL, block.len())), "{purpose} {damaged:?}");
+                assert_eq!(
+                    raw.read().await,
+                    (AGAIN, ask(i * SMALL, block.len())),
+                    "{purpose} {damaged:?}"
+                );
                 // The first repair is wrong too.
                 raw.write(&repair(i * SMALL, &vec![0; block.len()])).await;
                 assert_eq!(raw.read().await, (AGAIN, ask(i * SMALL, block.len())));
@@ -94,7 +98,10 @@ async fn unrequested_repairs_end_the_transfer() {
     let content = content(10_000);
     let unasked = [
         ("before any damage", repair(0, &content[..SMALL])),
-        ("of another offset", [blocks(&content, &[0]), repair(SMALL, &content[SMALL..2 * SMALL])].concat()),
+        (
+            "of another offset",
+            [blocks(&content, &[0]), repair(SMALL, &content[SMALL..2 * SMALL])].concat(),
+        ),
         ("of another length", [blocks(&content, &[0]), repair(0, &content[..SMALL - 1])].concat()),
         ("of a length out of range", message(17, &[0; 8])),
     ];
@@ -186,7 +193,8 @@ async fn source_changed_before_a_repair_is_an_error() {
             if case == "beyond the end" {
                 offset = 2 * BLOCK;
             } else {
-                let modified = RealVfs.open(&changing, OpenMode::Read).unwrap().modified().unwrap().unwrap();
+                let modified =
+                    RealVfs.open(&changing, OpenMode::Read).unwrap().modified().unwrap().unwrap();
                 let file = RealVfs.open(&changing, OpenMode::ReadWrite).unwrap();
                 file.write_all_at(b"X", 7).unwrap();
                 let hiding = std::fs::OpenOptions::new().write(true).open(&changing).unwrap();
@@ -222,16 +230,18 @@ async fn irreparable_damage_leaves_no_file() {
     eventually("removal of the partial file", || names(&node.inbox()).is_empty()).await;
     let honest = Node::new(3);
     let source = ChunkSource::Memory("abc".into());
-    let options = SendOptions { timeout: Some(Duration::from_secs(20)), ..SendOptions::new("file") };
+    let options =
+        SendOptions { timeout: Some(Duration::from_secs(20)), ..SendOptions::new("file") };
     honest.transfer.send(node.addr(), &source, options).await.unwrap();
-    let refused = honest.transfer.send(node.addr(), &source, SendOptions::new("none")).await.unwrap_err();
+    let refused =
+        honest.transfer.send(node.addr(), &source, SendOptions::new("none")).await.unwrap_err();
     assert!(
         matches!(&refused, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::UnknownPurpose)
     );
 }
 
-/// The connection is lost before a repair, but the transfer can be resumed. The verified blocks stay, and the
-/// status reports that a retry is useful.
+/// The connection is lost before a repair, but the transfer can be resumed. The verified blocks
+/// stay, and the status reports that a retry is useful.
 #[tokio::test(flavor = "multi_thread")]
 async fn verified_blocks_stay_if_the_connection_is_lost_before_a_repair() {
     let (hostile, node) = (endpoint(1), receiver());
@@ -269,7 +279,8 @@ async fn verified_blocks_stay_if_the_connection_is_lost_before_a_repair() {
     assert_eq!(raw.read().await, (ACCEPT, accept_body(kept.len() as u64, kept)));
 }
 
-/// The sender has passed all content to the network, but the connection is lost before it was delivered.
+/// The sender has passed all content to the network, but the connection is lost before it was
+/// delivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn sender_retries_if_the_connection_is_lost_after_the_last_block() {
     let (a, by_hand) = (Node::new(1), endpoint(2));

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Existing, InboxPolicy, Offer, Receipt, ReceivePolicy,
-    ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId, TransferOptions,
-    TransferStatus,
+    AckLevel, ChunkSource, Destination, Digest, Existing, InboxPolicy, Offer, Receipt,
+    ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer, TransferError, TransferId,
+    TransferOptions, TransferStatus,
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -65,7 +65,8 @@ impl Scene {
                 .any(|name| name.ends_with(".part") && RealVfs.lock(&inbox.join(name)).is_ok())
         })
         .await;
-        let hidden = names(&inbox).into_iter().filter(|name| name.starts_with('.')).collect::<Vec<_>>();
+        let hidden =
+            names(&inbox).into_iter().filter(|name| name.starts_with('.')).collect::<Vec<_>>();
         assert_eq!(hidden.len(), 2, "a part and its journal: {hidden:?}");
     }
 
@@ -121,7 +122,8 @@ async fn resumed_transfer_refers_to_the_older_version() {
     scene.arrived_whole(&receipt);
 }
 
-/// Every long piece has a change, and the sender disappears while it still refines the rest of the file.
+/// Every long piece has a change, and the sender disappears while it still refines the rest of the
+/// file.
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_resumes_after_a_cut_during_refinement() {
     let scene = Scene::of(content(2 * SIZE));
@@ -130,7 +132,8 @@ async fn transfer_resumes_after_a_cut_during_refinement() {
     scene.b.transfer.receive("file", InboxPolicy::new(scene.b.inbox()).existing(Existing::Replace));
     std::fs::create_dir(scene.b.inbox()).unwrap();
     std::fs::write(scene.b.inbox().join("source"), &old).unwrap();
-    let options = SendOptions { rate_limit: std::num::NonZeroU64::new(100_000), ..SendOptions::new("file") };
+    let options =
+        SendOptions { rate_limit: std::num::NonZeroU64::new(100_000), ..SendOptions::new("file") };
     scene.cut_with(&scene.sender(1), 8 * BLOCK, options).await;
     assert!(read(&scene.b.inbox().join("source")) == old);
     let receipt = scene.send(&scene.sender(3)).await;
@@ -159,8 +162,8 @@ async fn files_below_durable_resume() {
     }
 }
 
-/// The tasks of the receiver are dropped during the transfer. The content in its journal must stay, including
-/// the latest sync.
+/// The tasks of the receiver are dropped during the transfer. The content in its journal must stay,
+/// including the latest sync.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_that_ends_in_the_middle_leaves_what_was_synced() {
     let Scene { state, b, data, path } = scene();
@@ -177,13 +180,16 @@ async fn a_receiver_that_ends_in_the_middle_leaves_what_was_synced() {
     let dropping = async {
         // With one record in the journal. The file must be kept before the second sync starts.
         let journal = || names(&inbox).into_iter().find(|name| name.ends_with(".journal"));
-        eventually("the first sync", || journal().is_some_and(|name| read(&inbox.join(name)).len() > 400))
-            .await;
+        eventually("the first sync", || {
+            journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)
+        })
+        .await;
         // Waits until the record is synced, too, but not until the second sync.
         tokio::time::sleep(Duration::from_millis(200)).await;
         drop(transfer);
     };
-    let (sent, ()) = tokio::join!(a.transfer.send(endpoint.local_addr(), &source, options), dropping);
+    let (sent, ()) =
+        tokio::join!(a.transfer.send(endpoint.local_addr(), &source, options), dropping);
     assert!(matches!(sent, Err(TransferError::Lost(_))), "{sent:?}");
     endpoint.close(Duration::from_secs(5)).await;
     let again = Node { dir, ..Node::new(2) };
@@ -263,7 +269,10 @@ async fn resume_repairs_damaged_block() {
     // The rest, the damaged block, and the overhead of the packets.
     let sent = again.endpoint.connect(scene.b.addr()).await.unwrap().stats().bytes_sent;
     let needed = SIZE as u64 - receipt.resumed + BLOCK as u64;
-    assert!((needed..needed + 6 * BLOCK as u64).contains(&sent), "{sent} bytes, {needed} were needed");
+    assert!(
+        (needed..needed + 6 * BLOCK as u64).contains(&sent),
+        "{sent} bytes, {needed} were needed"
+    );
 }
 
 /// If the partial file or its journal is damaged, the content is sent again from the beginning.
@@ -275,7 +284,11 @@ async fn what_cannot_be_believed_is_sent_again() {
         ("the journal's first record", |scene| flip(&scene.left(".journal"), 100)),
         ("no journal", |scene| RealVfs.remove_file(&scene.left(".journal")).unwrap()),
         ("a part that is too short", |scene| {
-            RealVfs.open(&scene.left(".part"), OpenMode::ReadWrite).unwrap().set_len(3 << 20).unwrap();
+            RealVfs
+                .open(&scene.left(".part"), OpenMode::ReadWrite)
+                .unwrap()
+                .set_len(3 << 20)
+                .unwrap();
         }),
         ("the sender's key", |scene| {
             let state = scene.state.path().join("state");
@@ -300,7 +313,12 @@ async fn a_source_that_changed_begins_anew() {
     let modified = RealVfs.open(&scene.path, OpenMode::Read).unwrap().modified().unwrap().unwrap();
     flip(&scene.path, 1);
     scene.data[1] ^= 1;
-    std::fs::OpenOptions::new().write(true).open(&scene.path).unwrap().set_modified(modified).unwrap();
+    std::fs::OpenOptions::new()
+        .write(true)
+        .open(&scene.path)
+        .unwrap()
+        .set_modified(modified)
+        .unwrap();
     let receipt = scene.send(&scene.sender(3)).await;
     assert_eq!(receipt.resumed, 0);
     assert!(read(&scene.b.inbox().join("source")) == scene.data);
@@ -311,7 +329,11 @@ async fn a_source_that_grew_resumes_unless_its_beginning_changed() {
     for is_rewritten in [false, true] {
         let mut scene = scene();
         scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
-        RealVfs.open(&scene.path, OpenMode::ReadWrite).unwrap().write_all_at(b"more", SIZE as u64).unwrap();
+        RealVfs
+            .open(&scene.path, OpenMode::ReadWrite)
+            .unwrap()
+            .write_all_at(b"more", SIZE as u64)
+            .unwrap();
         scene.data.extend(b"more");
         if is_rewritten {
             flip(&scene.path, 10_000);
@@ -348,7 +370,10 @@ async fn another_content_under_the_same_key_is_not_gone_on_with() {
     raw.write(&bytes).await;
     let inbox = scene.b.inbox();
     let journal = || names(&inbox).into_iter().find(|name| name.ends_with(".journal"));
-    eventually("the first sync", || journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)).await;
+    eventually("the first sync", || {
+        journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)
+    })
+    .await;
     raw.connection.close("cut");
     drop(raw);
     eventually("letting go", || RealVfs.lock(&scene.left(".part")).is_ok()).await;
@@ -374,7 +399,10 @@ async fn a_damaged_block_of_an_earlier_transfer_is_asked_for_by_itself() {
     }
     let inbox = scene.b.inbox();
     let journal = || names(&inbox).into_iter().find(|name| name.ends_with(".journal"));
-    eventually("the first sync", || journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)).await;
+    eventually("the first sync", || {
+        journal().is_some_and(|name| read(&inbox.join(name)).len() > 400)
+    })
+    .await;
     raw.connection.close("cut");
     drop(raw);
     eventually("letting go", || RealVfs.lock(&scene.left(".part")).is_ok()).await;
@@ -431,12 +459,15 @@ async fn abandoned_partial_files_are_removed() {
     eventually("the cleaning", || names(&scene.b.inbox()).is_empty()).await;
 }
 
-/// Content below the first checkpoint is not kept. Other partial files expire, even if nothing else happens.
+/// Content below the first checkpoint is not kept. Other partial files expire, even if nothing else
+/// happens.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_of_no_use_any_more_goes() {
     let partial_file_ttl = Duration::from_secs(4);
-    let (cut, b) =
-        (Cut::new(), Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl, ..quick() }));
+    let (cut, b) = (
+        Cut::new(),
+        Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl, ..quick() }),
+    );
     b.open_inbox();
     for (blocks, is_kept) in [(1, false), (5, true)] {
         cut.send(&b, "file", 0, blocks).await.connection.close("cut");
@@ -458,7 +489,8 @@ impl Cut {
         Self { sender: Node::new(1), data: content(6 * BLOCK) }
     }
 
-    /// Offers the content and sends the blocks from `have` to `blocks`. Returns when they are verified.
+    /// Offers the content and sends the blocks from `have` to `blocks`. Returns when they are
+    /// verified.
     async fn send(&self, to: &Node, purpose: &str, have: usize, blocks: usize) -> Raw {
         let id = TransferId::random();
         let mut raw = Raw::open(&self.sender.endpoint, to.addr()).await;
@@ -483,7 +515,8 @@ async fn kept(dir: &std::path::Path) {
     assert_eq!(names(dir).len(), 2);
 }
 
-/// Later syncs do not report the content that a failed sync has lost. No transfer may resume from this file.
+/// Later syncs do not report the content that a failed sync has lost. No transfer may resume from
+/// this file.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_file_is_removed_after_failed_sync() {
     let disk = RecordingVfs::default();
@@ -513,8 +546,10 @@ async fn partial_files_expire_in_every_directory() {
         }
     }
     let partial_file_ttl = Duration::from_secs(3);
-    let (cut, b) =
-        (Cut::new(), Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl, ..quick() }));
+    let (cut, b) = (
+        Cut::new(),
+        Node::with(2, RealVfs::shared(), TransferOptions { partial_file_ttl, ..quick() }),
+    );
     let last = b.dir.path().join("last");
     RealVfs.create_dir_all(&last).unwrap();
     let left = last.join(format!(".octopii-{:032x}.part", 7));

@@ -32,7 +32,8 @@ fn newer() -> Vec<u8> {
 /// Runs `test` while eight large searches have all memory of `a`. Their receivers never answer.
 async fn while_occupied(a: &Node, test: impl Future<Output = ()>) {
     let receivers: Vec<_> = (10..18).map(endpoint).collect();
-    let mut acceptors: Vec<_> = receivers.iter().map(|r| r.acceptor(StreamKind::Transfer).unwrap()).collect();
+    let mut acceptors: Vec<_> =
+        receivers.iter().map(|r| r.acceptor(StreamKind::Transfer).unwrap()).collect();
     let addrs: Vec<_> = receivers.iter().map(|receiver| receiver.local_addr()).collect();
     let source = ChunkSource::Memory(vec![1; 64 * BLOCK].into());
     let direct = Distribution { topology: Topology::Direct, ..options().into() };
@@ -41,7 +42,11 @@ async fn while_occupied(a: &Node, test: impl Future<Output = ()>) {
         for acceptor in &mut acceptors {
             let mut raw = Raw::accept(acceptor).await;
             read_offer(&mut raw).await;
-            raw.write(&message(ACCEPT, &[&[16][..], &[0; 8], &(SIZE as u64).to_le_bytes()].concat())).await;
+            raw.write(&message(
+                ACCEPT,
+                &[&[16][..], &[0; 8], &(SIZE as u64).to_le_bytes()].concat(),
+            ))
+            .await;
             let (tag, request) = raw.read().await;
             assert_eq!((tag, request[8]), (24, 16), "the search has not begun");
             streams.push(raw);
@@ -57,7 +62,8 @@ async fn while_occupied(a: &Node, test: impl Future<Output = ()>) {
 #[tokio::test(start_paused = true)]
 async fn search_waits_for_memory_beyond_the_idle_timeout() {
     step_clock();
-    let (a, b, source) = (Node::stepped(1, impatient()), peer(2), ChunkSource::Memory(newer().into()));
+    let (a, b, source) =
+        (Node::stepped(1, impatient()), peer(2), ChunkSource::Memory(newer().into()));
     let sending = a.transfer.send(b.addr(), &source, options());
     tokio::pin!(sending);
     while_occupied(&a, async {
@@ -78,9 +84,12 @@ async fn transfers_end_without_memory_for_a_search() {
     let (a, peers) = (Node::stepped(1, impatient()), [2, 3, 4].map(peer));
     let source = ChunkSource::Memory(newer().into());
     Box::pin(while_occupied(&a, async {
-        let chain = a.transfer.send_to_all(&source, vec![peers[0].addr(), peers[1].addr()], options());
-        let results = timeout(Duration::from_millis(1500), chain).await.expect("a chain does not wait");
-        let sent: u64 = results.into_iter().map(|result| result.into_result().unwrap().sent_bytes).sum();
+        let chain =
+            a.transfer.send_to_all(&source, vec![peers[0].addr(), peers[1].addr()], options());
+        let results =
+            timeout(Duration::from_millis(1500), chain).await.expect("a chain does not wait");
+        let sent: u64 =
+            results.into_iter().map(|result| result.into_result().unwrap().sent_bytes).sum();
         assert_eq!(sent, SIZE as u64);
         let receipt = a.transfer.send(peers[2].addr(), &source, options()).await.unwrap();
         assert_eq!(receipt.sent_bytes, SIZE as u64);

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions,
-    SharedDir, SourceError, TransferError,
+    ChunkSource, Destination, Digest, Existing, Offer, ReceivePolicy, ReceivedChunk, Refusal,
+    SendOptions, SharedDir, SourceError, TransferError,
 };
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
 
@@ -90,7 +90,11 @@ struct Only(PathBuf, Digest);
 
 impl ReceivePolicy for Only {
     fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
-        Ok(Destination::File { dir: self.0.clone(), name: "source".into(), existing: Existing::default() })
+        Ok(Destination::File {
+            dir: self.0.clone(),
+            name: "source".into(),
+            existing: Existing::default(),
+        })
     }
 
     fn required_digest(&self, _: &Offer) -> Option<Digest> {
@@ -121,7 +125,8 @@ async fn content_with_another_digest_is_discarded() {
 async fn senders_of_the_same_content_continue_each_others_partial_files() {
     let (b, data) = (Node::new(2), content(48 * BLOCK));
     b.open_inbox();
-    let (path, other) = (b.source("source", &data), b.source("other", &content(48 * BLOCK + 1)[1..]));
+    let (path, other) =
+        (b.source("source", &data), b.source("other", &content(48 * BLOCK + 1)[1..]));
     let rate_limit = std::num::NonZeroU64::new(60 * BLOCK as u64);
     let options = SendOptions {
         content: Some(Digest::of(&data)),
@@ -131,7 +136,8 @@ async fn senders_of_the_same_content_continue_each_others_partial_files() {
     };
     send_and_cut(&Node::new(1), &other, &b, 16 * BLOCK, options.clone()).await;
     let verified = send_and_cut(&Node::new(3), &path, &b, 24 * BLOCK, options.clone()).await;
-    let receipt = Node::new(4).transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap();
+    let receipt =
+        Node::new(4).transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap();
     // Transfers resume at multiples of 4 MiB.
     let checkpoint = verified - verified % (4 << 20);
     assert!(receipt.resumed >= checkpoint, "{} of {verified}", receipt.resumed);

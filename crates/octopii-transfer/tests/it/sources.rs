@@ -94,7 +94,8 @@ async fn dead_sender_of_a_silent_stream_is_detected() {
             let (a, (progress, mut reports)) = (Node::new(1), ProgressStream::new());
             let (mut write, read_half) = tokio::io::duplex(100);
             write.write_all(b"head").await.unwrap();
-            let options = SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
+            let options =
+                SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
             let freezing = async {
                 while reports.next().await.unwrap().verified < 4 {}
                 frozen.recv().unwrap_err();
@@ -130,9 +131,11 @@ async fn asking_a_receiver_keeps_its_partial_file() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_does_not_fill_the_disk() {
     let a = Node::new(1);
-    let b = Node::with(2, RealVfs::shared(), TransferOptions { min_free_space: 1 << 60, ..quick() });
+    let b =
+        Node::with(2, RealVfs::shared(), TransferOptions { min_free_space: 1 << 60, ..quick() });
     b.open_inbox();
-    let error = a.transfer.send_stream(b.addr(), &b"abc"[..], SendOptions::new("file")).await.unwrap_err();
+    let error =
+        a.transfer.send_stream(b.addr(), &b"abc"[..], SendOptions::new("file")).await.unwrap_err();
     assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
     eventually("the cleaning", || names(&b.inbox()).is_empty()).await;
 }
@@ -140,7 +143,11 @@ async fn stream_does_not_fill_the_disk() {
 struct Broken;
 
 impl AsyncRead for Broken {
-    fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        _: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()))
     }
 }
@@ -150,8 +157,12 @@ async fn broken_stream_leaves_no_file() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
     let broken = io::Cursor::new(content(5 * BLOCK)).chain(Broken);
-    let error = a.transfer.send_stream(b.addr(), broken, SendOptions::new("file")).await.unwrap_err();
-    assert!(matches!(&error, TransferError::Stream(e) if e.kind() == io::ErrorKind::BrokenPipe), "{error}");
+    let error =
+        a.transfer.send_stream(b.addr(), broken, SendOptions::new("file")).await.unwrap_err();
+    assert!(
+        matches!(&error, TransferError::Stream(e) if e.kind() == io::ErrorKind::BrokenPipe),
+        "{error}"
+    );
     eventually("the cleaning", || names(&b.inbox()).is_empty()).await;
 }
 
@@ -182,7 +193,10 @@ async fn progress_stream_ends_with_transfer() {
     let watching = async {
         let mut last = None;
         while let Some(progress) = stream.next().await {
-            assert_eq!((progress.peer, progress.total, progress.resumed), (b.addr(), Some(total), 0));
+            assert_eq!(
+                (progress.peer, progress.total, progress.resumed),
+                (b.addr(), Some(total), 0)
+            );
             last = Some(progress);
         }
         last.unwrap()

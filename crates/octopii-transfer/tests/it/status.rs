@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk,
-    Refusal, SendOptions, TransferError, TransferId, TransferOptions, TransferStatus,
+    AckLevel, ChunkSource, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy,
+    ReceivedChunk, Refusal, SendOptions, TransferError, TransferId, TransferOptions,
+    TransferStatus,
 };
 use octopii_transport::{Acceptor, StreamKind};
 
@@ -12,8 +13,8 @@ use octopii_vfs::RealVfs;
 
 use crate::nodes::{Node, content, endpoint, eventually, names, quick};
 use crate::raw::{
-    ACCEPT, ACK, Raw, accept_body, ack_body, acknowledge, answer_status, data, done, message, opening, query,
-    read_offer,
+    ACCEPT, ACK, Raw, accept_body, ack_body, acknowledge, answer_status, data, done, message,
+    opening, query, read_offer,
 };
 
 /// The sender loses its connection after the last byte. The status must report that the
@@ -72,7 +73,8 @@ async fn finished_status_survives_restart() {
     b.open_inbox();
     let id = TransferId(77);
     let send = SendOptions { id: Some(id), ..SendOptions::new("file") };
-    let receipt = a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
+    let receipt =
+        a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
     b.endpoint.close(Duration::from_secs(5)).await;
     drop(b);
     let b = Node::with(2, RealVfs::shared(), options());
@@ -107,7 +109,8 @@ async fn chunk_is_acknowledged_if_policy_panics() {
     b.transfer.receive("file", Panics(destination));
     let id = TransferId(77);
     let send = SendOptions { id: Some(id), retries: 2, ..SendOptions::new("file") };
-    let receipt = a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
+    let receipt =
+        a.transfer.send(b.addr(), &ChunkSource::Memory("abc".into()), send).await.unwrap();
     assert_eq!(names(&inbox), ["f"]);
     let finished = |status: TransferStatus| matches!(status, TransferStatus::Finished(ack) if ack.digest == receipt.digest);
     assert!(finished(a.transfer.status(b.addr(), id).await.unwrap()));
@@ -125,15 +128,21 @@ async fn refused_offers_are_not_recorded() {
         Some("f") => Ok(Destination::Memory { limit: 100 }),
         _ => Err(Refusal::rejected("no")),
     });
-    let named =
-        |id, name: &str| SendOptions { id: Some(id), name: Some(name.into()), ..SendOptions::new("file") };
+    let named = |id, name: &str| SendOptions {
+        id: Some(id),
+        name: Some(name.into()),
+        ..SendOptions::new("file")
+    };
     let source = ChunkSource::Memory("abc".into());
     for sender in [&a, &c] {
         sender.transfer.send(b.addr(), &source, named(TransferId(1), "f")).await.unwrap();
     }
     for id in 2..6 {
         c.transfer.send(b.addr(), &source, named(TransferId(id), "g")).await.unwrap_err();
-        assert_eq!(c.transfer.status(b.addr(), TransferId(id)).await.unwrap(), TransferStatus::Unknown);
+        assert_eq!(
+            c.transfer.status(b.addr(), TransferId(id)).await.unwrap(),
+            TransferStatus::Unknown
+        );
     }
     for sender in [&a, &c] {
         let status = sender.transfer.status(b.addr(), TransferId(1)).await.unwrap();
@@ -203,7 +212,8 @@ async fn lost_acknowledgement_is_queried() {
     }
 }
 
-/// If the caller has chosen the id, a retry can arrive before the receiver has ended the first attempt.
+/// If the caller has chosen the id, a retry can arrive before the receiver has ended the first
+/// attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_waits_for_end_of_previous_attempt() {
     let (a, receiver) = (Node::new(1), endpoint(2));
@@ -228,7 +238,8 @@ async fn retry_waits_for_end_of_previous_attempt() {
     };
     let options = SendOptions { id: Some(id), retries: 5, ..SendOptions::new("file") };
     let source = ChunkSource::Memory("abc".into());
-    let (sent, ()) = tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
+    let (sent, ()) =
+        tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
     assert_eq!(sent.unwrap().id, id);
 }
 
@@ -243,14 +254,19 @@ async fn early_acknowledgement_is_rejected() {
         let mut raw = Raw::accept(&mut acceptor).await;
         read_offer(&mut raw).await;
         raw.write(
-            &[message(ACCEPT, &accept_body(0, b"")), message(ACK, &ack_body(32 << 20, digest))].concat(),
+            &[message(ACCEPT, &accept_body(0, b"")), message(ACK, &ack_body(32 << 20, digest))]
+                .concat(),
         )
         .await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         drop(raw);
     });
     let source = ChunkSource::Memory(content.into());
-    let error = a.transfer.send(receiver.local_addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    let error = a
+        .transfer
+        .send(receiver.local_addr(), &source, SendOptions::new("file"))
+        .await
+        .unwrap_err();
     assert!(matches!(error, TransferError::Protocol(_)), "{error}");
 }
 

@@ -1,4 +1,5 @@
-//! A receiver that its command stops or restarts: what it no longer changes, and which partial files it keeps.
+//! A receiver that its command stops or restarts: what it no longer changes, and which partial
+//! files it keeps.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,12 +29,24 @@ fn command(scene: &Scene, vfs: Arc<dyn Vfs>) -> Node {
 
 async fn interrupt(scene: &Scene) {
     let rate_limit = std::num::NonZeroU64::new(20 * BLOCK as u64);
-    scene.cut_with(&scene.sender(1), 8 * BLOCK, SendOptions { rate_limit, ..SendOptions::new("file") }).await;
+    scene
+        .cut_with(
+            &scene.sender(1),
+            8 * BLOCK,
+            SendOptions { rate_limit, ..SendOptions::new("file") },
+        )
+        .await;
 }
 
 async fn send(scene: &Scene, path: &Path, to: &Node) -> u64 {
     let source = ChunkSource::File(path.to_owned());
-    scene.sender(1).transfer.send(to.addr(), &source, SendOptions::new("file")).await.unwrap().resumed
+    scene
+        .sender(1)
+        .transfer
+        .send(to.addr(), &source, SendOptions::new("file"))
+        .await
+        .unwrap()
+        .resumed
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,8 +55,10 @@ async fn first_sweep_spares_the_offered_file() {
     interrupt(&scene).await;
     let restarted = Node::with(2, RealVfs::shared(), strict());
     let (dir, name) = (scene.b.inbox(), "copy".to_owned());
-    restarted
-        .receive_into("file", octopii_transfer::Destination::File { dir, name, existing: Existing::Replace });
+    restarted.receive_into(
+        "file",
+        octopii_transfer::Destination::File { dir, name, existing: Existing::Replace },
+    );
     assert!(send(&scene, &scene.path, &restarted).await >= 4 << 20);
 }
 
@@ -69,7 +84,8 @@ async fn full_disk_sweeps_other_files_but_not_the_offered_one() {
     interrupt(&scene).await;
     let disk = RecordingVfs::default();
     disk.set_free(0);
-    for (path, left) in [(scene.path.clone(), 2), (scene.b.source("other", &content(2 * BLOCK)), 0)] {
+    for (path, left) in [(scene.path.clone(), 2), (scene.b.source("other", &content(2 * BLOCK)), 0)]
+    {
         let (sender, receiver) = (scene.sender(1), command(&scene, disk.shared()));
         let source = ChunkSource::File(path);
         sender.transfer.send(receiver.addr(), &source, SendOptions::new("file")).await.unwrap_err();
@@ -100,10 +116,18 @@ async fn complete_file_replaces_nothing_after_an_abort() {
     b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
     put(&b.inbox(), "f", b"old");
     let source = ChunkSource::File(a.source("f", b"new"));
-    abort_during(&disk, Op::SyncData, &b, a.transfer.send(b.addr(), &source, SendOptions::new("file")))
-        .await
-        .unwrap_err();
-    assert_eq!((names(&b.inbox()), read(&b.inbox().join("f"))), (vec!["f".to_owned()], b"old".to_vec()));
+    abort_during(
+        &disk,
+        Op::SyncData,
+        &b,
+        a.transfer.send(b.addr(), &source, SendOptions::new("file")),
+    )
+    .await
+    .unwrap_err();
+    assert_eq!(
+        (names(&b.inbox()), read(&b.inbox().join("f"))),
+        (vec!["f".to_owned()], b"old".to_vec())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,8 +142,11 @@ async fn complete_file_of_a_directory_resumes_after_a_kill() {
 
 async fn stop_before_the_rename(is_killed: bool) {
     let (disk, state) = (RecordingVfs::default(), tempfile::tempdir().unwrap());
-    let a =
-        Node::with(1, RealVfs::shared(), TransferOptions { state_dir: Some(state.path().into()), ..quick() });
+    let a = Node::with(
+        1,
+        RealVfs::shared(),
+        TransferOptions { state_dir: Some(state.path().into()), ..quick() },
+    );
     let b = Node::with(2, disk.shared(), quick());
     b.open_trees(|inbox| inbox.existing(Existing::Replace));
     put(&b.inbox(), "tree/f", b"old");
@@ -132,7 +159,8 @@ async fn stop_before_the_rename(is_killed: bool) {
         let staging = b.staging();
         let partial = names(&staging).into_iter().find(|name| name.ends_with(".part")).unwrap();
         let start = &octopii_transfer::Digest::of(b"tree/f").to_string()[..16];
-        std::fs::rename(staging.join(partial), staging.join(format!("l{start}{:016x}", 7))).unwrap();
+        std::fs::rename(staging.join(partial), staging.join(format!("l{start}{:016x}", 7)))
+            .unwrap();
     }
     let restarted = Node::new(2);
     restarted.transfer.defer_sweeps();

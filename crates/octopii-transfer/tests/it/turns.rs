@@ -12,7 +12,8 @@ async fn send_at_once(senders: &[&Node], to: &Node, each: usize) {
         for n in 0..each {
             let (transfer, addr) = (sender.transfer.clone(), to.addr());
             let source = ChunkSource::Memory(format!("chunk {n}").into());
-            sending.spawn(async move { transfer.send(addr, &source, SendOptions::new("file")).await });
+            sending
+                .spawn(async move { transfer.send(addr, &source, SendOptions::new("file")).await });
         }
     }
     let outcomes = sending.join_all().await;

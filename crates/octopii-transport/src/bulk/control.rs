@@ -1,4 +1,5 @@
-//! The control stream of a bulk connection. It is a QUIC stream, so its messages arrive whatever happens to TCP.
+//! The control stream of a bulk connection. It is a QUIC stream, so its messages arrive whatever
+//! happens to TCP.
 
 use std::io;
 
@@ -10,18 +11,21 @@ use crate::{RecvStream, SendStream};
 /// Maximum length of a message in bytes.
 const MAX_LEN: usize = 64;
 
-/// The messages, in the order of a conversation. The sender asks for an early end by finishing its half of the stream.
+/// The messages, in the order of a conversation. The sender asks for an early end by finishing its
+/// half of the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Message {
     /// The sender asks for a bulk connection for the QUIC stream with this id.
     Request { stream: u64, secret: Secret, port: Port },
-    /// The receiver agrees. It refuses by resetting the stream, like a node that knows no bulk connections.
+    /// The receiver agrees. It refuses by resetting the stream, like a node that knows no bulk
+    /// connections.
     Answer { port: Port },
     /// The receiver has verified a connection.
     Connected,
     /// The sender leaves QUIC after this number of bytes.
     Switch { at: u64 },
-    /// The receiver has taken this number of bytes. With `is_behind`, it has waited for its reader since the previous report.
+    /// The receiver has taken this number of bytes. With `is_behind`, it has waited for its reader
+    /// since the previous report.
     Report { received: u64, is_behind: bool },
     /// The receiver has taken this number of bytes, and will take no more.
     Ended { received: u64 },
@@ -31,7 +35,8 @@ pub(super) enum Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
     None,
-    /// At the port number of its QUIC connection. Only the peer knows that number if a container maps the port.
+    /// At the port number of its QUIC connection. Only the peer knows that number if a container
+    /// maps the port.
     Same,
     Temporary(u16),
 }

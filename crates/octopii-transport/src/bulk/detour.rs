@@ -17,13 +17,15 @@ use super::link::Writer;
 use crate::connection::stream::backlog::{Backlog, PIECE};
 use crate::{Connection, Monitor, RecvStream, SendStream, congestion};
 
-/// Unconfirmed bytes at which the sender waits. They last for 2 ms at 12 Gbit/s, the rate of SHA-256, and for one report.
+/// Unconfirmed bytes at which the sender waits. They last for 2 ms at 12 Gbit/s, the rate of
+/// SHA-256, and for one report.
 const WINDOW: u64 = 4 << 20;
 
 /// A connection that has carried this number of bytes was worth its dial, however it ends.
 const WORTHWHILE: u64 = 1 << 30;
 
-/// After this time without a confirmed byte, a stream with a silent source or a paused reader frees its connection.
+/// After this time without a confirmed byte, a stream with a silent source or a paused reader frees
+/// its connection.
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 
 /// A verified bulk connection, with its control stream.
@@ -117,7 +119,8 @@ impl<'a> Detour<'a> {
 
     /// Leaves QUIC after `at` bytes, and sends until the stream or the bulk connection ends.
     ///
-    /// Fails only with the control stream. Nobody then knows what the receiver has, so the stream must be reset.
+    /// Fails only with the control stream. Nobody then knows what the receiver has, so the stream
+    /// must be reset.
     pub(super) async fn run(mut self, at: u64, rate_to_beat: f64) -> io::Result<Ending> {
         Message::Switch { at }.write(&mut self.link.orders).await?;
         tracing::debug!(peer = %self.peer, at, "a stream continues on a bulk connection");
@@ -173,7 +176,8 @@ impl<'a> Detour<'a> {
         Ok(())
     }
 
-    /// Waits for the next event, and measures the time for which the connection holds the stream up.
+    /// Waits for the next event, and measures the time for which the connection holds the stream
+    /// up.
     async fn next_event(&mut self, period_end: impl Future<Output = ()>) -> io::Result<Event> {
         let needs_flush = self.link.writer.needs_flush();
         let is_held_up = needs_flush || self.sent - self.confirmed >= WINDOW;
@@ -224,7 +228,11 @@ impl<'a> Detour<'a> {
                 // A slow disk or a full pipe says nothing about the link.
                 let for_link = if is_behind { Duration::ZERO } else { waited };
                 self.period.waited += for_link;
-                self.connection.state().bulk.add_load(self.connection.link_load(), delivered, for_link);
+                self.connection.state().bulk.add_load(
+                    self.connection.link_load(),
+                    delivered,
+                    for_link,
+                );
                 self.is_behind = is_behind;
                 self.period.was_behind |= is_behind;
             }
@@ -237,7 +245,8 @@ impl<'a> Detour<'a> {
         Ok(())
     }
 
-    /// Drops the bytes that the receiver has taken since its previous message. Returns their number.
+    /// Drops the bytes that the receiver has taken since its previous message. Returns their
+    /// number.
     fn confirm(&mut self, received: u64) -> io::Result<u64> {
         if !(self.confirmed..=self.sent).contains(&received) {
             return Err(unexpected());

@@ -5,8 +5,8 @@ use bytes::BytesMut;
 use super::control::Message;
 use super::records::Records;
 
-/// Reads `data` as a control message, as records from a stranger, and as the content of records from the peer.
-/// Panics if a check fails.
+/// Reads `data` as a control message, as records from a stranger, and as the content of records
+/// from the peer. Panics if a check fails.
 pub fn decode_bulk(data: &[u8]) {
     if let Some(message) = Message::decode(data) {
         assert_eq!(Message::decode(&message.encode()), Some(message));

@@ -1,22 +1,26 @@
 //! Decides whether a bulk connection pays. Contains decisions only: no clock and no network.
 //!
-//! From the sender, a receiver that lacks CPU time looks like a slow link. So QUIC's figures only rule out the paths on
-//! which TCP cannot win. On the others, the stream tries TCP, and returns if the link turns out to be the limit.
+//! From the sender, a receiver that lacks CPU time looks like a slow link. So QUIC's figures only
+//! rule out the paths on which TCP cannot win. On the others, the stream tries TCP, and returns if
+//! the link turns out to be the limit.
 
 use std::time::Duration;
 
 use crate::LinkLoad;
 
-/// A stream moves only if at least this number of bytes is left. A handshake costs about as much as 1 MiB saves.
+/// A stream moves only if at least this number of bytes is left. A handshake costs about as much as
+/// 1 MiB saves.
 pub(super) const MUCH_LEFT: u64 = 8 << 20;
 
 /// Bytes of the connection on which a decision to move rests.
 pub(super) const SAMPLE: u64 = 2 << 20;
 
-/// Time on which a decision to return rests. It covers a retransmission timeout of TCP, which is 200 ms on Linux.
+/// Time on which a decision to return rests. It covers a retransmission timeout of TCP, which is
+/// 200 ms on Linux.
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
 
-/// On a longer path, or with more loss, the congestion control of QUIC does better than that of the kernel.
+/// On a longer path, or with more loss, the congestion control of QUIC does better than that of the
+/// kernel.
 const MAX_RTT: Duration = Duration::from_millis(2);
 const MAX_LOSS: f64 = 0.005;
 
@@ -26,7 +30,8 @@ const MIN_RATE: f64 = 30e6;
 /// A link with this rate is clearly faster than 1 Gbit/s, which QUIC fills.
 pub(super) const FAST_LINK: f64 = 160e6;
 
-/// Bytes from which the load shows the rate of the link, and no longer the first burst that a shaper lets pass.
+/// Bytes from which the load shows the rate of the link, and no longer the first burst that a
+/// shaper lets pass.
 const KNOWN_LOAD: u64 = 6 << 20;
 
 /// The link is the limit if the sender waits for it during this share of the time.
@@ -43,7 +48,8 @@ pub(super) struct QuicSample {
     pub(super) loss: f64,
     pub(super) min_rtt: Duration,
     pub(super) load: LinkLoad,
-    /// A rate that the link has carried for a moment. On busy machines, `load` makes every link look slow.
+    /// A rate that the link has carried for a moment. On busy machines, `load` makes every link
+    /// look slow.
     pub(super) proven_rate: f64,
 }
 
@@ -61,10 +67,12 @@ pub(super) struct TcpSample {
 }
 
 impl QuicSample {
-    /// Returns the rate that TCP must reach to stay on a saturated link, or why it is not worth a try.
+    /// Returns the rate that TCP must reach to stay on a saturated link, or why it is not worth a
+    /// try.
     pub(super) fn rate_to_beat(self) -> Result<f64, &'static str> {
         let LinkLoad { delivered, waited } = self.load;
-        let waits_little = delivered >= KNOWN_LOAD && delivered as f64 > FAST_LINK * waited.as_secs_f64();
+        let waits_little =
+            delivered >= KNOWN_LOAD && delivered as f64 > FAST_LINK * waited.as_secs_f64();
         if self.min_rtt > MAX_RTT {
             Err("the path is long")
         } else if self.loss > MAX_LOSS {
@@ -123,7 +131,8 @@ mod tests {
     #[test]
     fn one_fast_moment_shows_that_a_busy_machine_is_the_limit() {
         let load = LinkLoad { delivered: 80_000_000, waited: Duration::from_secs(1) };
-        let sample = QuicSample { rate: 80e6, loss: 0.0, min_rtt: Duration::ZERO, load, proven_rate: 300e6 };
+        let sample =
+            QuicSample { rate: 80e6, loss: 0.0, min_rtt: Duration::ZERO, load, proven_rate: 300e6 };
         assert_eq!(sample.rate_to_beat(), Ok(FAST_LINK));
     }
 

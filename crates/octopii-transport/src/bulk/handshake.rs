@@ -1,6 +1,8 @@
-//! The handshake of a bulk connection: TLS 1.3, with the certificates and the roles of its QUIC connection.
+//! The handshake of a bulk connection: TLS 1.3, with the certificates and the roles of its QUIC
+//! connection.
 //!
-//! The roles do not depend on who has dialled TCP, because the certificate of a client need not be valid for a server.
+//! The roles do not depend on who has dialled TCP, because the certificate of a client need not be
+//! valid for a server.
 
 #[cfg(test)]
 mod tests;
@@ -37,14 +39,19 @@ impl Handshake {
         Self { own: Arc::clone(&state.own), peer: state.certificate, is_client: state.dialled }
     }
 
-    /// Verifies the receiver. Of several connections, the sender then selects one by writing the secret to it.
+    /// Verifies the receiver. Of several connections, the sender then selects one by writing the
+    /// secret to it.
     pub(super) async fn as_sender(&self, mut socket: TcpStream) -> io::Result<Writer> {
         let (sequence, secrets) = self.run(&mut socket).await?.tx;
         Ok(Writer::tcp(socket, Records::new(sequence, secrets)?))
     }
 
     /// Verifies the sender, and waits for the secret.
-    pub(super) async fn as_receiver(&self, mut socket: TcpStream, secret: &Secret) -> io::Result<Reader> {
+    pub(super) async fn as_receiver(
+        &self,
+        mut socket: TcpStream,
+        secret: &Secret,
+    ) -> io::Result<Reader> {
         let (sequence, secrets) = self.run(&mut socket).await?.rx;
         let mut reader = Reader::tcp(socket, Records::new(sequence, secrets)?);
         if reader.read().await?.as_deref() != Some(secret) {
@@ -59,7 +66,8 @@ impl Handshake {
         SockRef::from(&*socket).set_linger(Some(Duration::ZERO))?;
         let mut tls = self.begin()?;
         exchange(&mut tls, socket).await?;
-        let shown = tls.peer_certificates().and_then(<[_]>::first).map(|first| CertificateHash::of(first));
+        let shown =
+            tls.peer_certificates().and_then(<[_]>::first).map(|first| CertificateHash::of(first));
         if shown != Some(self.peer) {
             return Err(io::Error::other("the certificate is not that of the QUIC connection"));
         }
@@ -70,7 +78,8 @@ impl Handshake {
         if self.is_client {
             let mut config = tls::client_config(&self.own, ALPN).map_err(io::Error::other)?;
             config.enable_secret_extraction = true;
-            let name = ServerName::try_from(cluster_name(self.own.cluster())).map_err(io::Error::other)?;
+            let name =
+                ServerName::try_from(cluster_name(self.own.cluster())).map_err(io::Error::other)?;
             Ok(ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?.into())
         } else {
             let mut config = tls::server_config(&self.own, ALPN).map_err(io::Error::other)?;
@@ -80,7 +89,8 @@ impl Handshake {
     }
 }
 
-/// Completes the handshake. Reads one record at a time, so that no later record stays behind in rustls.
+/// Completes the handshake. Reads one record at a time, so that no later record stays behind in
+/// rustls.
 async fn exchange(tls: &mut rustls::Connection, socket: &mut TcpStream) -> io::Result<()> {
     loop {
         let mut flight = Vec::new();

@@ -12,10 +12,12 @@ use super::memory::MemoryReader;
 use super::records::Records;
 use crate::socket::read_buffers::ReadBuffers;
 
-/// Bytes per read from TCP. They are still in the processor's cache when the application copies them.
+/// Bytes per read from TCP. They are still in the processor's cache when the application copies
+/// them.
 const READ: usize = 256 << 10;
 
-/// Size of the socket's buffer beside calls. Linux doubles it, to the bytes that QUIC would have in flight.
+/// Size of the socket's buffer beside calls. Linux doubles it, to the bytes that QUIC would have in
+/// flight.
 const SHORT_QUEUE: usize = 128 << 10;
 
 #[derive(Debug)]
@@ -89,7 +91,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Limits the bytes in flight. TCP would otherwise fill the queues of the path, and calls would wait in them.
+    /// Limits the bytes in flight. TCP would otherwise fill the queues of the path, and calls would
+    /// wait in them.
     pub(super) fn keep_queue_short(&self) -> io::Result<()> {
         let Self::Tcp(tcp) = self else { return Ok(()) };
         SockRef::from(&tcp.socket).set_send_buffer_size(SHORT_QUEUE)

@@ -1,7 +1,9 @@
-//! Brings about a TCP connection between two peers. Each side listens if it may, and dials if the other one listens.
+//! Brings about a TCP connection between two peers. Each side listens if it may, and dials if the
+//! other one listens.
 //!
-//! The dialling side first writes a *token*, a hash of the secret. It leads the connection to its stream, and keeps
-//! strangers from costing a handshake. It proves nothing, because it is not encrypted.
+//! The dialling side first writes a *token*, a hash of the secret. It leads the connection to its
+//! stream, and keeps strangers from costing a handshake. It proves nothing, because it is not
+//! encrypted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -26,8 +28,8 @@ use crate::socket::{canonical, tcp, with_port};
 /// Connections at a temporary port that have not sent a token yet. A further one closes the oldest.
 const MAX_SILENT: usize = 64;
 
-/// Concurrent handshakes of one meeting. An honest peer causes two at most. Only somebody on the path knows the token
-/// for more, and could as well drop the packets.
+/// Concurrent handshakes of one meeting. An honest peer causes two at most. Only somebody on the
+/// path knows the token for more, and could as well drop the packets.
 const MAX_HANDSHAKES: usize = 32;
 
 type Token = [u8; 16];
@@ -61,14 +63,20 @@ impl Bulk {
         let mut token = Token::default();
         socket.read_exact(&mut token).await?;
         let meeting = self.expected.lock().get(&token).cloned();
-        let meeting = meeting.ok_or_else(|| io::Error::other("no stream expects this bulk connection"))?;
+        let meeting =
+            meeting.ok_or_else(|| io::Error::other("no stream expects this bulk connection"))?;
         meeting.try_send(socket).map_err(io::Error::other)
     }
 }
 
 impl Meeting {
     /// Begins to listen, if the endpoint may.
-    pub(super) fn open(bulk: &Arc<Bulk>, connection: &Connection, secret: &Secret, role: Role) -> Self {
+    pub(super) fn open(
+        bulk: &Arc<Bulk>,
+        connection: &Connection,
+        secret: &Secret,
+        role: Role,
+    ) -> Self {
         let (arrived, arrivals) = mpsc::channel(MAX_HANDSHAKES);
         let other = match role {
             Role::Sender => Role::Receiver,
@@ -186,7 +194,8 @@ async fn accept(bulk: Arc<Bulk>, listener: TcpListener, peer: IpAddr) -> io::Res
     }
 }
 
-/// Returns the address under which the peer knows this side, as far as it is known. A machine can have several.
+/// Returns the address under which the peer knows this side, as far as it is known. A machine can
+/// have several.
 fn local_addr(bind: SocketAddr, connection: &Connection) -> SocketAddr {
     let Some(ip) = connection.quic().local_ip() else { return bind };
     // A link-local address needs the interface, which the address of the peer has too.

@@ -1,4 +1,5 @@
-//! Bulk connections inside one process. They pass the buffers of the sender on, without a copy or a cipher.
+//! Bulk connections inside one process. They pass the buffers of the sender on, without a copy or a
+//! cipher.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

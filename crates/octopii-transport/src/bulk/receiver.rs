@@ -1,4 +1,5 @@
-//! The receiving side of a detour. It passes the bytes to the reader of the stream, and confirms them over QUIC.
+//! The receiving side of a detour. It passes the bytes to the reader of the stream, and confirms
+//! them over QUIC.
 
 use std::future::pending;
 use std::io;
@@ -67,7 +68,9 @@ impl Receiver<'_> {
             reader = timeout(limit, self.connect(&secret, port, &mut reports)) => reader??,
         };
         Message::Connected.write(&mut reports).await?;
-        let Message::Switch { at } = Message::read(&mut orders).await? else { return Err(unexpected()) };
+        let Message::Switch { at } = Message::read(&mut orders).await? else {
+            return Err(unexpected());
+        };
 
         let (progress, changes) = watch::channel(Progress::default());
         let passing = async {
@@ -84,10 +87,17 @@ impl Receiver<'_> {
         reports.finish().map_err(io::Error::other)
     }
 
-    async fn connect(&self, secret: &Secret, port: Port, reports: &mut SendStream) -> io::Result<Reader> {
+    async fn connect(
+        &self,
+        secret: &Secret,
+        port: Port,
+        reports: &mut SendStream,
+    ) -> io::Result<Reader> {
         match self.bulk.route(self.connection) {
             BulkRoute::Off => Err(io::Error::other("the path is no longer direct")),
-            BulkRoute::Memory(link) => link.claim(secret).map(Reader::Memory).ok_or_else(unexpected),
+            BulkRoute::Memory(link) => {
+                link.claim(secret).map(Reader::Memory).ok_or_else(unexpected)
+            }
             BulkRoute::Dial | BulkRoute::Listen => {
                 let mut meeting = Meeting::open(self.bulk, self.connection, secret, Role::Receiver);
                 meeting.dial(port)?;
@@ -98,10 +108,11 @@ impl Receiver<'_> {
         }
     }
 
-    /// Passes bytes to the reader until the bulk connection ends. Whenever the future is dropped, `progress` has their number.
+    /// Passes bytes to the reader until the bulk connection ends. Whenever the future is dropped,
+    /// `progress` has their number.
     ///
-    /// A reader that is gone has stopped its stream, and the sender then resets the control stream. An end from this side
-    /// could overtake that stop, and would look like a broken connection.
+    /// A reader that is gone has stopped its stream, and the sender then resets the control stream.
+    /// An end from this side could overtake that stop, and would look like a broken connection.
     async fn pass_on(
         &self,
         mut reader: Reader,
@@ -126,7 +137,8 @@ impl Receiver<'_> {
             }
             place.send(chunk);
             progress.send_modify(|progress| progress.received += len);
-            // The reader copies the chunk while it is in the processor's cache, and calls get their turn.
+            // The reader copies the chunk while it is in the processor's cache, and calls get their
+            // turn.
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -134,7 +146,10 @@ impl Receiver<'_> {
 }
 
 /// Tells the sender about a wait, so that it does not take a slow reader for a stalled connection.
-async fn wait_for_reader<T>(progress: &watch::Sender<Progress>, wait: impl Future<Output = T>) -> T {
+async fn wait_for_reader<T>(
+    progress: &watch::Sender<Progress>,
+    wait: impl Future<Output = T>,
+) -> T {
     progress.send_modify(|progress| progress.is_waiting = true);
     let result = wait.await;
     progress.send_modify(|progress| {
@@ -145,7 +160,10 @@ async fn wait_for_reader<T>(progress: &watch::Sender<Progress>, wait: impl Futur
 }
 
 /// Reports the progress. When it can change no more, sends the final count.
-async fn report(mut progress: watch::Receiver<Progress>, reports: &mut SendStream) -> io::Result<()> {
+async fn report(
+    mut progress: watch::Receiver<Progress>,
+    reports: &mut SendStream,
+) -> io::Result<()> {
     let mut reported = Progress::default();
     while progress.changed().await.is_ok() {
         let step = progress.wait_for(|now| now.received >= reported.received + REPORT_STEP);

@@ -1,7 +1,9 @@
-//! The records of TLS 1.3 (RFC 8446, section 5), for one direction of a connection after its handshake.
+//! The records of TLS 1.3 (RFC 8446, section 5), for one direction of a connection after its
+//! handshake.
 //!
-//! rustls would allocate and copy each record on its own. Here, many records share a buffer and a system call. There is
-//! no update of keys: the connection ends before a key is worn out, and the stream dials a new one.
+//! rustls would allocate and copy each record on its own. Here, many records share a buffer and a
+//! system call. There is no update of keys: the connection ends before a key is worn out, and the
+//! stream dials a new one.
 
 use std::io;
 
@@ -38,18 +40,22 @@ impl Records {
         let (algorithm, key, iv) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
-            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => {
+                (&aead::CHACHA20_POLY1305, key, iv)
+            }
             _ => return Err(io::Error::other("the cipher is not supported")),
         };
-        let key =
-            UnboundKey::new(algorithm, key.as_ref()).map_err(|_| io::Error::other("the key is invalid"))?;
+        let key = UnboundKey::new(algorithm, key.as_ref())
+            .map_err(|_| io::Error::other("the key is invalid"))?;
         let iv = iv.as_ref().try_into().map_err(io::Error::other)?;
         Ok(Self { key: LessSafeKey::new(key), iv, sequence, is_closed: false })
     }
 
     /// Appends the records with `content` to `out`.
     pub(super) fn seal(&mut self, content: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        content.chunks(MAX_CONTENT).try_for_each(|part| self.seal_record(part, APPLICATION_DATA, out))
+        content
+            .chunks(MAX_CONTENT)
+            .try_for_each(|part| self.seal_record(part, APPLICATION_DATA, out))
     }
 
     /// Appends the last record to `out`.
@@ -57,7 +63,12 @@ impl Records {
         self.seal_record(&CLOSE_NOTIFY, ALERT, out)
     }
 
-    pub(super) fn seal_record(&mut self, content: &[u8], kind: u8, out: &mut Vec<u8>) -> io::Result<()> {
+    pub(super) fn seal_record(
+        &mut self,
+        content: &[u8],
+        kind: u8,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
         let nonce = self.next_nonce()?;
         let [high, low] = ((content.len() + 1 + TAG) as u16).to_be_bytes();
         let header = [APPLICATION_DATA, 3, 3, high, low];
@@ -66,11 +77,14 @@ impl Records {
         out.extend_from_slice(content);
         out.push(kind);
         let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut out[start..]);
-        out.extend_from_slice(tag.expect("a record is far shorter than the limit of each cipher").as_ref());
+        out.extend_from_slice(
+            tag.expect("a record is far shorter than the limit of each cipher").as_ref(),
+        );
         Ok(())
     }
 
-    /// Takes the complete records out of `buffer`, and returns their content. After an error, the connection is unusable.
+    /// Takes the complete records out of `buffer`, and returns their content. After an error, the
+    /// connection is unusable.
     pub(super) fn open(&mut self, buffer: &mut BytesMut) -> io::Result<Bytes> {
         let mut read = 0;
         let mut content_len = 0;
@@ -82,10 +96,12 @@ impl Records {
             if end > buffer.len() {
                 break;
             }
-            // The cipher writes the content directly behind that of the previous record, so no copy has to join them.
+            // The cipher writes the content directly behind that of the previous record, so no copy
+            // has to join them.
             let nonce = self.next_nonce()?;
             let place = &mut buffer[content_len..end];
-            let opened = self.key.open_within(nonce, Aad::from(header), place, start - content_len..);
+            let opened =
+                self.key.open_within(nonce, Aad::from(header), place, start - content_len..);
             let opened = opened.map_err(|_| io::Error::other("a record was changed on its way"))?;
             match without_padding(opened) {
                 [content @ .., APPLICATION_DATA] if content.len() <= MAX_CONTENT => {
@@ -118,7 +134,8 @@ impl Records {
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn with_fixed_key(sequence: u64) -> Self {
-        let secrets = ConnectionTrafficSecrets::Aes256Gcm { key: [7; 32].into(), iv: [9; NONCE_LEN].into() };
+        let secrets =
+            ConnectionTrafficSecrets::Aes256Gcm { key: [7; 32].into(), iv: [9; NONCE_LEN].into() };
         Self::new(sequence, secrets).expect("the key has the length of this cipher")
     }
 }
@@ -151,7 +168,8 @@ mod tests {
             sender.seal(content, &mut record).unwrap();
             record
         });
-        let open = |bytes: &[u8]| Records::with_fixed_key(0).open(&mut bytes.into()).unwrap_or_default();
+        let open =
+            |bytes: &[u8]| Records::with_fixed_key(0).open(&mut bytes.into()).unwrap_or_default();
         assert_eq!(open(&[&first[..], &second].concat()), "firstlater");
         assert_eq!(open(&second), "");
         assert_eq!(open(&first.repeat(2)), "");

@@ -122,7 +122,8 @@ impl Sender {
     /// Returns a sample whenever the connection has sent enough for one.
     fn take_sample(&mut self, at: Instant) -> Option<QuicSample> {
         let quinn::ConnectionStats { udp_tx, path, .. } = self.connection.all_stats();
-        let end = Counts { at, bytes: udp_tx.bytes, packets: path.sent_packets, lost: path.lost_packets };
+        let end =
+            Counts { at, bytes: udp_tx.bytes, packets: path.sent_packets, lost: path.lost_packets };
         let start = *self.sample_start.get_or_insert(end);
         if end.bytes - start.bytes < SAMPLE {
             return None;
@@ -157,7 +158,11 @@ impl Sender {
         owner.outcome.send_replace(Some(outcome));
     }
 
-    async fn send_all(&mut self, quic: &mut QuicSend, backlog: &mut Backlog) -> Result<(), StreamError> {
+    async fn send_all(
+        &mut self,
+        quic: &mut QuicSend,
+        backlog: &mut Backlog,
+    ) -> Result<(), StreamError> {
         let mut dial = self.dial(quic.id());
         while let Some(link) = self.send_on_quic(quic, backlog, dial.take()).await? {
             self.has_gained = true;
@@ -209,7 +214,8 @@ impl Sender {
     /// Returns `None` if there are too many bulk connections now.
     fn dial(&self, stream: u64) -> Option<Dial> {
         let place = self.bulk.take_place(&self.connection)?;
-        let establishing = establish(Arc::clone(&self.bulk), self.connection.clone(), stream, place);
+        let establishing =
+            establish(Arc::clone(&self.bulk), self.connection.clone(), stream, place);
         let limit = self.bulk.setup_limit();
         let task = self.bulk.executor.spawn(async move { timeout(limit, establishing).await? });
         Some(AbortOnDropHandle::new(task))
@@ -230,7 +236,11 @@ impl Sender {
 }
 
 /// Writes a piece to QUIC. If the reader pauses for long, the dial gives its connection up.
-async fn write_beside(dial: &mut Option<Dial>, quic: &mut QuicSend, piece: Bytes) -> Result<(), StreamError> {
+async fn write_beside(
+    dial: &mut Option<Dial>,
+    quic: &mut QuicSend,
+    piece: Bytes,
+) -> Result<(), StreamError> {
     let mut pieces = [piece];
     let mut writing = pin!(quic.write_chunks(&mut pieces));
     if let Ok(written) = timeout(IDLE, &mut writing).await {

@@ -1,9 +1,11 @@
 //! Lets acknowledgements pass a full congestion window.
 //!
-//! While data waits for the window, quinn sends nothing, not even acknowledgements. If both sides of a connection
-//! fill their windows at the same time, each waits for the other until a timeout of 25 ms or more.
+//! While data waits for the window, quinn sends nothing, not even acknowledgements. If both sides
+//! of a connection fill their windows at the same time, each waits for the other until a timeout of
+//! 25 ms or more.
 //!
-//! [`AckRoom`] permits one more packet after datagrams have arrived. That packet carries the acknowledgements.
+//! [`AckRoom`] permits one more packet after datagrams have arrived. That packet carries the
+//! acknowledgements.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Maximum number of such packets beyond the window.
 const MAX_PACKETS: u64 = 4;
 
-/// Counts how often the socket of an endpoint has returned datagrams. quinn does not report them to a controller.
+/// Counts how often the socket of an endpoint has returned datagrams. quinn does not report them to
+/// a controller.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Arrivals(Arc<AtomicU64>);
 

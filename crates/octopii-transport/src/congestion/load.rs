@@ -9,10 +9,11 @@ const MAX_WAITED: Duration = Duration::from_secs(2);
 /// Bytes of a [`Stretch`]. A shaper lets a shorter burst pass at any rate.
 const STRETCH: u64 = 1 << 20;
 
-/// Recent traffic of a connection, returned by [`Connection::link_load`](crate::Connection::link_load).
+/// Recent traffic of a connection, returned by
+/// [`Connection::link_load`](crate::Connection::link_load).
 ///
-/// If the link limits the sender, `delivered / waited` is the rate of the link. If the sender has little to send,
-/// or the peer reads slowly, `waited` stays near zero.
+/// If the link limits the sender, `delivered / waited` is the rate of the link. If the sender has
+/// little to send, or the peer reads slowly, `waited` stays near zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LinkLoad {
@@ -43,8 +44,8 @@ pub(super) struct LoadMeter {
     pub(super) proven_rate: f64,
 }
 
-/// Bytes that were both sent and acknowledged since a moment. However late their acknowledgements were, the link has
-/// at least their rate.
+/// Bytes that were both sent and acknowledged since a moment. However late their acknowledgements
+/// were, the link has at least their rate.
 #[derive(Debug, Clone, Copy)]
 struct Stretch {
     begun: Instant,
@@ -53,9 +54,16 @@ struct Stretch {
 
 impl LoadMeter {
     /// Records the acknowledgement of a packet that was sent at `sent`.
-    pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
+    pub(super) fn acknowledged(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        is_app_limited: bool,
+    ) {
         let since = self.last_ack.replace(now).map_or(sent, |last| last.max(sent));
-        let waited = if is_app_limited { Duration::ZERO } else { now.saturating_duration_since(since) };
+        let waited =
+            if is_app_limited { Duration::ZERO } else { now.saturating_duration_since(since) };
         self.load.add(bytes, waited);
 
         let stretch = self.stretch.get_or_insert(Stretch { begun: sent, bytes: 0 });
@@ -91,7 +99,8 @@ mod tests {
     #[test]
     fn only_the_time_with_waiting_bytes_counts() {
         let (mut meter, mut now) = (LoadMeter::default(), tokio::time::Instant::now().into_std());
-        // Returns the nanoseconds per byte after 20,000 packets of 10,000 bytes, each in flight for 5 ms.
+        // Returns the nanoseconds per byte after 20,000 packets of 10,000 bytes, each in flight for
+        // 5 ms.
         let mut run = |gap: Duration, is_app_limited| {
             for _ in 0..20_000 {
                 now += gap;

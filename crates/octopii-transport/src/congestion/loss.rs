@@ -1,7 +1,8 @@
 //! Tolerates random packet loss.
 //!
-//! CUBIC and NewReno treat each lost packet as congestion. With 1 % of random loss and a round trip of 50 ms,
-//! they use about 1 % of a fast link. A full queue loses more packets at once than [`LossAllowance`] covers.
+//! CUBIC and NewReno treat each lost packet as congestion. With 1 % of random loss and a round trip
+//! of 50 ms, they use about 1 % of a fast link. A full queue loses more packets at once than
+//! [`LossAllowance`] covers.
 //!
 //! The BBR of quinn is no alternative, because it sends up to three times the content.
 

@@ -19,7 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig, NewRenoConfig};
+use quinn::congestion::{
+    Controller, ControllerFactory, ControllerMetrics, CubicConfig, NewRenoConfig,
+};
 use quinn_proto::RttEstimator;
 
 use crate::{Congestion, Tunnels};
@@ -30,19 +32,20 @@ use path::Path;
 use probe::Probe;
 use rivals::{Rivals, Step};
 
-/// Initial congestion window, in datagrams of the largest size. Ten are usual (RFC 9002, section 7.2). With
-/// more, short transfers over long paths take fewer round trips.
+/// Initial congestion window, in datagrams of the largest size. Ten are usual (RFC 9002, section
+/// 7.2). With more, short transfers over long paths take fewer round trips.
 const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 
-/// Smallest window during a test for rivals. With fewer packets, the peer would delay its acknowledgements.
+/// Smallest window during a test for rivals. With fewer packets, the peer would delay its
+/// acknowledgements.
 const MIN_WINDOW_DATAGRAMS: u64 = 16;
 
-/// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a processor when
-/// the tunnel is busy.
+/// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a
+/// processor when the tunnel is busy.
 const TUNNEL_RTT: Duration = Duration::from_millis(8);
 
-/// The queue stays short while other streams write this often in a period beside a transfer. Heartbeats do, but not a
-/// command that polls for progress.
+/// The queue stays short while other streams write this often in a period beside a transfer.
+/// Heartbeats do, but not a command that polls for progress.
 const BUSY_WRITES: u32 = 5;
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
 
@@ -61,8 +64,8 @@ pub(crate) fn controller(
     })
 }
 
-/// Returns the controller for connections in a tunnel. A tunnel loses nothing, so only the window keeps its queue
-/// short.
+/// Returns the controller for connections in a tunnel. A tunnel loses nothing, so only the window
+/// keeps its queue short.
 pub(crate) fn tunnel_controller(
     algorithm: Congestion,
     arrivals: &Arrivals,
@@ -108,7 +111,8 @@ fn build(algorithm: Congestion, window: u64, now: Instant, mtu: u16) -> Box<dyn 
             Arc::new(std::mem::take(CubicConfig::default().initial_window(window))).build(now, mtu)
         }
         Congestion::NewReno => {
-            Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window))).build(now, mtu)
+            Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window)))
+                .build(now, mtu)
         }
     }
 }
@@ -117,7 +121,8 @@ struct Factory {
     algorithm: Congestion,
     /// Size of the largest datagram.
     mtu: u16,
-    /// The path counts as at least this long. If it is set, another protocol shares the path with rivals.
+    /// The path counts as at least this long. If it is set, another protocol shares the path with
+    /// rivals.
     least_rtt: Duration,
     max_window: u64,
     arrivals: Arrivals,
@@ -125,8 +130,8 @@ struct Factory {
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent until the
-        // probe is acknowledged, not even the close of the connection.
+        // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent
+        // until the probe is acknowledged, not even the close of the connection.
         let window = INITIAL_WINDOW_DATAGRAMS * u64::from(self.mtu);
         let path = Path::new(now);
         Box::new(PathController {
@@ -152,7 +157,8 @@ struct PathController {
     inner: Box<dyn Controller>,
     factory: Arc<Factory>,
     mtu: u64,
-    /// The [`limit`](Self::limit) after the latest acknowledgements. quinn asks for it several times for each packet.
+    /// The [`limit`](Self::limit) after the latest acknowledgements. quinn asks for it several
+    /// times for each packet.
     limit: u64,
     path: Path,
     losses: LossAllowance,
@@ -160,7 +166,8 @@ struct PathController {
     acks: AckRoom,
     meter: LoadMeter,
     rivals: Rivals,
-    /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out nothing else.
+    /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out
+    /// nothing else.
     other_writes: Arc<AtomicU32>,
     counted_since: Instant,
     /// Whether the previous period had [`BUSY_WRITES`].
@@ -194,25 +201,44 @@ impl Controller for PathController {
         self.inner.on_sent(now, bytes, last_packet_number);
     }
 
-    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        app_limited: bool,
+        rtt: &RttEstimator,
+    ) {
         self.meter.acknowledged(now, sent, bytes, app_limited);
         self.probe.set_rtt(rtt.get());
         let least_rtt = self.factory.least_rtt;
         let step = self.rivals.step();
-        self.rivals.acknowledged(now, sent, !app_limited && self.path.is_steady() && least_rtt.is_zero());
+        self.rivals.acknowledged(
+            now,
+            sent,
+            !app_limited && self.path.is_steady() && least_rtt.is_zero(),
+        );
         if step == Some(Step::Pause) && self.rivals.step().is_none() {
-            // A new slow start finds the fair share in seconds. CUBIC would take minutes with a long queue.
+            // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
+            // long queue.
             self.inner = build(self.factory.algorithm, self.inner.window(), now, self.mtu as u16);
         }
         self.path.set_min_rtt(self.rivals.base_rtt().max(least_rtt));
         self.path.acknowledged(now, sent, bytes, app_limited || self.rivals.step().is_some());
         self.losses.delivered(bytes, self.inner.window(), self.mtu);
-        // A window that is not used must not grow. It would have no effect when congestion reduces it.
+        // A window that is not used must not grow. It would have no effect when congestion reduces
+        // it.
         let is_limited = app_limited || self.inner.window() > self.limit;
         self.inner.on_ack(now, sent, bytes, is_limited, rtt);
     }
 
-    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>) {
+    fn on_end_acks(
+        &mut self,
+        now: Instant,
+        in_flight: u64,
+        app_limited: bool,
+        largest_acked: Option<u64>,
+    ) {
         if now >= self.counted_since + BUSY_PERIOD {
             self.counted_since = now;
             self.was_busy = self.other_writes.swap(0, Relaxed) >= BUSY_WRITES;
@@ -222,7 +248,13 @@ impl Controller for PathController {
         self.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
     }
 
-    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+    fn on_congestion_event(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        is_persistent: bool,
+        lost_bytes: u64,
+    ) {
         self.probe.lost(lost_bytes);
         if is_persistent || !self.losses.covers(lost_bytes) {
             self.path.congested();

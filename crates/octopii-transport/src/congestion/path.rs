@@ -1,28 +1,31 @@
 //! Limits the bytes in flight to what the path needs.
 //!
-//! More bytes in flight than bandwidth × round-trip time only wait in a queue, and delay all other streams.
+//! More bytes in flight than bandwidth × round-trip time only wait in a queue, and delay all other
+//! streams.
 //!
-//! Streams have a large window, because QUIC fixes it before the round trip is known, so senders must limit
-//! themselves. Without calls beside a transfer, the limit also covers 4 ms of delay, so that both ends can work at
-//! the same time.
+//! Streams have a large window, because QUIC fixes it before the round trip is known, so senders
+//! must limit themselves. Without calls beside a transfer, the limit also covers 4 ms of delay, so
+//! that both ends can work at the same time.
 
 use std::time::{Duration, Instant};
 
 /// The limit is never lower.
 ///
-/// On short paths, both machines take longer than the network, so the measured values are too low. The value
-/// is a compromise between bulk data and the latency of calls beside it (docs/reference/benchmark-method.md).
+/// On short paths, both machines take longer than the network, so the measured values are too low.
+/// The value is a compromise between bulk data and the latency of calls beside it
+/// (docs/reference/benchmark-method.md).
 const MIN_LIMIT: u64 = 256 << 10;
 
-/// Beyond the content of the path, the limit covers a delay of this many seconds, up to [`MAX_SLACK`] bytes.
+/// Beyond the content of the path, the limit covers a delay of this many seconds, up to
+/// [`MAX_SLACK`] bytes.
 ///
-/// The shortest round trip contains neither jitter nor a peer that waits for a core. Without this surplus, the two
-/// ends of a short path would take turns instead of working at the same time.
+/// The shortest round trip contains neither jitter nor a peer that waits for a core. Without this
+/// surplus, the two ends of a short path would take turns instead of working at the same time.
 const SLACK: f64 = 0.004;
 const MAX_SLACK: f64 = (1 << 20) as f64;
 
-/// Limit as a multiple of the measured content of the path, while its bandwidth is unknown. The window doubles
-/// in each round trip, and a measured rate is one round trip old.
+/// Limit as a multiple of the measured content of the path, while its bandwidth is unknown. The
+/// window doubles in each round trip, and a measured rate is one round trip old.
 const STARTUP_GAIN: f64 = 3.0;
 
 /// The same factor afterwards. The surplus detects additional bandwidth.
@@ -31,8 +34,8 @@ const GAIN: f64 = 1.25;
 /// The same factor for emptying the queue.
 const DRAINING_GAIN: f64 = 0.9;
 
-/// The same factor beside other flows. The round trip then includes their queue, so this flow can take at most
-/// 1 - 1 / 2.75 = 64 % of a link with a long queue.
+/// The same factor beside other flows. The round trip then includes their queue, so this flow can
+/// take at most 1 - 1 / 2.75 = 64 % of a link with a long queue.
 const COMPETING_GAIN: f64 = 2.75;
 
 /// A rate that is higher by this factor shows that the path can carry more.
@@ -76,7 +79,13 @@ impl Path {
     }
 
     /// Records the acknowledgement of a packet that was sent at `sent`.
-    pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
+    pub(super) fn acknowledged(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        is_app_limited: bool,
+    ) {
         self.delivered += bytes;
         self.is_app_limited |= is_app_limited;
         if sent < self.started || now <= self.started {
@@ -175,11 +184,19 @@ mod tests {
         let mut path = Path::new(tokio::time::Instant::now().into_std());
         assert_eq!(path.limit(), MIN_LIMIT);
         path.set_min_rtt(RTT);
-        assert_eq!(limit_after(&mut path, 1, 10_000_000, false), 30_000_000, "the rate can still grow");
+        assert_eq!(
+            limit_after(&mut path, 1, 10_000_000, false),
+            30_000_000,
+            "the rate can still grow"
+        );
         assert_eq!(limit_after(&mut path, 3, 10_000_000, false), 12_500_000);
         // Pauses of the application do not change it.
         assert_eq!(limit_after(&mut path, 100, 10_000, true), 12_500_000);
-        assert_eq!(limit_after(&mut path, 2 * VALID, 2_000_000, false), 2_500_000, "others use the path too");
+        assert_eq!(
+            limit_after(&mut path, 2 * VALID, 2_000_000, false),
+            2_500_000,
+            "others use the path too"
+        );
         assert_eq!(limit_after(&mut path, 1, 4_000_000, false), 12_000_000, "they have ended");
         path.congested();
         assert_eq!(path.limit(), 5_000_000);

@@ -1,11 +1,11 @@
 //! Detects soon that an interrupted path works again.
 //!
-//! During an interruption, the congestion window fills with unacknowledged packets. QUIC then sends only
-//! probes, and doubles the pause before each one (RFC 9002, section 6.2). After an interruption of 8 s, the
-//! first probe and all waiting data can be delayed by another 8 s.
+//! During an interruption, the congestion window fills with unacknowledged packets. QUIC then sends
+//! only probes, and doubles the pause before each one (RFC 9002, section 6.2). After an
+//! interruption of 8 s, the first probe and all waiting data can be delayed by another 8 s.
 //!
-//! [`Probe`] permits one packet beyond the full window after each [`PROBE_INTERVAL`]. A connection with data
-//! to send therefore detects the working path soon.
+//! [`Probe`] permits one packet beyond the full window after each [`PROBE_INTERVAL`]. A connection
+//! with data to send therefore detects the working path soon.
 
 use std::time::{Duration, Instant};
 
@@ -47,10 +47,11 @@ impl Probe {
         self.in_flight = bytes;
     }
 
-    /// Returns the window with room for a probe, if one is due. Calls `now` only if the result depends on it.
+    /// Returns the window with room for a probe, if one is due. Calls `now` only if the result
+    /// depends on it.
     pub(super) fn extend(&self, window: u64, mtu: u64, now: impl FnOnce() -> Instant) -> u64 {
-        // quinn sends a datagram only if it ends below the window. This leaves room for one datagram, but not
-        // for two.
+        // quinn sends a datagram only if it ends below the window. This leaves room for one
+        // datagram, but not for two.
         let probe = self.in_flight + 2 * mtu;
         if probe > window && now().saturating_duration_since(self.last_sent) >= self.interval {
             probe
@@ -71,8 +72,9 @@ mod tests {
         let mut now = tokio::time::Instant::now().into_std();
         let mut probe = Probe::new(now);
         // The condition of quinn for sending another datagram.
-        let may_send =
-            |probe: &Probe, in_flight: u64, now| in_flight + MTU < probe.extend(10 * MTU, MTU, || now);
+        let may_send = |probe: &Probe, in_flight: u64, now| {
+            in_flight + MTU < probe.extend(10 * MTU, MTU, || now)
+        };
         let mut in_flight = 0;
         while may_send(&probe, in_flight, now) {
             probe.sent(now, MTU);

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 /// Type of the network between an endpoint and its peers.
 ///
-/// The profile determines the datagram size, the socket buffers and the first estimate of the round-trip
-/// time. [`options`](Self::options) also returns matching timeouts, which the caller can change. Transfers
-/// adapt to the distance with every profile.
+/// The profile determines the datagram size, the socket buffers and the first estimate of the
+/// round-trip time. [`options`](Self::options) also returns matching timeouts, which the caller can
+/// change. Transfers adapt to the distance with every profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Profile {
@@ -15,13 +15,15 @@ pub enum Profile {
     Lan,
     /// Longer timeouts, for long or unreliable connections.
     Wan,
-    /// Processes on the same machine. Uses datagrams of 6,500 bytes, because there is no physical network.
+    /// Processes on the same machine. Uses datagrams of 6,500 bytes, because there is no physical
+    /// network.
     Loopback,
 }
 
 /// Congestion control algorithm.
 ///
-/// With each of them, an endpoint tolerates 2 % of random loss, and sends no more than the path can carry.
+/// With each of them, an endpoint tolerates 2 % of random loss, and sends no more than the path can
+/// carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Congestion {
@@ -38,7 +40,8 @@ impl Profile {
         match self {
             // An Ethernet frame minus the IPv6 and UDP headers.
             Self::Lan | Self::Wan => 1_452,
-            // quinn sends at most ten datagrams in one call. Ten of these fill the limit of the kernel.
+            // quinn sends at most ten datagrams in one call. Ten of these fill the limit of the
+            // kernel.
             Self::Loopback => 6_500,
         }
     }
@@ -51,8 +54,8 @@ impl Profile {
         }
     }
 
-    /// Returns the first estimate of the round-trip time. quinn resends a lost first packet after three times
-    /// this value.
+    /// Returns the first estimate of the round-trip time. quinn resends a lost first packet after
+    /// three times this value.
     pub(crate) fn initial_rtt(self) -> Duration {
         match self {
             Self::Lan | Self::Loopback => Duration::from_millis(100),

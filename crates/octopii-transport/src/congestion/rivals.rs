@@ -1,10 +1,11 @@
 //! Detects other flows at the bottleneck of the path, and longer routes.
 //!
-//! A flow that keeps its own queue short loses against TCP, which fills the queue. When round trips are long,
-//! this flow therefore tests the path:
+//! A flow that keeps its own queue short loses against TCP, which fills the queue. When round trips
+//! are long, this flow therefore tests the path:
 //!
 //! 1. It sends a little less than the path carries. If the queue disappears, it was its own.
-//! 2. Otherwise, it nearly pauses for two round trips, and measures the round trip without its own packets.
+//! 2. Otherwise, it nearly pauses for two round trips, and measures the round trip without its own
+//!    packets.
 //!
 //! Beside TCP, a transfer competes. With a short queue, it would get a sixth of the link.
 
@@ -19,10 +20,12 @@ const JITTER: Duration = Duration::from_millis(5);
 /// Round trips from one test to the next.
 const INTERVAL: u32 = 32;
 
-/// Tests in a row that must find no queue before the rivals count as gone. Their queue shrinks after each loss.
+/// Tests in a row that must find no queue before the rivals count as gone. Their queue shrinks
+/// after each loss.
 const TESTS_TO_LEAVE: u8 = 3;
 
-/// Round-trip time of the path without the queue of this flow, and whether other flows use the path.
+/// Round-trip time of the path without the queue of this flow, and whether other flows use the
+/// path.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rivals {
     /// Shortest round trip since the start of the latest pause.
@@ -50,7 +53,8 @@ struct Test {
     /// The first acknowledgement of a packet of this step. The step ends a round trip later.
     first: Option<Instant>,
     shortest: Duration,
-    /// Number of round trips that show a queue, minus the number of the others. Single ones are short by chance.
+    /// Number of round trips that show a queue, minus the number of the others. Single ones are
+    /// short by chance.
     queued: i64,
 }
 
@@ -62,13 +66,15 @@ impl Rivals {
         Self { base, paused, latest, present_for: 0, next_test: now, test: None }
     }
 
-    /// Records the acknowledgement of a packet that was sent at `sent`. A test needs `may_test`: the bandwidth
-    /// is known, and the application has enough data.
+    /// Records the acknowledgement of a packet that was sent at `sent`. A test needs `may_test`:
+    /// the bandwidth is known, and the application has enough data.
     pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, may_test: bool) {
         self.latest = now.saturating_duration_since(sent);
         self.base = self.base.min(self.latest);
         let has_queue = self.has_queue();
-        let begin = |step| Some(Test { step, started: now, first: None, shortest: Duration::MAX, queued: 0 });
+        let begin = |step| {
+            Some(Test { step, started: now, first: None, shortest: Duration::MAX, queued: 0 })
+        };
         let Some(test) = &mut self.test else {
             if may_test && now >= self.next_test && (has_queue || self.present_for > 0) {
                 self.test = begin(Step::Drain);
@@ -82,7 +88,9 @@ impl Rivals {
         test.queued += if has_queue { 1 } else { -1 };
         match test.step {
             _ if sent < *test.first.get_or_insert(now) => {}
-            Step::Drain if test.queued <= 0 => self.end_test(now, self.present_for.saturating_sub(1)),
+            Step::Drain if test.queued <= 0 => {
+                self.end_test(now, self.present_for.saturating_sub(1))
+            }
             Step::Drain => self.test = begin(Step::Pause),
             Step::Pause => {
                 self.base = test.shortest;
@@ -92,7 +100,8 @@ impl Rivals {
         }
     }
 
-    /// Returns the round-trip time without the queue of this flow. It is zero before the first acknowledgement.
+    /// Returns the round-trip time without the queue of this flow. It is zero before the first
+    /// acknowledgement.
     pub(super) fn base_rtt(&self) -> Duration {
         self.base.min(self.latest)
     }

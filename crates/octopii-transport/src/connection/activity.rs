@@ -49,8 +49,8 @@ impl Activity {
         self.total.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of open streams. A stream is open until both halves are dropped. The connection
-    /// itself holds one more reference.
+    /// Returns the number of open streams. A stream is open until both halves are dropped. The
+    /// connection itself holds one more reference.
     pub(crate) fn open(self: &Arc<Self>) -> usize {
         Arc::strong_count(self).saturating_sub(1).div_ceil(2)
     }

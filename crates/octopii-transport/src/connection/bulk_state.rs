@@ -52,7 +52,8 @@ impl BulkState {
         Some(recent.load)
     }
 
-    /// Adds a report to `so_far`. If several connections have waited at the same time, that time counts once.
+    /// Adds a report to `so_far`. If several connections have waited at the same time, that time
+    /// counts once.
     pub(crate) fn add_load(&self, mut so_far: LinkLoad, delivered: u64, waited: Duration) {
         let mut load = self.load.lock();
         let uncounted = load.map_or(waited, |counted| counted.until.elapsed());

@@ -1,13 +1,16 @@
-//! Keeps bulk streams from filling the windows of a connection, which consensus and unary calls need too.
+//! Keeps bulk streams from filling the windows of a connection, which consensus and unary calls
+//! need too.
 //!
-//! Bulk streams are messages, transfers and calls with streams. Their reader can pause for any time. QUIC
-//! gives every stream the same large window, so a few unread ones would fill that of the connection. The
-//! receiver therefore reports how far it has read each bulk stream, and the sender limits the unread bytes:
+//! Bulk streams are messages, transfers and calls with streams. Their reader can pause for any
+//! time. QUIC gives every stream the same large window, so a few unread ones would fill that of the
+//! connection. The receiver therefore reports how far it has read each bulk stream, and the sender
+//! limits the unread bytes:
 //!
-//! - Each stream has a small *floor* of its own, so it never waits for another one. All floors together are
-//!   less than a quarter of the peer's window.
-//! - Beyond their floors, the streams share a *pool* of half the window. A stream takes at most as much as it
-//!   leaves free. The last quarter of the pool is for transfers, which carry the snapshots of consensus.
+//! - Each stream has a small *floor* of its own, so it never waits for another one. All floors
+//!   together are less than a quarter of the peer's window.
+//! - Beyond their floors, the streams share a *pool* of half the window. A stream takes at most as
+//!   much as it leaves free. The last quarter of the pool is for transfers, which carry the
+//!   snapshots of consensus.
 //! - A stream with a *short backlog* takes only what a short path needs.
 
 use std::collections::BTreeMap;
@@ -27,11 +30,12 @@ const NEVER: u64 = u64::MAX;
 /// Reports that can wait for the peer to read earlier ones, in addition to those of open streams.
 const MAX_REPORTS: usize = 1 << 16;
 
-/// Unread bytes that a stream with a short backlog can always have. They last from one report to the next at 1 GB/s,
-/// and are fewer than the 2,048 packets from which quinn copies them again.
+/// Unread bytes that a stream with a short backlog can always have. They last from one report to
+/// the next at 1 GB/s, and are fewer than the 2,048 packets from which quinn copies them again.
 const MIN_BACKLOG: u64 = 2 << 20;
 
-/// Longest round trip with a short backlog. On a longer path, a lost packet holds up several windows.
+/// Longest round trip with a short backlog. On a longer path, a lost packet holds up several
+/// windows.
 const SHORT_PATH: Duration = Duration::from_millis(2);
 
 /// Accounts of the bulk streams of one connection, in both directions.
@@ -105,7 +109,8 @@ impl Unread {
     }
 }
 
-/// Returns the floor of each stream to a node with this `window`. `streams` is the sum of both nodes' limits.
+/// Returns the floor of each stream to a node with this `window`. `streams` is the sum of both
+/// nodes' limits.
 fn floor(window: u64, streams: u64) -> u64 {
     (window / 4 / streams.max(1)).max(1)
 }
@@ -120,7 +125,12 @@ impl Credit {
         Arc::new(Self {
             quic,
             send_window,
-            unread: Mutex::new(Unread { streams: BTreeMap::new(), floor: u64::MAX, pool: 0, pooled: 0 }),
+            unread: Mutex::new(Unread {
+                streams: BTreeMap::new(),
+                floor: u64::MAX,
+                pool: 0,
+                pooled: 0,
+            }),
             freed: Notify::new(),
             transfers: AtomicU64::new(0),
             step: AtomicU64::new(1),
@@ -130,7 +140,8 @@ impl Credit {
         })
     }
 
-    /// Starts to limit the streams to a peer with this `window`. `streams` is the sum of both nodes' limits.
+    /// Starts to limit the streams to a peer with this `window`. `streams` is the sum of both
+    /// nodes' limits.
     pub(crate) fn limit_sending(&self, window: u64, streams: u64) {
         let mut unread = self.unread.lock();
         unread.floor = floor(window, streams);
@@ -138,8 +149,8 @@ impl Credit {
         unread.pooled = unread.streams.values().map(|stream| stream.beyond(unread.floor)).sum();
     }
 
-    /// Reports often enough for a peer that knows this node's `window`: a stream that is read completely
-    /// always has a part of its floor.
+    /// Reports often enough for a peer that knows this node's `window`: a stream that is read
+    /// completely always has a part of its floor.
     pub(crate) fn pace_reports(&self, window: u64, streams: u64) {
         self.step.store(floor(window, streams).div_ceil(2), Ordering::Relaxed);
     }
@@ -173,10 +184,15 @@ impl Credit {
         }
     }
 
-    /// Returns the unread bytes that keep the path busy: one congestion window in flight, and one that waits.
+    /// Returns the unread bytes that keep the path busy: one congestion window in flight, and one
+    /// that waits.
     fn short_backlog(&self) -> u64 {
         let path = self.quic.stats().path;
-        if path.min_rtt <= SHORT_PATH { MIN_BACKLOG.max(path.cwnd.saturating_mul(2)) } else { u64::MAX }
+        if path.min_rtt <= SHORT_PATH {
+            MIN_BACKLOG.max(path.cwnd.saturating_mul(2))
+        } else {
+            u64::MAX
+        }
     }
 
     fn report(&self, id: u64, offset: u64) {
@@ -260,7 +276,11 @@ impl SendAccount {
     /// Runs `write` with the part of the send window that bulk streams cannot use.
     pub(crate) fn with_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
         let Credit { quic, send_window, .. } = &*self.credit;
-        quic.set_send_window(if self.is_urgent { *send_window } else { send_window - send_window / 8 });
+        quic.set_send_window(if self.is_urgent {
+            *send_window
+        } else {
+            send_window - send_window / 8
+        });
         let written = write();
         quic.set_send_window(shared_send_window(*send_window));
         written
@@ -271,7 +291,10 @@ impl SendAccount {
         if self.is_bulk {
             self.credit.unread.lock().update(self.id, |stream| stream.written = self.written);
         }
-        if !self.is_transfer && !self.is_reporting && self.credit.transfers.load(Ordering::Relaxed) > 0 {
+        if !self.is_transfer
+            && !self.is_reporting
+            && self.credit.transfers.load(Ordering::Relaxed) > 0
+        {
             crate::congestion::wrote_beside_transfer(&self.credit.quic);
         }
     }

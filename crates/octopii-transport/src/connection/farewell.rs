@@ -1,7 +1,8 @@
 //! The last word of a node that shuts down: which streams have started no call.
 //!
-//! A call can cross the packet that closes its connection. Its caller could then not tell whether the call has run. So the
-//! code of that packet names the first stream of the peer from which on none has run, like the GOAWAY of HTTP/2.
+//! A call can cross the packet that closes its connection. Its caller could then not tell whether
+//! the call has run. So the code of that packet names the first stream of the peer from which on
+//! none has run, like the GOAWAY of HTTP/2.
 
 use quinn::{ConnectionError, VarInt};
 

@@ -1,6 +1,7 @@
 //! Limits requests to a peer that has no capacity for more.
 //!
-//! A full peer refuses new requests. They wait in the sender's `RequestQueue`, so the peer's memory stays bounded.
+//! A full peer refuses new requests. They wait in the sender's `RequestQueue`, so the peer's memory
+//! stays bounded.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,12 +12,12 @@ use crate::Executor;
 
 /// Requests of one stream kind on one connection.
 ///
-/// A request is sent at once unless others wait. If the peer has no capacity, it refuses the request, and the
-/// sender waits here.
+/// A request is sent at once unless others wait. If the peer has no capacity, it refuses the
+/// request, and the sender waits here.
 ///
-/// Each completed request wakes one waiting sender. The peer can also regain capacity when a request of
-/// another node ends. Waiting senders therefore also retry after a random pause. Together they retry about
-/// 100 times per second, and each of them at least every 10 seconds.
+/// Each completed request wakes one waiting sender. The peer can also regain capacity when a
+/// request of another node ends. Waiting senders therefore also retry after a random pause.
+/// Together they retry about 100 times per second, and each of them at least every 10 seconds.
 #[derive(Debug, Default)]
 pub struct RequestQueue {
     in_flight: AtomicUsize,
@@ -26,8 +27,8 @@ pub struct RequestQueue {
 
 /// Maximum number of waiting requests per queue.
 const MAX_WAITING: usize = 1 << 16;
-/// Mean pause before a retry, multiplied by the number of waiting requests. [`MIN_PAUSE`] and [`MAX_PAUSE`]
-/// limit the result.
+/// Mean pause before a retry, multiplied by the number of waiting requests. [`MIN_PAUSE`] and
+/// [`MAX_PAUSE`] limit the result.
 const PAUSE_PER_REQUEST: Duration = Duration::from_millis(10);
 const MIN_PAUSE: Duration = Duration::from_millis(25);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
@@ -56,8 +57,8 @@ impl RequestQueue {
         InFlight { queue: self, refused: false }
     }
 
-    /// Waits before another attempt to send a refused request. Returns false at once if too many requests
-    /// wait. Cancel-safe.
+    /// Waits before another attempt to send a refused request. Returns false at once if too many
+    /// requests wait. Cancel-safe.
     pub async fn wait(&self, executor: &Executor) -> bool {
         let before = self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(self);
@@ -82,8 +83,8 @@ impl Drop for Waiting<'_> {
 }
 
 impl InFlight<'_> {
-    /// Ends a request that the peer has refused. Wakes no other sender, because the peer still has no
-    /// capacity.
+    /// Ends a request that the peer has refused. Wakes no other sender, because the peer still has
+    /// no capacity.
     pub fn refused(mut self) {
         self.refused = true;
     }

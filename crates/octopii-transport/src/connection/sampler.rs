@@ -13,7 +13,8 @@ pub(crate) struct Sampler {
     lossy: LossDetector,
 }
 
-/// Detects packet loss that delays data noticeably. Uses atomics, because every small call reads the result.
+/// Detects packet loss that delays data noticeably. Uses atomics, because every small call reads
+/// the result.
 #[derive(Debug, Default)]
 struct LossDetector {
     now: AtomicBool,
@@ -21,8 +22,8 @@ struct LossDetector {
     loss_free: AtomicU32,
 }
 
-/// Loss in one second at which a path counts as lossy, as a share and as a number of packets. An occasional
-/// queue overflow stays below.
+/// Loss in one second at which a path counts as lossy, as a share and as a number of packets. An
+/// occasional queue overflow stays below.
 const LOSSY_SHARE: f64 = 0.01;
 const LOSSY_PACKETS: u64 = 2;
 /// On paths with a shorter round trip, a retransmission causes no noticeable delay.
@@ -36,7 +37,8 @@ impl LossDetector {
         if lost >= LOSSY_PACKETS && loss > LOSSY_SHARE && rtt > LOSSY_MIN_RTT {
             self.now.store(true, Ordering::Relaxed);
         }
-        let loss_free = if lost == 0 { self.loss_free.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
+        let loss_free =
+            if lost == 0 { self.loss_free.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
         self.loss_free.store(loss_free, Ordering::Relaxed);
         if loss_free >= LOSS_FREE_SECONDS {
             self.now.store(false, Ordering::Relaxed);
@@ -88,7 +90,8 @@ impl Sampler {
 
     pub(crate) fn update(&self, stats: &quinn::ConnectionStats, now: Instant) {
         let mut sample = self.last.lock();
-        let millis = u64::try_from(now.duration_since(sample.at).as_millis()).unwrap_or(u64::MAX).max(1);
+        let millis =
+            u64::try_from(now.duration_since(sample.at).as_millis()).unwrap_or(u64::MAX).max(1);
         let rate = |now: u64, before: u64| now.saturating_sub(before).saturating_mul(1000) / millis;
         let sent = stats.path.sent_packets.saturating_sub(sample.packets);
         let lost = stats.path.lost_packets.saturating_sub(sample.lost);
@@ -97,7 +100,11 @@ impl Sampler {
         self.lossy.update(lost, loss, stats.path.rtt);
         *sample = Sample {
             at: now,
-            last_received: if stats.udp_rx.bytes == sample.received { sample.last_received } else { now },
+            last_received: if stats.udp_rx.bytes == sample.received {
+                sample.last_received
+            } else {
+                now
+            },
             sent: stats.udp_tx.bytes,
             received: stats.udp_rx.bytes,
             packets: stats.path.sent_packets,
@@ -119,7 +126,8 @@ mod tests {
         let lossy = LossDetector::default();
         let is = || lossy.now.load(Ordering::Relaxed);
         // No loss, a single packet, a small share, and a short round trip.
-        for (lost, loss, rtt) in [(0, 0.0, far), (1, 0.1, far), (100, 0.001, far), (100, 0.1, near)] {
+        for (lost, loss, rtt) in [(0, 0.0, far), (1, 0.1, far), (100, 0.001, far), (100, 0.1, near)]
+        {
             lossy.update(lost, loss, rtt);
             assert!(!is(), "{lost} {loss} {rtt:?}");
         }

@@ -1,7 +1,7 @@
 //! Shares of the streams that this node can open on a connection.
 //!
-//! The peer limits the open streams of all kinds together. Each class of streams leaves a part of them to the
-//! classes after it, and all classes leave a part to consensus.
+//! The peer limits the open streams of all kinds together. Each class of streams leaves a part of
+//! them to the classes after it, and all classes leave a part to consensus.
 
 use std::sync::Arc;
 
@@ -19,11 +19,13 @@ pub(crate) enum Class {
     Call,
 }
 
-/// Sixteenths of the peer's limit that a class leaves free, together with the classes before it. The last
-/// value must exceed 2, because quinn announces free streams only when they exceed an eighth of the limit.
+/// Sixteenths of the peer's limit that a class leaves free, together with the classes before it.
+/// The last value must exceed 2, because quinn announces free streams only when they exceed an
+/// eighth of the limit.
 const LEFT_FREE: [u64; 4] = [6, 5, 4, 3];
 
-/// The right to one open stream. A message has the permit of its own class in the place of that for calls.
+/// The right to one open stream. A message has the permit of its own class in the place of that for
+/// calls.
 pub(crate) type Slot = [Option<OwnedSemaphorePermit>; LEFT_FREE.len()];
 
 /// The free streams of each class.
@@ -39,15 +41,20 @@ impl Slots {
     /// Divides the streams of a peer that permits `limit` of them.
     pub(crate) fn new(limit: u32) -> Self {
         let limit = u64::from(limit);
-        let shares = LEFT_FREE.map(|left| ((limit - limit * left / 16) as usize).min(Semaphore::MAX_PERMITS));
+        let shares = LEFT_FREE
+            .map(|left| ((limit - limit * left / 16) as usize).min(Semaphore::MAX_PERMITS));
         let messages = Arc::new(Semaphore::new((limit.div_ceil(2) as usize).min(shares[1])));
-        Self { free: shares.map(|share| Arc::new(Semaphore::new(share))), messages, call_streams: shares[0] }
+        Self {
+            free: shares.map(|share| Arc::new(Semaphore::new(share))),
+            messages,
+            call_streams: shares[0],
+        }
     }
 
     /// Waits for a slot. Cancel-safe.
     ///
-    /// A call with a stream does not wait for other such calls, or for messages, because they need not end.
-    /// It fails with its limit instead.
+    /// A call with a stream does not wait for other such calls, or for messages, because they need
+    /// not end. It fails with its limit instead.
     pub(crate) async fn take(&self, class: Class) -> Result<Slot, usize> {
         let mut slot = Slot::default();
         if class == Class::Message {

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 use crate::connection::sampler::SAMPLE_EVERY;
 use crate::{CertificateHash, Connection, PeerIdentity, Rights};
 
-/// Statistics of one open connection, returned by [`Endpoint::connections`](crate::Endpoint::connections).
+/// Statistics of one open connection, returned by
+/// [`Endpoint::connections`](crate::Endpoint::connections).
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct PeerStats {
@@ -66,7 +67,8 @@ pub enum Health {
     Good,
     /// More than 5 % of the packets sent in the last second were lost.
     Lossy,
-    /// No packet has arrived for more than two keep-alive intervals. The peer or the path may have failed.
+    /// No packet has arrived for more than two keep-alive intervals. The peer or the path may have
+    /// failed.
     Silent,
 }
 

@@ -1,7 +1,7 @@
 //! Typed streams, and length-prefixed frames on them.
 //!
-//! The futures of streams lie at the bottom of every call, and the compiler limits the depth of a future. A deeper one
-//! would break programs that are near that limit, so the rare paths are boxed.
+//! The futures of streams lie at the bottom of every call, and the compiler limits the depth of a
+//! future. A deeper one would break programs that are near that limit, so the rare paths are boxed.
 
 use super::farewell;
 
@@ -44,7 +44,8 @@ impl StreamKind {
         self as usize - 1
     }
 
-    /// Returns the send priority of this kind. On a busy connection, Raft comes first and bulk data last.
+    /// Returns the send priority of this kind. On a busy connection, Raft comes first and bulk data
+    /// last.
     ///
     /// Calls have quinn's default priority 0, so that most streams need no change of priority.
     pub(crate) fn priority(self) -> i32 {
@@ -123,7 +124,9 @@ fn read_error(e: quinn::ReadError) -> StreamError {
     match e {
         quinn::ReadError::Reset(code) => StreamError::Reset(code_of(code)),
         quinn::ReadError::ConnectionLost(e) => lost(&e),
-        quinn::ReadError::ClosedStream | quinn::ReadError::IllegalOrderedRead => StreamError::Finished,
+        quinn::ReadError::ClosedStream | quinn::ReadError::IllegalOrderedRead => {
+            StreamError::Finished
+        }
         quinn::ReadError::ZeroRttRejected => StreamError::ConnectionLost("0-RTT rejected".into()),
     }
 }

@@ -1,5 +1,5 @@
-//! Accepts connections and streams. Each handshake runs in its own task, and each stream goes to the acceptor
-//! of its kind.
+//! Accepts connections and streams. Each handshake runs in its own task, and each stream goes to
+//! the acceptor of its kind.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +31,8 @@ use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::socket::tunnels::is_carried;
 use crate::{ConnectError, Connection, PeerRole, bulk};
 
-/// Error code for refused streams, and for connections with a certificate that names no node of the cluster.
+/// Error code for refused streams, and for connections with a certificate that names no node of the
+/// cluster.
 const REFUSED: u32 = 1;
 
 /// Error code for connections beyond a limit.
@@ -44,15 +45,18 @@ const FIRST_OWN_STREAM: u8 = 0xf0;
 pub(super) const LIMITS: [&str; 5] =
     ["handshakes", "joins", "connections", "connections_per_peer", "accept_queue"];
 
-/// Accepts connections until the endpoint is closed. `_running` reports the end of the runtime, which drops this task.
+/// Accepts connections until the endpoint is closed. `_running` reports the end of the runtime,
+/// which drops this task.
 pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard) {
     let handshakes = HandshakeLimiter::new(shared.options.limits.handshakes);
-    let connections = Arc::new(Semaphore::new(shared.options.limits.connections.min(Semaphore::MAX_PERMITS)));
+    let connections =
+        Arc::new(Semaphore::new(shared.options.limits.connections.min(Semaphore::MAX_PERMITS)));
     let sampling = shared.executor.spawn(sample(Arc::clone(&shared)));
     let doubting = shared.executor.spawn(doubt_connections(Arc::clone(&shared)));
     while let Some(incoming) = shared.quic.accept().await {
         let from = incoming.remote_address();
-        let carrier = shared.tcp.as_ref().filter(|_| is_carried(from)).and_then(|tcp| tcp.claim(from));
+        let carrier =
+            shared.tcp.as_ref().filter(|_| is_carried(from)).and_then(|tcp| tcp.claim(from));
         // A peer over UDP can have the same port number. The dialling side then tries another one.
         let carrier = carrier.filter(|it| shared.pool.live(it.remote).is_none());
         if is_carried(from) && carrier.is_none() {
@@ -60,15 +64,17 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
             incoming.ignore();
             continue;
         }
-        let proven =
-            carrier.as_ref().map(|it| it.remote).or(incoming.remote_address_validated().then_some(from));
+        let proven = carrier
+            .as_ref()
+            .map(|it| it.remote)
+            .or(incoming.remote_address_validated().then_some(from));
         if is_join_request(&incoming) {
             accept_join_request(&shared, incoming, proven, carrier);
             continue;
         }
         if proven.is_none() && incoming.may_retry() && handshakes.is_quarter_full() {
-            // Under load, a peer must prove its address before it gets a handshake. An error means that it
-            // already has.
+            // Under load, a peer must prove its address before it gets a handshake. An error means
+            // that it already has.
             let _ = incoming.retry();
             continue;
         }
@@ -90,7 +96,8 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
     shared.dispatch.close();
 }
 
-/// Samples the statistics of all connections once a second, and closes those whose certificates are no longer valid.
+/// Samples the statistics of all connections once a second, and closes those whose certificates are
+/// no longer valid.
 async fn sample(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(SAMPLE_EVERY).await;
@@ -112,8 +119,8 @@ async fn doubt_connections(shared: Arc<Shared>) {
     }
 }
 
-/// Starts the connection of a joining node. Joining nodes never occupy the handshakes of members. They cost
-/// nothing until their address is proven.
+/// Starts the connection of a joining node. Joining nodes never occupy the handshakes of members.
+/// They cost nothing until their address is proven.
 fn accept_join_request(
     shared: &Arc<Shared>,
     incoming: quinn::Incoming,
@@ -121,7 +128,9 @@ fn accept_join_request(
     carrier: Option<Carrier>,
 ) {
     let config = shared.credentials().join.clone();
-    let (Some(server), Some(config)) = (&shared.join_server, config) else { return incoming.refuse() };
+    let (Some(server), Some(config)) = (&shared.join_server, config) else {
+        return incoming.refuse();
+    };
     if proven.is_none() && incoming.may_retry() {
         // An error means that the address is already proven.
         let _ = incoming.retry();
@@ -165,15 +174,23 @@ async fn accept_connection(
         Err(_) => return tracing::debug!(%remote, "handshake timed out"),
     };
     drop(handshake);
-    let connection = match PeerCertificate::new(tls::peer_chain(&quic), Side::Dialling, Arc::clone(&identity))
-    {
-        Ok(found) if found.peer().cluster == shared.cluster => {
-            Connection::new(quic.clone(), found, false, &shared.options.limits, identity, shared.bulk.clone())
-        }
-        Ok(_) | Err(_) => {
-            return quic.close(REFUSED.into(), b"the certificate does not identify a node of this cluster");
-        }
-    };
+    let connection =
+        match PeerCertificate::new(tls::peer_chain(&quic), Side::Dialling, Arc::clone(&identity)) {
+            Ok(found) if found.peer().cluster == shared.cluster => Connection::new(
+                quic.clone(),
+                found,
+                false,
+                &shared.options.limits,
+                identity,
+                shared.bulk.clone(),
+            ),
+            Ok(_) | Err(_) => {
+                return quic.close(
+                    REFUSED.into(),
+                    b"the certificate does not identify a node of this cluster",
+                );
+            }
+        };
     let Ok(_held) = connections.try_acquire() else {
         shared.monitor.hit("connections");
         let reason = b"too many connections: raise limits.connections there";
@@ -207,9 +224,14 @@ async fn accept_connection(
     serve_streams(shared, connection).await;
 }
 
-/// Waits for the welcome of the dialling side. Then adds the connection to the pool, for calls in the other
-/// direction.
-async fn adopt(shared: Arc<Shared>, remote: SocketAddr, connection: Connection, own: quinn::SendStream) {
+/// Waits for the welcome of the dialling side. Then adds the connection to the pool, for calls in
+/// the other direction.
+async fn adopt(
+    shared: Arc<Shared>,
+    remote: SocketAddr,
+    connection: Connection,
+    own: quinn::SendStream,
+) {
     let hello = timeout(shared.options.limits.handshake_timeout, await_welcome(connection.quic()));
     let Ok(Ok(welcome)) = hello.await else { return connection.state().credit.stop_reports() };
     welcome.apply(&shared, &connection, own);
@@ -247,7 +269,8 @@ impl Dialer for Shared {
     }
 }
 
-/// Serves the connection that takes the place of `connection`, if another path is better. Boxed, because it recurses.
+/// Serves the connection that takes the place of `connection`, if another path is better. Boxed,
+/// because it recurses.
 fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         if let Some(better) = paths::find_better(Arc::clone(&shared), connection.clone()).await {
@@ -259,9 +282,11 @@ fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()
             } else if better.is_tcp() {
                 connection.close("UDP no longer gets through");
             }
-            // The peer can have returned to UDP first. Both sides must then select the same connection.
+            // The peer can have returned to UDP first. Both sides must then select the same
+            // connection.
             let mut crossed = shared.connections.live();
-            crossed.retain(|it| !better.is_tcp() && !it.state().dialled && it.remote_addr() == addr);
+            crossed
+                .retain(|it| !better.is_tcp() && !it.state().dialled && it.remote_addr() == addr);
             if let Some(latest) = crossed
                 .iter()
                 .filter(|it| it.instance() == better.instance())
@@ -276,9 +301,11 @@ fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()
 
 /// Passes the streams of a connection to the acceptors, until the connection is closed.
 async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
-    // Only the member that has dialled knows whether consensus uses the second one of its TCP connections.
-    let can_have_twin =
-        connection.is_tcp() && !connection.state().dialled && connection.peer().role == PeerRole::Member;
+    // Only the member that has dialled knows whether consensus uses the second one of its TCP
+    // connections.
+    let can_have_twin = connection.is_tcp()
+        && !connection.state().dialled
+        && connection.peer().role == PeerRole::Member;
     if let Some(quiet) = shared.options.close_unused.filter(|_| !can_have_twin) {
         shared.executor.spawn(connection.clone().close_when_unused(quiet, b"unused"));
     }
@@ -305,7 +332,8 @@ async fn accept_streams(shared: &Arc<Shared>, connection: &Connection) {
 
 async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
     let mut first = [0];
-    let reading = timeout(shared.options.limits.stream_header_timeout, incoming.recv.read_exact(&mut first));
+    let reading =
+        timeout(shared.options.limits.stream_header_timeout, incoming.recv.read_exact(&mut first));
     let known = match reading.await {
         // Boxed, so that the task of every other stream stays small.
         Ok(Ok(())) if first[0] >= FIRST_OWN_STREAM => {
@@ -314,7 +342,8 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
         Ok(Ok(())) => StreamKind::from_byte(first[0]),
         Ok(Err(_)) | Err(_) => None,
     };
-    let Some((kind, queue)) = known.and_then(|kind| Some((kind, shared.dispatch.queue(kind)?))) else {
+    let Some((kind, queue)) = known.and_then(|kind| Some((kind, shared.dispatch.queue(kind)?)))
+    else {
         incoming.send.reset(REFUSED);
         return incoming.recv.stop(REFUSED);
     };
@@ -324,7 +353,8 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
         return incoming.recv.stop(REFUSED);
     }
     incoming.connection.set_kind(&mut incoming.send, &mut incoming.recv, kind);
-    if let Err(e) = queue.send_timeout(incoming, shared.options.limits.stream_header_timeout).await {
+    if let Err(e) = queue.send_timeout(incoming, shared.options.limits.stream_header_timeout).await
+    {
         if matches!(e, mpsc::error::SendTimeoutError::Timeout(_)) {
             shared.monitor.hit("accept_queue");
         }
@@ -344,7 +374,8 @@ async fn serve_own(shared: Arc<Shared>, first_byte: u8, incoming: Incoming) {
     match first_byte {
         REVOCATION_STREAM => receive_revocations(shared, send, recv, connection).await,
         PROBE_STREAM => {
-            let outcome = timeout(shared.options.limits.stream_header_timeout, paths::echo(send, recv)).await;
+            let outcome =
+                timeout(shared.options.limits.stream_header_timeout, paths::echo(send, recv)).await;
             tracing::debug!(?outcome, "answered a probe of UDP");
         }
         bulk::FIRST_BYTE => bulk::receive(&shared.bulk, &connection, send, recv).await,

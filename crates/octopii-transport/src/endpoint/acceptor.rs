@@ -28,7 +28,8 @@ impl Acceptor {
     }
 }
 
-/// Error of [`Endpoint::acceptor`](crate::Endpoint::acceptor): the acceptor for this kind was taken before.
+/// Error of [`Endpoint::acceptor`](crate::Endpoint::acceptor): the acceptor for this kind was taken
+/// before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the acceptor for {0:?} streams has already been taken")]
 pub struct AcceptorTaken(pub StreamKind);

@@ -11,14 +11,16 @@ use crate::socket::with_port;
 use crate::{BindError, Connection, EndpointOptions, PeerRole};
 
 impl Endpoint {
-    /// States that no peer depends on the port of this endpoint. It then dials from a new port if an address stays silent,
-    /// or if its own socket cannot reach the address. Does nothing on a simulated network.
+    /// States that no peer depends on the port of this endpoint. It then dials from a new port if
+    /// an address stays silent, or if its own socket cannot reach the address. Does nothing on a
+    /// simulated network.
     #[doc(hidden)]
     pub fn allow_temporary_ports(&self) {
         self.shared.is_client.store(self.shared.tcp.is_some(), Relaxed);
     }
 
-    /// Binds an endpoint with temporary ports. It has the identity, the transport and the dial timeout of this one.
+    /// Binds an endpoint with temporary ports. It has the identity, the transport and the dial
+    /// timeout of this one.
     #[doc(hidden)]
     pub fn bind_client(&self, bind: SocketAddr) -> Result<Self, BindError> {
         let connect_timeout = self.shared.options.connect_timeout;
@@ -36,14 +38,16 @@ impl Endpoint {
     }
 
     /// Looks for another process at the address of `asked`, as behind a balancer. Returns whether
-    /// [`connect`](Self::connect) now leads to one. Streams on `asked` continue. Dropping the future ends the search.
+    /// [`connect`](Self::connect) now leads to one. Streams on `asked` continue. Dropping the
+    /// future ends the search.
     #[doc(hidden)]
     pub async fn find_other(&self, asked: &Connection) -> bool {
         let shared = Arc::clone(&self.shared);
         let asked = asked.clone();
         let finding = async move {
             let addr = asked.remote_addr();
-            let has_moved = || shared.pool.live(addr).is_some_and(|it| it.instance() != asked.instance());
+            let has_moved =
+                || shared.pool.live(addr).is_some_and(|it| it.instance() != asked.instance());
             if !has_moved()
                 && let Some(dialled) = shared.dial_other(&asked).await
                 && !has_moved()
@@ -55,18 +59,23 @@ impl Endpoint {
             Ok(has_moved())
         };
         let found = self.dial(Box::pin(finding)).await;
-        found.inspect_err(|e| tracing::debug!("found no other node at an address: {e}")).unwrap_or(false)
+        found
+            .inspect_err(|e| tracing::debug!("found no other node at an address: {e}"))
+            .unwrap_or(false)
     }
 
-    /// Returns the address at which the peer of a connection from `remote` is reached. Over TCP, the peer states its port.
+    /// Returns the address at which the peer of a connection from `remote` is reached. Over TCP,
+    /// the peer states its port.
     #[doc(hidden)]
     pub fn listening_addr(&self, remote: SocketAddr) -> SocketAddr {
         let live = self.shared.connections.live();
-        let tcp = live.iter().filter_map(|it| it.state().tcp.get()).find(|tcp| tcp.remote == remote);
+        let tcp =
+            live.iter().filter_map(|it| it.state().tcp.get()).find(|tcp| tcp.remote == remote);
         tcp.map_or(remote, |tcp| with_port(remote, tcp.listens))
     }
 
-    /// Returns the address at which a third node can dial the peer of `connection`, or `None` if the peer has none.
+    /// Returns the address at which a third node can dial the peer of `connection`, or `None` if
+    /// the peer has none.
     #[doc(hidden)]
     pub fn dialable_addr(&self, connection: &Connection) -> Option<SocketAddr> {
         let remote = connection.remote_addr();
@@ -89,7 +98,9 @@ impl Endpoint {
         match state.tcp.get() {
             None => Some(remote),
             // Clients do not listen on TCP, and UDP has not worked for this one.
-            Some(tcp) => (connection.peer().role == PeerRole::Member).then(|| with_port(remote, tcp.listens)),
+            Some(tcp) => {
+                (connection.peer().role == PeerRole::Member).then(|| with_port(remote, tcp.listens))
+            }
         }
     }
 }

@@ -10,15 +10,15 @@ use crate::{Address, ConnectError, Connection};
 const DOUBT_POLL: Duration = Duration::from_millis(10);
 
 impl Endpoint {
-    /// Promises that only the streams of [`Connection::mark_served`] ever start a call. Peers learn that when their
-    /// connection is closed.
+    /// Promises that only the streams of [`Connection::mark_served`] ever start a call. Peers learn
+    /// that when their connection is closed.
     #[doc(hidden)]
     pub fn end_calls(&self) {
         self.shared.has_ended_calls.store(true, Ordering::SeqCst);
     }
 
-    /// Waits until the peer of a connection [in doubt](Connection::is_in_doubt) answers there, or `address` accepts a new
-    /// connection. Concurrent callers dial one at a time. Cancel-safe.
+    /// Waits until the peer of a connection [in doubt](Connection::is_in_doubt) answers there, or
+    /// `address` accepts a new connection. Concurrent callers dial one at a time. Cancel-safe.
     #[doc(hidden)]
     pub async fn resolve_doubt(
         &self,
@@ -26,7 +26,8 @@ impl Endpoint {
         address: &Address,
     ) -> Result<Connection, ConnectError> {
         let turn = doubted.state().redialling.lock().await;
-        let is_current = || self.cached_connection(address).is_some_and(|it| it.id() == doubted.id());
+        let is_current =
+            || self.cached_connection(address).is_some_and(|it| it.id() == doubted.id());
         let settled = async {
             while is_current()
                 && doubted.is_in_doubt()

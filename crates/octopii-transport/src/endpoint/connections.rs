@@ -10,15 +10,16 @@ use crate::identity::revocation::{
 };
 use crate::{Connection, IdentityError, Limits, NodeId};
 
-/// Number of connections of one node id that get the whole [`Limits::connection_window`]. Two nodes have
-/// several for a moment if they dial at the same time, or after a restart.
+/// Number of connections of one node id that get the whole [`Limits::connection_window`]. Two nodes
+/// have several for a moment if they dial at the same time, or after a restart.
 const FULL_WINDOWS: usize = 4;
 
-/// Factor for [`Limits::connections_per_peer`] if a certificate names a release. A whole fleet can follow with one.
+/// Factor for [`Limits::connections_per_peer`] if a certificate names a release. A whole fleet can
+/// follow with one.
 const FLEET: usize = 16;
 
-/// Open connections and revocations. Both share one lock, so a peer cannot enter while its revocation is
-/// being added.
+/// Open connections and revocations. Both share one lock, so a peer cannot enter while its
+/// revocation is being added.
 #[derive(Debug)]
 pub(crate) struct Connections {
     inner: Mutex<Inner>,
@@ -30,7 +31,8 @@ pub(crate) struct Connections {
 struct Inner {
     live: BTreeMap<usize, Connection>,
     revoked: RevocationList,
-    /// Peers whose latest certificate was a revoked one. Each needs a revocation, and these are limited.
+    /// Peers whose latest certificate was a revoked one. Each needs a revocation, and these are
+    /// limited.
     refused: BTreeSet<NodeId>,
 }
 
@@ -52,8 +54,8 @@ impl Connections {
         Self { inner: Mutex::new(inner), per_peer, window }
     }
 
-    /// Adds the connection of a verified peer, until [`leave`](Self::leave). Fails if the peer is revoked or
-    /// has too many connections.
+    /// Adds the connection of a verified peer, until [`leave`](Self::leave). Fails if the peer is
+    /// revoked or has too many connections.
     pub(crate) fn enter(&self, connection: &Connection) -> Result<(), PeerRejection> {
         let mut inner = self.inner.lock();
         if inner.revoked.covers(connection.peer(), connection.certificate()) {
@@ -77,7 +79,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Lets a connection continue with another certificate of its peer. Returns `false` if that one is revoked.
+    /// Lets a connection continue with another certificate of its peer. Returns `false` if that one
+    /// is revoked.
     pub(crate) fn renew(&self, connection: &Connection, next: PeerCertificate) -> bool {
         let inner = self.inner.lock();
         if inner.revoked.covers(connection.peer(), &next.hash()) {
@@ -131,15 +134,16 @@ impl Connections {
         self.inner.lock().revoked.trust(authorities)
     }
 
-    /// Puts revocations in force and closes the connections that they cover. Returns the changes, and the
-    /// remaining connections for their distribution.
+    /// Puts revocations in force and closes the connections that they cover. Returns the changes,
+    /// and the remaining connections for their distribution.
     pub(crate) fn revoke(&self, entries: Vec<Verified>) -> (Added, Vec<Connection>) {
         let mut inner = self.inner.lock();
         let Inner { live, revoked, .. } = &mut *inner;
         let added = revoked.add(entries);
         live.retain(|_, connection| {
             let shown = [*connection.certificate(), connection.state().latest.lock().hash()];
-            let covered = shown.iter().any(|certificate| revoked.covers(connection.peer(), certificate));
+            let covered =
+                shown.iter().any(|certificate| revoked.covers(connection.peer(), certificate));
             if covered {
                 connection.quic().close(REVOKED.into(), b"revoked by the cluster's authority");
             }

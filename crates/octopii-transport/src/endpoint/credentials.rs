@@ -1,5 +1,5 @@
-//! TLS configurations of an endpoint. [`Endpoint::set_identity`](crate::Endpoint::set_identity) replaces all
-//! of them at once.
+//! TLS configurations of an endpoint. [`Endpoint::set_identity`](crate::Endpoint::set_identity)
+//! replaces all of them at once.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ pub(super) struct Credentials {
     pub(super) client: quinn::ClientConfig,
     /// For connections that begin in a tunnel.
     pub(super) in_tunnel: Arc<quinn::ServerConfig>,
-    /// For connections from a temporary port. They can leave the machine, even if the endpoint is on loopback.
+    /// For connections from a temporary port. They can leave the machine, even if the endpoint is
+    /// on loopback.
     pub(super) from_temporary_port: Arc<TransportConfig>,
     /// For connections of joining nodes. `None` if this node issues no certificates.
     pub(super) join: Option<Arc<quinn::ServerConfig>>,
@@ -71,7 +72,8 @@ fn tunnel_config(options: &EndpointOptions, arrivals: &Arrivals) -> TransportCon
         .initial_mtu(mtu)
         .min_mtu(mtu)
         .mtu_discovery_config(None)
-        // Ten of these datagrams are most of the smallest window, so the peer acknowledges every second one.
+        // Ten of these datagrams are most of the smallest window, so the peer acknowledges every
+        // second one.
         .ack_frequency_config(None)
         .congestion_controller_factory(congestion::tunnel_controller(options.congestion, arrivals));
     config
@@ -82,13 +84,14 @@ fn transport_config(options: &EndpointOptions, mtu: u16, arrivals: &Arrivals) ->
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu);
     let mut acks = AckFrequencyConfig::default();
-    // Reduces the acknowledgements for bulk data. The peer's own timer still limits the delay of a single
-    // acknowledgement.
+    // Reduces the acknowledgements for bulk data. The peer's own timer still limits the delay of a
+    // single acknowledgement.
     acks.ack_eliciting_threshold(10u32.into());
     let mut config = TransportConfig::default();
-    if mtu == Profile::Loopback.mtu() && options.socket.is_none() && options.bind.ip().is_loopback() {
-        // A binary search would cost each side 50 KB. With steps this large, the first probe has the largest size.
-        // Without it, the size of an Ethernet stays.
+    if mtu == Profile::Loopback.mtu() && options.socket.is_none() && options.bind.ip().is_loopback()
+    {
+        // A binary search would cost each side 50 KB. With steps this large, the first probe has
+        // the largest size. Without it, the size of an Ethernet stays.
         let initial = Profile::Lan.mtu();
         config.initial_mtu(initial);
         discovery.minimum_change((mtu - initial) / 2 + 1);
@@ -101,8 +104,8 @@ fn transport_config(options: &EndpointOptions, mtu: u16, arrivals: &Arrivals) ->
         .stream_receive_window(limits.stream_window.into())
         .receive_window(limits.initial_window().into())
         .send_window(shared_send_window(limits.send_window))
-        // Without fairness, quinn completes a stream before it sends data of a higher priority. Calls would wait
-        // for all buffered content of a transfer.
+        // Without fairness, quinn completes a stream before it sends data of a higher priority.
+        // Calls would wait for all buffered content of a transfer.
         .send_fairness(true)
         .mtu_discovery_config(Some(discovery))
         .ack_frequency_config(Some(acks))

@@ -23,12 +23,15 @@ use crate::socket::temporary_port::TemporaryPort;
 use crate::socket::tunnels::is_carried;
 use crate::{ConnectError, Connection, PeerRole, StreamKind, Transport};
 
-const TOO_MANY: &str = "this node has too many connections to it: raise limits.connections_per_peer here";
+const TOO_MANY: &str =
+    "this node has too many connections to it: raise limits.connections_per_peer here";
 
-/// First byte of an empty stream, with which a client says that nobody can dial the port of its connection.
+/// First byte of an empty stream, with which a client says that nobody can dial the port of its
+/// connection.
 pub(super) const TEMPORARY_PORT_STREAM: u8 = 0xf9;
 
-/// Number of new ports from which a client dials one address. A balancer can select the same node again.
+/// Number of new ports from which a client dials one address. A balancer can select the same node
+/// again.
 const NEW_PORTS: usize = 4;
 
 /// The way of the datagrams of a handshake.
@@ -60,16 +63,19 @@ impl Dialled {
 impl Shared {
     /// Connects over UDP, or else over TCP. A client without an answer also tries new ports.
     pub(super) async fn connect(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
-        if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr))
+        if let Some(reason) =
+            self.quic.local_addr().ok().and_then(|local| other_family(local, addr))
             && !self.needs_other_socket(addr)
         {
             return Err(ConnectError::InvalidAddress { addr, reason });
         }
         let was_needed = self.tcp.as_ref().is_some_and(|tcp| tcp.was_needed.load(Relaxed));
         let head_start = if was_needed { Duration::ZERO } else { HEAD_START };
-        let is_silence = |e: &_| matches!(e, ConnectError::NoTcp { .. } | ConnectError::Unreachable(_));
+        let is_silence =
+            |e: &_| matches!(e, ConnectError::NoTcp { .. } | ConnectError::Unreachable(_));
         let transport = self.transport(addr);
-        let racing = transport.race(head_start, self.over_udp(addr), || self.over_tcp(addr), is_silence);
+        let racing =
+            transport.race(head_start, self.over_udp(addr), || self.over_tcp(addr), is_silence);
         let afresh = async {
             sleep(self.options.connect_timeout / 10).await;
             let is_tcp = transport == Transport::Tcp || transport == Transport::Auto && was_needed;
@@ -91,11 +97,19 @@ impl Shared {
         self.dial_afresh(connection.remote_addr(), connection.is_tcp(), connection.instance()).await
     }
 
-    /// Dials from one new port after the other, without giving up the earlier ones. Skips the process `unwanted`.
-    async fn dial_afresh(&self, addr: SocketAddr, is_tcp: bool, unwanted: Option<u64>) -> Option<Dialled> {
+    /// Dials from one new port after the other, without giving up the earlier ones. Skips the
+    /// process `unwanted`.
+    async fn dial_afresh(
+        &self,
+        addr: SocketAddr,
+        is_tcp: bool,
+        unwanted: Option<u64>,
+    ) -> Option<Dialled> {
         let attempt = || async {
-            let dialled = if is_tcp { self.over_tcp(addr).await } else { self.over_new_port(addr).await };
-            let dialled = dialled.inspect_err(|e| tracing::debug!("a dial from a new port has failed: {e}"));
+            let dialled =
+                if is_tcp { self.over_tcp(addr).await } else { self.over_new_port(addr).await };
+            let dialled =
+                dialled.inspect_err(|e| tracing::debug!("a dial from a new port has failed: {e}"));
             dialled.ok().filter(|dialled| Some(dialled.instance()) != unwanted)
         };
         let mut attempts = FuturesUnordered::new();
@@ -110,11 +124,12 @@ impl Shared {
         attempts.filter_map(std::future::ready).next().await
     }
 
-    /// Returns whether `addr` is out of reach for the socket of a client. That socket fits the addresses with which the client
-    /// was created, but their cluster can name others.
+    /// Returns whether `addr` is out of reach for the socket of a client. That socket fits the
+    /// addresses with which the client was created, but their cluster can name others.
     fn needs_other_socket(&self, addr: SocketAddr) -> bool {
         let is_out_of_reach = |local: SocketAddr| {
-            other_family(local, addr).is_some() || local.ip().is_loopback() && !addr.ip().is_loopback()
+            other_family(local, addr).is_some()
+                || local.ip().is_loopback() && !addr.ip().is_loopback()
         };
         self.is_client.load(Relaxed) && self.quic.local_addr().is_ok_and(is_out_of_reach)
     }
@@ -128,15 +143,21 @@ impl Shared {
     }
 
     async fn over_new_port(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
-        let failed = |reason: &dyn Display| ConnectError::InvalidAddress { addr, reason: reason.to_string() };
+        let failed = |reason: &dyn Display| ConnectError::InvalidAddress {
+            addr,
+            reason: reason.to_string(),
+        };
         let tunnels = self.tunnels.as_ref().ok_or_else(|| failed(&"the network is simulated"))?;
         if addr.port() == 0 || addr.ip().is_unspecified() || is_carried(addr) {
             return Err(failed(&"it is not the address of a node"));
         }
         let buffer = self.options.profile().socket_buffer();
-        let port = TemporaryPort::open(&self.executor, tunnels, addr, buffer).map_err(|e| failed(&e))?;
-        let shaking =
-            timeout(self.options.connect_timeout, self.handshake(addr, Route::TemporaryPort(&port)));
+        let port =
+            TemporaryPort::open(&self.executor, tunnels, addr, buffer).map_err(|e| failed(&e))?;
+        let shaking = timeout(
+            self.options.connect_timeout,
+            self.handshake(addr, Route::TemporaryPort(&port)),
+        );
         let dialled = shaking.await.unwrap_or(Err(ConnectError::Unreachable(addr)))?;
         dialled.connection.state().behind_temporary_port.get_or_init(|| addr);
         Ok(Dialled { port: Some(port), ..dialled })
@@ -157,7 +178,8 @@ impl Shared {
     }
 
     pub(super) async fn over_tcp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
-        let failed = |reason: &dyn Display| ConnectError::NoTcp { addr, reason: reason.to_string() };
+        let failed =
+            |reason: &dyn Display| ConnectError::NoTcp { addr, reason: reason.to_string() };
         let tcp = self.tcp.as_ref().ok_or_else(|| failed(&"the network is simulated"))?;
         let mut own = self.quic.local_addr().map_err(|e| failed(&e))?;
         if self.needs_other_socket(addr) {
@@ -179,7 +201,9 @@ impl Shared {
             }
             Ok(dialled)
         };
-        timeout(self.options.connect_timeout, both).await.unwrap_or_else(|_| Err(failed(&"timed out")))
+        timeout(self.options.connect_timeout, both)
+            .await
+            .unwrap_or_else(|_| Err(failed(&"timed out")))
     }
 
     /// Connects to the peer at `addr`.
@@ -196,11 +220,12 @@ impl Shared {
         } else if self.has_tunnel(via) {
             config.transport_config(Arc::clone(&credentials.in_tunnel.transport));
         }
-        let connecting =
-            self.quic.connect_with(config, via, &cluster_name(self.cluster)).map_err(|e| match e {
+        let connecting = self.quic.connect_with(config, via, &cluster_name(self.cluster)).map_err(
+            |e| match e {
                 quinn::ConnectError::EndpointStopping => ConnectError::EndpointClosed,
                 other => ConnectError::InvalidAddress { addr, reason: other.to_string() },
-            })?;
+            },
+        )?;
         let admitted = async {
             let quic = connecting.await?;
             let own = welcome(&quic, self).await?;
@@ -209,30 +234,33 @@ impl Shared {
         };
         let (quic, own, welcome) = admitted.await.map_err(|e| connect_error(addr, &e))?;
         let identity = Arc::clone(&credentials.identity);
-        let reason =
-            match PeerCertificate::new(tls::peer_chain(&quic), Side::Accepting, Arc::clone(&identity)) {
-                Ok(found) if found.peer().cluster == self.cluster => {
-                    let connection = Connection::new(
-                        quic.clone(),
-                        found,
-                        true,
-                        &self.options.limits,
-                        identity,
-                        self.bulk.clone(),
-                    );
-                    return Ok(Dialled {
-                        addr,
-                        connection,
-                        own,
-                        welcome,
-                        carrier: None,
-                        port: None,
-                        consensus: None,
-                    });
-                }
-                Ok(_) => "it belongs to another cluster".to_owned(),
-                Err(e) => e.to_string(),
-            };
+        let reason = match PeerCertificate::new(
+            tls::peer_chain(&quic),
+            Side::Accepting,
+            Arc::clone(&identity),
+        ) {
+            Ok(found) if found.peer().cluster == self.cluster => {
+                let connection = Connection::new(
+                    quic.clone(),
+                    found,
+                    true,
+                    &self.options.limits,
+                    identity,
+                    self.bulk.clone(),
+                );
+                return Ok(Dialled {
+                    addr,
+                    connection,
+                    own,
+                    welcome,
+                    carrier: None,
+                    port: None,
+                    consensus: None,
+                });
+            }
+            Ok(_) => "it belongs to another cluster".to_owned(),
+            Err(e) => e.to_string(),
+        };
         quic.close(0u32.into(), b"");
         Err(ConnectError::NotTrusted { addr, reason })
     }
@@ -258,7 +286,9 @@ impl Shared {
             Err(PeerRejection::Revoked) => {
                 ConnectError::NotTrusted { addr, reason: "it is revoked".to_owned() }
             }
-            Err(PeerRejection::TooMany) => ConnectError::Refused { addr, reason: TOO_MANY.to_owned() },
+            Err(PeerRejection::TooMany) => {
+                ConnectError::Refused { addr, reason: TOO_MANY.to_owned() }
+            }
         };
         for connection in consensus.iter().chain([&connection]) {
             connection.close("");
@@ -278,7 +308,8 @@ async fn keep_open(port: TemporaryPort, connection: Connection) {
     drop(port);
 }
 
-/// Returns why a socket on `local` cannot reach `remote`, if their address families differ. Only `[::]` has both.
+/// Returns why a socket on `local` cannot reach `remote`, if their address families differ. Only
+/// `[::]` has both.
 pub(super) fn other_family(local: SocketAddr, remote: SocketAddr) -> Option<String> {
     let family = |addr| if canonical(addr).is_ipv4() { "IPv4" } else { "IPv6" };
     let own = family(local);
@@ -310,8 +341,9 @@ fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
             ConnectError::WireVersion(addr)
         }
         (quinn::ConnectionError::ConnectionClosed(_), Some(CERTIFICATE_EXPIRED)) => {
-            let reason = "the certificate of this node has expired, or is not valid yet by the peer's clock"
-                .to_owned();
+            let reason =
+                "the certificate of this node has expired, or is not valid yet by the peer's clock"
+                    .to_owned();
             ConnectError::NotTrusted { addr, reason }
         }
         (_, Some(code)) if (0x100..0x200).contains(&code) => {

@@ -1,7 +1,8 @@
 //! Connections through a member, for an operator who can reach only one address of the cluster.
 //!
-//! The member copies bytes between two streams. They carry a whole QUIC connection in the frames of TCP, so both ends
-//! verify each other as usual. The member can neither read a token, nor act as the operator.
+//! The member copies bytes between two streams. They carry a whole QUIC connection in the frames of
+//! TCP, so both ends verify each other as usual. The member can neither read a token, nor act as
+//! the operator.
 
 use std::io;
 use std::sync::Arc;
@@ -17,10 +18,13 @@ use super::shared::{Forward, Shared};
 use crate::address::MAX_ADDRESS;
 use crate::socket::canonical;
 use crate::socket::tunnels::carried_address;
-use crate::{Address, ConnectError, Connection, NodeId, PeerRole, RecvStream, SendStream, StreamError};
+use crate::{
+    Address, ConnectError, Connection, NodeId, PeerRole, RecvStream, SendStream, StreamError,
+};
 
-/// First byte of a stream from an operator to a member. A frame with the id and the address of another member follows.
-/// The answer is a frame with the reason of a failure, which is empty on success.
+/// First byte of a stream from an operator to a member. A frame with the id and the address of
+/// another member follows. The answer is a frame with the reason of a failure, which is empty on
+/// success.
 pub(super) const FORWARD_STREAM: u8 = 0xfb;
 
 /// First byte of the stream on which that member passes the bytes on.
@@ -36,8 +40,8 @@ const STEP: usize = 64 << 10;
 const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
 
 impl Endpoint {
-    /// Connects to the member `node` at its `address`, or else [through](Self::connect_through) the member at `via`. If
-    /// both fail, returns the error of the address. Cancel-safe.
+    /// Connects to the member `node` at its `address`, or else [through](Self::connect_through) the
+    /// member at `via`. If both fail, returns the error of the address. Cancel-safe.
     #[doc(hidden)]
     pub async fn connect_either_way(
         &self,
@@ -49,19 +53,23 @@ impl Endpoint {
         let forwarded = async {
             self.shared.executor.sleep(DIRECT_HEAD_START).await;
             let forwarded = self.connect_through(via, node, address).await;
-            forwarded.inspect_err(|e| tracing::debug!("cannot reach node {node} through {via}: {e}"))
+            forwarded
+                .inspect_err(|e| tracing::debug!("cannot reach node {node} through {via}: {e}"))
         };
         match select(direct, Box::pin(forwarded)).await {
-            Either::Left((Ok(connection), _)) | Either::Right((Ok(connection), _)) => Ok(connection),
+            Either::Left((Ok(connection), _)) | Either::Right((Ok(connection), _)) => {
+                Ok(connection)
+            }
             Either::Left((Err(error), forwarded)) => forwarded.await.or(Err(error)),
             Either::Right((Err(_), direct)) => direct.await,
         }
     }
 
-    /// Connects to the member `node` through the member at `via`, which reaches it at `address`. Needs the role `operator`
-    /// or `member`. Cancel-safe.
+    /// Connects to the member `node` through the member at `via`, which reaches it at `address`.
+    /// Needs the role `operator` or `member`. Cancel-safe.
     ///
-    /// The result has a remote address of its own. After the end of the connection, a dial of that address takes the same way.
+    /// The result has a remote address of its own. After the end of the connection, a dial of that
+    /// address takes the same way.
     #[doc(hidden)]
     pub async fn connect_through(
         &self,
@@ -72,7 +80,8 @@ impl Endpoint {
         let alias = {
             let mut forwards = self.shared.forwards.lock();
             let alias = forwards.get(&node).map_or_else(carried_address, |earlier| earlier.alias);
-            forwards.insert(node, Forward { via: via.clone(), node, address: address.clone(), alias });
+            forwards
+                .insert(node, Forward { via: via.clone(), node, address: address.clone(), alias });
             alias
         };
         self.connect(alias).await
@@ -103,7 +112,11 @@ async fn connect_directly(
     }
 }
 
-async fn connect(shared: &Shared, via: &Connection, forward: Forward) -> Result<Connection, ConnectError> {
+async fn connect(
+    shared: &Shared,
+    via: &Connection,
+    forward: Forward,
+) -> Result<Connection, ConnectError> {
     let Forward { node, address, alias, .. } = forward;
     let refused = |reason: &dyn std::fmt::Display| ConnectError::Refused {
         addr: via.remote_addr(),
@@ -120,7 +133,8 @@ async fn connect(shared: &Shared, via: &Connection, forward: Forward) -> Result<
     if !failure.is_empty() {
         return Err(refused(&failure.escape_ascii()));
     }
-    let carrier = tcp.dial_within(as_io(shared, send, recv), alias).await.map_err(|e| refused(&e))?;
+    let carrier =
+        tcp.dial_within(as_io(shared, send, recv), alias).await.map_err(|e| refused(&e))?;
     let dialled = shared.over_carrier(carrier).await?;
     let found = dialled.connection.peer().node_id;
     if found != node {
@@ -129,10 +143,12 @@ async fn connect(shared: &Shared, via: &Connection, forward: Forward) -> Result<
     shared.admit(dialled)
 }
 
-/// Passes the bytes of an operator's stream to the member that it names, and those of the member back.
+/// Passes the bytes of an operator's stream to the member that it names, and those of the member
+/// back.
 pub(super) async fn forward(shared: &Arc<Shared>, mut send: SendStream, mut recv: RecvStream) {
     let forwarding = async {
-        let reading = timeout(shared.options.limits.stream_header_timeout, recv.read_frame(8 + MAX_ADDRESS));
+        let reading =
+            timeout(shared.options.limits.stream_header_timeout, recv.read_frame(8 + MAX_ADDRESS));
         let Ok(Some(request)) = reading.await.unwrap_or(Ok(None)) else { return Ok(()) };
         // Behind address translation, a member may not reach its own address.
         if request.starts_with(&shared.node_id.to_le_bytes()) {
@@ -158,11 +174,15 @@ pub(super) async fn forward(shared: &Arc<Shared>, mut send: SendStream, mut recv
 }
 
 /// Returns the reason of a failure as text, for the operator.
-async fn open_to_member(shared: &Arc<Shared>, request: &[u8]) -> Result<(SendStream, RecvStream), String> {
+async fn open_to_member(
+    shared: &Arc<Shared>,
+    request: &[u8],
+) -> Result<(SendStream, RecvStream), String> {
     let (node, address) = request.split_first_chunk().ok_or("the request is cut off")?;
     let node = NodeId::from_le_bytes(*node);
     let address = String::from_utf8_lossy(address).parse::<Address>().map_err(|e| e.to_string())?;
-    let connection = connect_directly(shared, &address, Some(node)).await.map_err(|e| e.to_string())?;
+    let connection =
+        connect_directly(shared, &address, Some(node)).await.map_err(|e| e.to_string())?;
     let peer = connection.peer();
     if peer.node_id != node || peer.role != PeerRole::Member {
         return Err(format!("{} {} answers at {address}", peer.role, peer.node_id));
@@ -198,7 +218,9 @@ fn as_io(shared: &Shared, mut send: SendStream, mut recv: RecvStream) -> DuplexS
     let sending = async move {
         let mut buffer = vec![0; STEP];
         while let len @ 1.. = reader.read(&mut buffer).await? {
-            send.write_chunk(Bytes::copy_from_slice(&buffer[..len])).await.map_err(io::Error::other)?;
+            send.write_chunk(Bytes::copy_from_slice(&buffer[..len]))
+                .await
+                .map_err(io::Error::other)?;
         }
         send.finish().map_err(io::Error::other)
     };

@@ -47,16 +47,17 @@ use crate::socket::batch::Batching;
 use crate::socket::closed_ports::ClosedPorts;
 use crate::socket::{self, canonical};
 use crate::{
-    Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
-    Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Transport,
-    Tunnels,
+    Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions,
+    Executor, Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError,
+    StreamKind, Transport, Tunnels,
 };
 
-/// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for reuse.
+/// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for
+/// reuse.
 ///
-/// Clones are handles to the same endpoint. Dropping the last handle closes all connections without waiting.
-/// The port is then free within 100 ms, even if connections and streams still exist. [`Endpoint::close`] waits
-/// for that.
+/// Clones are handles to the same endpoint. Dropping the last handle closes all connections without
+/// waiting. The port is then free within 100 ms, even if connections and streams still exist.
+/// [`Endpoint::close`] waits for that.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     shared: Arc<Shared>,
@@ -76,8 +77,8 @@ impl Drop for CloseOnDrop {
 }
 
 impl Endpoint {
-    /// Binds the port and starts to accept connections. Can be called from any thread. All tasks run on
-    /// `executor`.
+    /// Binds the port and starts to accept connections. Can be called from any thread. All tasks
+    /// run on `executor`.
     pub fn bind(
         executor: &Executor,
         identity: &Identity,
@@ -86,7 +87,8 @@ impl Endpoint {
         Self::bind_with_tunnels(executor, identity, options, None)
     }
 
-    /// Binds the port like [`bind`](Self::bind). The endpoint reaches the peers in `tunnels` through them.
+    /// Binds the port like [`bind`](Self::bind). The endpoint reaches the peers in `tunnels`
+    /// through them.
     pub fn bind_with_tunnels(
         executor: &Executor,
         identity: &Identity,
@@ -97,15 +99,18 @@ impl Endpoint {
         let bind_addr = options.bind;
         let closed_ports = ClosedPorts::default();
         let socket = open_socket(executor, &options, &closed_ports)?;
-        // A peer may send datagrams of this size. A setting limits them in both directions, and so over TCP too.
+        // A peer may send datagrams of this size. A setting limits them in both directions, and so
+        // over TCP too.
         let is_large = tunnels.is_some() || options.socket.is_none() && options.mtu.is_none();
         let largest = if is_large { mtu.max(Tunnels::MAX_DATAGRAM) } else { mtu };
         // A simulated network has no TCP.
         let tunnels = tunnels.or_else(|| options.socket.is_none().then(Tunnels::default));
         let monitor = Arc::new(Monitor::new(identity.node_id()));
         let real_tunnels = tunnels.clone().filter(|_| options.socket.is_none());
-        let bulk = Bulk::new(executor.clone(), Arc::clone(&monitor), bind_addr, real_tunnels.clone());
-        let tcp = real_tunnels.map(|tunnels| Tcp::new(executor.clone(), tunnels, Arc::clone(&bulk)));
+        let bulk =
+            Bulk::new(executor.clone(), Arc::clone(&monitor), bind_addr, real_tunnels.clone());
+        let tcp =
+            real_tunnels.map(|tunnels| Tcp::new(executor.clone(), tunnels, Arc::clone(&bulk)));
         let socket = match &tunnels {
             Some(tunnels) => tunnels.beside(socket, largest),
             None => Ok(socket),
@@ -173,14 +178,17 @@ impl Endpoint {
         Ok(Self { _open: Arc::new(CloseOnDrop(Arc::clone(&shared))), shared })
     }
 
-    /// Also accepts connections over TCP, at the same address. Does nothing if the endpoint does so already.
+    /// Also accepts connections over TCP, at the same address. Does nothing if the endpoint does so
+    /// already.
     ///
-    /// On a short and fast path, large transfers in both directions then continue over this port, which costs less CPU time.
+    /// On a short and fast path, large transfers in both directions then continue over this port,
+    /// which costs less CPU time.
     pub fn listen_on_tcp(&self) -> Result<(), BindError> {
         let shared = &self.shared;
         let addr = self.local_addr();
         let failed = |source| BindError::Tcp { addr, source };
-        let tcp = shared.tcp.as_ref().ok_or_else(|| failed(std::io::ErrorKind::Unsupported.into()))?;
+        let tcp =
+            shared.tcp.as_ref().ok_or_else(|| failed(std::io::ErrorKind::Unsupported.into()))?;
         let mut task = tcp.listener.lock();
         let _entered = shared.executor.handle().enter();
         if task.is_none() && !shared.ended.is_cancelled() {
@@ -196,44 +204,54 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Selects what carries the connections that this endpoint dials from now on. Default: [`Transport::Auto`].
+    /// Selects what carries the connections that this endpoint dials from now on. Default:
+    /// [`Transport::Auto`].
     ///
     /// Only with the default can a large transfer continue on a TCP connection of its own.
     pub fn set_transport(&self, transport: Transport) {
         self.shared.tcp.iter().for_each(|tcp| *tcp.transport.lock() = transport);
-        self.set_bulk_route(if transport == Transport::Auto { BulkRoute::Dial } else { BulkRoute::Off });
+        self.set_bulk_route(if transport == Transport::Auto {
+            BulkRoute::Dial
+        } else {
+            BulkRoute::Off
+        });
     }
 
-    /// Selects how new streams get bulk connections. Call it after [`set_transport`](Self::set_transport).
+    /// Selects how new streams get bulk connections. Call it after
+    /// [`set_transport`](Self::set_transport).
     #[doc(hidden)]
     pub fn set_bulk_route(&self, route: BulkRoute) {
         self.shared.bulk.set_route(route);
     }
 
-    /// Lets each stream wait for a bulk connection once it exceeds `offset` bytes, on any path. For tests.
+    /// Lets each stream wait for a bulk connection once it exceeds `offset` bytes, on any path. For
+    /// tests.
     #[doc(hidden)]
     pub fn force_bulk_from(&self, offset: u64) {
         self.shared.bulk.force_from(offset);
     }
 
-    /// Returns a live, verified connection to `address`. Reuses an existing connection, or dials a new one.
-    /// Concurrent callers share one dial. Cancel-safe.
+    /// Returns a live, verified connection to `address`. Reuses an existing connection, or dials a
+    /// new one. Concurrent callers share one dial. Cancel-safe.
     ///
     /// After a failed dial, the next one waits for a short, jittered backoff.
     ///
-    /// For a host name, `connect` reuses a live connection to its last known address. Each new connection
-    /// looks the name up again. The endpoint then dials at most eight addresses in order, alternating between
-    /// IPv6 and IPv4. It dials the next one after a failure, or after 250 ms without an answer.
+    /// For a host name, `connect` reuses a live connection to its last known address. Each new
+    /// connection looks the name up again. The endpoint then dials at most eight addresses in
+    /// order, alternating between IPv6 and IPv4. It dials the next one after a failure, or after
+    /// 250 ms without an answer.
     ///
-    /// A look-up takes at most [`connect_timeout`](EndpointOptions::connect_timeout). A failed look-up has
-    /// the same backoff as a failed dial.
+    /// A look-up takes at most [`connect_timeout`](EndpointOptions::connect_timeout). A failed
+    /// look-up has the same backoff as a failed dial.
     pub async fn connect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
         // After the end of the runtime, no task marks the connections as closed.
         if self.shared.ended.is_cancelled() {
             return Err(ConnectError::EndpointClosed);
         }
         let address = address.into();
-        let Some(addr) = address.ip().map(canonical) else { return self.connect_host(address, None).await };
+        let Some(addr) = address.ip().map(canonical) else {
+            return self.connect_host(address, None).await;
+        };
         if let Some(connection) = self.shared.pool.live(addr) {
             return Ok(connection);
         }
@@ -241,7 +259,8 @@ impl Endpoint {
         self.dial(Box::pin(async move { shared.pool.connect(&shared, addr).await })).await
     }
 
-    /// Returns the addresses that [`connect`](Self::connect) would try, in its order. There is at least one. Cancel-safe.
+    /// Returns the addresses that [`connect`](Self::connect) would try, in its order. There is at
+    /// least one. Cancel-safe.
     #[doc(hidden)]
     pub async fn resolve(&self, address: &Address) -> Result<Vec<SocketAddr>, ConnectError> {
         self.resolve_up_to(MAX_ADDRESSES, address).await
@@ -254,9 +273,12 @@ impl Endpoint {
         limit: usize,
         address: &Address,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
-        let Some(host) = address.host().map(str::to_owned) else { return Ok(Vec::from_iter(address.ip())) };
+        let Some(host) = address.host().map(str::to_owned) else {
+            return Ok(Vec::from_iter(address.ip()));
+        };
         let names = Arc::clone(&self.shared.names);
-        let mut found = self.dial(Box::pin(async move { names.all_addresses(&host).await })).await?;
+        let mut found =
+            self.dial(Box::pin(async move { names.all_addresses(&host).await })).await?;
         // An address of the other family must not hide why the usable ones fail.
         let is_usable = |addr: &SocketAddr| dial::other_family(self.local_addr(), *addr).is_none();
         if found.iter().any(is_usable) {
@@ -266,17 +288,20 @@ impl Endpoint {
         Ok(found)
     }
 
-    /// Runs a dial on the executor. A closed endpoint waits neither for a backoff nor for a look-up.
+    /// Runs a dial on the executor. A closed endpoint waits neither for a backoff nor for a
+    /// look-up.
     async fn dial<T: Send + 'static>(&self, dial: Dial<T>) -> Result<T, ConnectError> {
         let dialled = self.shared.ended.run_until_cancelled(self.shared.executor.run(dial)).await;
         dialled.flatten().unwrap_or(Err(ConnectError::EndpointClosed))
     }
 
-    /// Dials `address` now, even if it has a connection. For a peer that no longer answers: another process may have
-    /// taken its address, and the old connection would end only after its idle timeout.
+    /// Dials `address` now, even if it has a connection. For a peer that no longer answers: another
+    /// process may have taken its address, and the old connection would end only after its idle
+    /// timeout.
     ///
-    /// On success, [`connect`](Self::connect) returns a connection to the process that answered. Streams on the old
-    /// connection continue. There is no backoff, so the caller must limit its rate. Dropping the future ends the dial.
+    /// On success, [`connect`](Self::connect) returns a connection to the process that answered.
+    /// Streams on the old connection continue. There is no backoff, so the caller must limit its
+    /// rate. Dropping the future ends the dial.
     pub async fn reconnect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
         let address = address.into();
         let shared = Arc::clone(&self.shared);
@@ -289,22 +314,26 @@ impl Endpoint {
         self.dial(Box::pin(redial)).await
     }
 
-    /// Closes all connections to `addr`, so that their streams fail now. For a peer that is known to be gone.
+    /// Closes all connections to `addr`, so that their streams fail now. For a peer that is known
+    /// to be gone.
     pub fn disconnect(&self, addr: SocketAddr) {
         let live = self.shared.connections.live();
-        for connection in live.iter().filter(|connection| connection.remote_addr() == canonical(addr)) {
+        for connection in
+            live.iter().filter(|connection| connection.remote_addr() == canonical(addr))
+        {
             self.shared.close_connection(connection, "disconnected");
         }
     }
 
-    /// Waits for the next report that a datagram to `addr` has met a closed port. Can miss a report. Cancel-safe.
+    /// Waits for the next report that a datagram to `addr` has met a closed port. Can miss a
+    /// report. Cancel-safe.
     #[doc(hidden)]
     pub async fn port_closed(&self, addr: SocketAddr) {
         self.shared.closed_ports.wait_for(addr).await;
     }
 
-    /// Returns the connection that [`connect`](Self::connect) would reuse, without a check that it is still
-    /// open.
+    /// Returns the connection that [`connect`](Self::connect) would reuse, without a check that it
+    /// is still open.
     ///
     /// Cheaper than `connect`, for frequent callers that detect a lost connection themselves.
     pub fn cached_connection(&self, address: &Address) -> Option<Connection> {
@@ -315,18 +344,24 @@ impl Endpoint {
         self.shared.pool.get_unchecked(addr)
     }
 
-    async fn connect_host(&self, address: Address, node: Option<NodeId>) -> Result<Connection, ConnectError> {
-        if let Some(connection) = address.host().and_then(|host| self.shared.names.live(host, node)) {
+    async fn connect_host(
+        &self,
+        address: Address,
+        node: Option<NodeId>,
+    ) -> Result<Connection, ConnectError> {
+        if let Some(connection) = address.host().and_then(|host| self.shared.names.live(host, node))
+        {
             return Ok(connection);
         }
         let shared = Arc::clone(&self.shared);
-        let connect =
-            async move { shared.names.connect(&shared, address.host().unwrap_or_default(), node).await };
+        let connect = async move {
+            shared.names.connect(&shared, address.host().unwrap_or_default(), node).await
+        };
         self.dial(Box::pin(connect)).await
     }
 
-    /// Connects like [`connect`](Self::connect), but only to the node with the id `node`. Tries the addresses
-    /// of a host name until this node answers.
+    /// Connects like [`connect`](Self::connect), but only to the node with the id `node`. Tries the
+    /// addresses of a host name until this node answers.
     ///
     /// If another node answers, fails with [`ConnectError::WrongNode`].
     pub async fn connect_to(
@@ -347,8 +382,8 @@ impl Endpoint {
         }
     }
 
-    /// Takes the acceptor for streams of one kind. Succeeds once per kind. The endpoint refuses streams of a
-    /// kind without an acceptor.
+    /// Takes the acceptor for streams of one kind. Succeeds once per kind. The endpoint refuses
+    /// streams of a kind without an acceptor.
     pub fn acceptor(&self, kind: StreamKind) -> Result<Acceptor, AcceptorTaken> {
         self.shared.dispatch.take(kind)
     }
@@ -370,15 +405,19 @@ impl Endpoint {
 
     /// Replaces certificate, key and trusted authorities. New connections use the new identity.
     ///
-    /// Open streams continue, also beyond the end of the previous certificate if the rights are the same. New streams move to
-    /// new connections. Connections of peers whose authority the new identity does not trust end within 2 s.
+    /// Open streams continue, also beyond the end of the previous certificate if the rights are the
+    /// same. New streams move to new connections. Connections of peers whose authority the new
+    /// identity does not trust end within 2 s.
     ///
-    /// Fails if the new identity belongs to another node or cluster. Revocations end if the new identity
-    /// trusts none of the authorities that signed them.
+    /// Fails if the new identity belongs to another node or cluster. Revocations end if the new
+    /// identity trusts none of the authorities that signed them.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
         let shared = &self.shared;
         if (identity.node_id(), identity.cluster()) != (shared.node_id, shared.cluster) {
-            return Err(IdentityError::AnotherNode { found: identity.node_id(), expected: shared.node_id });
+            return Err(IdentityError::AnotherNode {
+                found: identity.node_id(),
+                expected: shared.node_id,
+            });
         }
         let (credentials, server) =
             Credentials::new(identity, &shared.options, shared.mtu, &shared.port.arrivals)?;
@@ -391,11 +430,16 @@ impl Endpoint {
         if ended > 0 {
             tracing::warn!("{ended} revocations have ended: no trusted authority has signed them");
             let shared = Arc::clone(shared);
-            // `store` logs its errors. If it fails, a restart ignores the revocations that have ended.
+            // `store` logs its errors. If it fails, a restart ignores the revocations that have
+            // ended.
             shared.executor.clone().spawn(async move { store(&shared).await });
         }
         drop(current);
-        shared.connections.live().iter().for_each(|connection| renewals::announce(shared, connection));
+        shared
+            .connections
+            .live()
+            .iter()
+            .for_each(|connection| renewals::announce(shared, connection));
         Ok(())
     }
 
@@ -404,32 +448,40 @@ impl Endpoint {
         Identity::clone(&self.shared.credentials().identity)
     }
 
-    /// Puts a revocation in force. The endpoint closes the connections that it covers, refuses new ones, and
-    /// sends it to all peers. The peers do the same.
+    /// Puts a revocation in force. The endpoint closes the connections that it covers, refuses new
+    /// ones, and sends it to all peers. The peers do the same.
     ///
-    /// On success, the revocation is in force and stored with [`EndpointOptions::revocation_store`], even if
-    /// a peer sent it before. After an error, call this again. Dropping the future does not cancel the
-    /// revocation.
+    /// On success, the revocation is in force and stored with
+    /// [`EndpointOptions::revocation_store`], even if a peer sent it before. After an error, call
+    /// this again. Dropping the future does not cancel the revocation.
     pub async fn revoke(&self, revocation: &Revocation) -> Result<(), RevokeError> {
         self.put_in_force(vec![revocation.clone()]).await
     }
 
-    /// Signs the revocations of nodes again with `authority`, unless it has already signed them. `now` is in
-    /// seconds since 1970.
+    /// Signs the revocations of nodes again with `authority`, unless it has already signed them.
+    /// `now` is in seconds since 1970.
     ///
-    /// A revocation ends when nodes stop trusting its authority, but the id of a revoked node must never be
-    /// valid again. This method therefore belongs to every change of authorities. It skips revocations of
-    /// single certificates, which end together with the authority that issued the certificates.
+    /// A revocation ends when nodes stop trusting its authority, but the id of a revoked node must
+    /// never be valid again. This method therefore belongs to every change of authorities. It skips
+    /// revocations of single certificates, which end together with the authority that issued the
+    /// certificates.
     ///
-    /// On success, the new revocations are in force and stored. Does nothing if this endpoint does not trust
-    /// `authority`.
-    pub async fn sign_again(&self, authority: &ClusterAuthority, now: u64) -> Result<(), RevokeError> {
+    /// On success, the new revocations are in force and stored. Does nothing if this endpoint does
+    /// not trust `authority`.
+    pub async fn sign_again(
+        &self,
+        authority: &ClusterAuthority,
+        now: u64,
+    ) -> Result<(), RevokeError> {
         let own = public_key_of(&authority.roots()[0]).map_err(RevokeError::Signing)?;
         let connections = &self.shared.connections;
         if !connections.authorities().trust(&own) {
             return Ok(());
         }
-        let again = connections.not_signed_by(&own).into_iter().map(|subject| authority.revoke(subject, now));
+        let again = connections
+            .not_signed_by(&own)
+            .into_iter()
+            .map(|subject| authority.revoke(subject, now));
         let again = again.collect::<Result<Vec<_>, _>>().map_err(RevokeError::Signing)?;
         if again.is_empty() { Ok(()) } else { self.put_in_force(again).await }
     }
@@ -443,8 +495,8 @@ impl Endpoint {
             }
             apply(&shared, signed, None).await
         };
-        // Runs as a task, so that it completes even if the caller drops the future. A revocation that is in
-        // force but not stored would end with a restart.
+        // Runs as a task, so that it completes even if the caller drops the future. A revocation
+        // that is in force but not stored would end with a restart.
         match self.shared.executor.spawn(revoking).await {
             Ok(outcome) => outcome,
             Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
@@ -501,8 +553,8 @@ impl Endpoint {
         &self.shared.monitor
     }
 
-    /// Waits until the endpoint begins to close, or its runtime ends. The future does not keep the endpoint open.
-    /// Cancel-safe.
+    /// Waits until the endpoint begins to close, or its runtime ends. The future does not keep the
+    /// endpoint open. Cancel-safe.
     pub fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
         self.shared.ended.clone().cancelled_owned()
     }
@@ -521,17 +573,18 @@ impl Endpoint {
 
     /// Closes all connections without waiting. The port is free within 100 ms. Idempotent.
     ///
-    /// Dropping the last handle does the same. Use this method if other handles can still exist: a handler,
-    /// for example, keeps its handles as long as its connections are open.
+    /// Dropping the last handle does the same. Use this method if other handles can still exist: a
+    /// handler, for example, keeps its handles as long as its connections are open.
     pub fn close_now(&self) {
         self.shared.close_now();
     }
 
-    /// Closes all connections and frees the port, even if other handles, connections and streams exist.
+    /// Closes all connections and frees the port, even if other handles, connections and streams
+    /// exist.
     ///
-    /// Waits until every peer has confirmed the end of its connection, but at most `limit`, or 50 ms if
-    /// `limit` is shorter. A peer that does not receive the last packet notices the end at its own idle
-    /// timeout. Idempotent: later calls return at once.
+    /// Waits until every peer has confirmed the end of its connection, but at most `limit`, or
+    /// 50 ms if `limit` is shorter. A peer that does not receive the last packet notices the end at
+    /// its own idle timeout. Idempotent: later calls return at once.
     pub async fn close(&self, limit: Duration) {
         let shared = Arc::clone(&self.shared);
         let closing = async move {

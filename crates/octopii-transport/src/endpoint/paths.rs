@@ -1,8 +1,8 @@
-//! Replaces a connection over UDP when UDP stops, and one over TCP when UDP works again. A client also
-//! replaces a silent connection if another node answers at its address, as behind a balancer.
+//! Replaces a connection over UDP when UDP stops, and one over TCP when UDP works again. A client
+//! also replaces a silent connection if another node answers at its address, as behind a balancer.
 //!
-//! A change of the path is a new connection, because QUIC fixes the size of the datagrams, and only a client can
-//! migrate.
+//! A change of the path is a new connection, because QUIC fixes the size of the datagrams, and only
+//! a client can migrate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::{Backoff, Connection, PeerRole, RecvStream, SendStream, StreamError, 
 /// First byte of a stream that echoes one frame of [`PROBE`].
 pub(super) const PROBE_STREAM: u8 = 0xfe;
 
-/// Some firewalls pass the first packets of a flow, and so a handshake. This takes about 55 in each direction.
+/// Some firewalls pass the first packets of a flow, and so a handshake. This takes about 55 in each
+/// direction.
 static PROBE: [u8; 64 << 10] = [0; _];
 
 /// Least time without an acknowledgement after which a path can be dead.
@@ -29,12 +30,15 @@ const SILENCE: Duration = Duration::from_millis(500);
 /// Pause before the next attempt with UDP.
 const RETURN: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
-/// Returns a connection over the other path, if that has to replace `connection`. Ends with `connection`.
+/// Returns a connection over the other path, if that has to replace `connection`. Ends with
+/// `connection`.
 pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> Option<Connection> {
     let addr = connection.remote_addr();
     let is_tcp = connection.is_tcp();
-    // Only the dialling side can replace it. A member dials from its listening port, so that can be either side.
-    let can_dial = connection.state().dialled || !is_tcp && connection.peer().role == PeerRole::Member;
+    // Only the dialling side can replace it. A member dials from its listening port, so that can be
+    // either side.
+    let can_dial =
+        connection.state().dialled || !is_tcp && connection.peer().role == PeerRole::Member;
     let is_auto = shared.transport(addr) == Transport::Auto;
     let can_leave = is_auto && !is_tcp || shared.is_client.load(Relaxed);
     if !can_dial || is_carried(addr) || !(is_auto || can_leave) {
@@ -49,7 +53,8 @@ pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> 
 
 async fn leave_silent(shared: &Shared, connection: &Connection) -> Connection {
     let counts = || {
-        let quinn::ConnectionStats { frame_tx: sent, frame_rx, path, .. } = connection.quic().stats();
+        let quinn::ConnectionStats { frame_tx: sent, frame_rx, path, .. } =
+            connection.quic().stats();
         (sent.stream + sent.ping + sent.immediate_ack, frame_rx.acks, SILENCE.max(4 * path.rtt))
     };
     loop {
@@ -97,7 +102,8 @@ async fn dial_replacement(shared: &Shared, silent: &Connection) -> Option<Dialle
 
 async fn return_to_udp(shared: &Shared, connection: &Connection) -> Connection {
     // A path that has passed a probe and then failed must not interrupt the work every few seconds.
-    let mut failures = shared.tcp.as_ref().map_or(0, |tcp| tcp.stalls.load(Relaxed).saturating_mul(2));
+    let mut failures =
+        shared.tcp.as_ref().map_or(0, |tcp| tcp.stalls.load(Relaxed).saturating_mul(2));
     loop {
         failures = failures.saturating_add(1);
         sleep(RETURN.jittered(failures)).await;
@@ -112,7 +118,8 @@ async fn return_to_udp(shared: &Shared, connection: &Connection) -> Connection {
 
 /// Returns a connection over UDP if it carries data, and leads to the same process as `current`.
 async fn probe(shared: &Shared, addr: SocketAddr, current: &Connection) -> Option<Connection> {
-    let dialled = shared.over_udp(addr).await.ok().filter(|it| Some(it.instance()) == current.instance())?;
+    let dialled =
+        shared.over_udp(addr).await.ok().filter(|it| Some(it.instance()) == current.instance())?;
     let echo = async {
         let (send, recv) = dialled.connection.quic().open_bi().await.map_err(|e| lost(&e))?;
         let mut send = SendStream::new(send);

@@ -17,8 +17,8 @@ use crate::socket::{batch, canonical};
 
 /// UDP socket of an endpoint, in the form that quinn requires.
 ///
-/// Each connection keeps a reference until its last handle is dropped. Only [`release`](Self::release)
-/// therefore determines when the port is free.
+/// Each connection keeps a reference until its last handle is dropped. Only
+/// [`release`](Self::release) therefore determines when the port is free.
 #[derive(Debug)]
 pub(crate) struct Port {
     // `None` after the release.
@@ -31,7 +31,10 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>, monitor: Arc<Monitor>) -> io::Result<Arc<Self>> {
+    pub(crate) fn new(
+        socket: Arc<dyn AsyncUdpSocket>,
+        monitor: Arc<Monitor>,
+    ) -> io::Result<Arc<Self>> {
         let local_addr = socket.local_addr()?;
         let socket = RwLock::new(Some(socket));
         let blocked = RwLock::default();
@@ -59,8 +62,9 @@ impl AsyncUdpSocket for Port {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let to = canonical(transmit.destination);
-        let covers =
-            |addr: &SocketAddr| *addr == to || addr.ip().is_unspecified() && addr.port() == to.port();
+        let covers = |addr: &SocketAddr| {
+            *addr == to || addr.ip().is_unspecified() && addr.port() == to.port()
+        };
         if self.blocked.read().iter().any(covers) {
             return Ok(());
         }
@@ -113,7 +117,8 @@ struct Writable {
 impl UdpPoller for Writable {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.waiting.is_none() {
-            self.waiting = self.port.with(None, |socket| Some(Arc::clone(socket).create_io_poller()));
+            self.waiting =
+                self.port.with(None, |socket| Some(Arc::clone(socket).create_io_poller()));
         }
         let Some(waiting) = &mut self.waiting else { return Poll::Ready(Ok(())) };
         let writable = waiting.as_mut().poll_writable(cx);

@@ -1,8 +1,9 @@
-//! Ends the connections whose certificates are no longer valid, and spares those of peers that have renewed in time.
+//! Ends the connections whose certificates are no longer valid, and spares those of peers that have
+//! renewed in time.
 //!
-//! A node with a new identity proves it on each of its open connections. Their streams therefore outlive the old
-//! certificate, also where the node cannot dial the peer. The side that has dialled a connection then dials again, so
-//! new streams have the new certificate and its rights.
+//! A node with a new identity proves it on each of its open connections. Their streams therefore
+//! outlive the old certificate, also where the node cannot dial the peer. The side that has dialled
+//! a connection then dials again, so new streams have the new certificate and its rights.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,12 @@ pub(super) const RENEWAL_STREAM: u8 = 0xfc;
 /// Maximum size of a proof in bytes.
 const MAX_PROOF: usize = 64 << 10;
 
-/// Time for which a new identity ends no connection. The reply to the call that has installed it can be on its way, and
-/// so can the proof of a peer.
+/// Time for which a new identity ends no connection. The reply to the call that has installed it
+/// can be on its way, and so can the proof of a peer.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Closes the connection if a handshake would refuse the certificate of its peer now. Runs once a second.
+/// Closes the connection if a handshake would refuse the certificate of its peer now. Runs once a
+/// second.
 pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
     // The handshake can have overlapped a change of the identity.
     announce(shared, connection);
@@ -35,7 +37,8 @@ pub(super) async fn review(shared: &Arc<Shared>, connection: &Connection) {
     if is_in_grace || !latest.lock().is_due(&credentials.identity) {
         return;
     }
-    // A proof can arrive before its certificate begins by this clock, or before this node trusts its authority.
+    // A proof can arrive before its certificate begins by this clock, or before this node trusts
+    // its authority.
     let refused = connection.state().refused_proof.lock().take();
     if refused.is_some_and(|proof| accept(shared, connection, proof)) {
         shared.executor.spawn(dial_again(Arc::clone(shared), connection.clone()));
@@ -60,9 +63,14 @@ pub(super) fn announce(shared: &Arc<Shared>, connection: &Connection) {
     let shared = Arc::clone(shared);
     let connection = connection.clone();
     executor.spawn(async move {
-        let sent = timeout(shared.options.limits.handshake_timeout, send(&current, &connection)).await;
+        let sent =
+            timeout(shared.options.limits.handshake_timeout, send(&current, &connection)).await;
         // A peer of an earlier release refuses the stream, and still gets the new connection.
-        tracing::debug!(peer = connection.peer().node_id, ?sent, "sent the proof of a new certificate");
+        tracing::debug!(
+            peer = connection.peer().node_id,
+            ?sent,
+            "sent the proof of a new certificate"
+        );
         if sent.is_err() {
             // The connection had no room for the proof, so the next review sends it again.
             *connection.state().shown.lock() = shown;
@@ -87,7 +95,8 @@ async fn send(identity: &Identity, connection: &Connection) -> Result<(), Stream
     recv.read_frame(0).await.map(drop)
 }
 
-/// Processes the proof of a peer. After an invalid one, the connection keeps its previous certificate.
+/// Processes the proof of a peer. After an invalid one, the connection keeps its previous
+/// certificate.
 pub(super) async fn receive(
     shared: Arc<Shared>,
     mut send: SendStream,
@@ -97,7 +106,11 @@ pub(super) async fn receive(
     let reading = timeout(shared.options.limits.handshake_timeout, recv.read_frame(MAX_PROOF));
     let Ok(Ok(Some(proof))) = reading.await else { return };
     let is_renewed = accept(&shared, &from, proof);
-    tracing::debug!(peer = from.peer().node_id, is_renewed, "received the proof of a new certificate");
+    tracing::debug!(
+        peer = from.peer().node_id,
+        is_renewed,
+        "received the proof of a new certificate"
+    );
     // An error means that the peer has stopped reading.
     let _ = send.finish();
     drop((send, recv));
@@ -106,7 +119,8 @@ pub(super) async fn receive(
     }
 }
 
-/// Makes the certificate in `proof` the latest one of the connection, and returns whether it is valid for that.
+/// Makes the certificate in `proof` the latest one of the connection, and returns whether it is
+/// valid for that.
 fn accept(shared: &Shared, connection: &Connection, proof: Bytes) -> bool {
     let Some(binding) = binding(connection) else { return false };
     let own = Arc::clone(&shared.credentials().identity);
@@ -116,8 +130,8 @@ fn accept(shared: &Shared, connection: &Connection, proof: Bytes) -> bool {
     is_renewed
 }
 
-/// Replaces a connection that this node has dialled. The pool closes the old one after its last stream. Boxed, because
-/// the new connection can receive a proof too.
+/// Replaces a connection that this node has dialled. The pool closes the old one after its last
+/// stream. Boxed, because the new connection can receive a proof too.
 fn dial_again(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let _turn = connection.state().redialling.lock().await;

@@ -1,4 +1,5 @@
-//! Distribution of revocations. New ones go to all peers at once, and each new peer receives the whole list.
+//! Distribution of revocations. New ones go to all peers at once, and each new peer receives the
+//! whole list.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,10 +8,12 @@ use tokio::time::timeout;
 
 use super::shared::Shared;
 use crate::identity::revocation::{Authorities, RevocationList, Verified};
-use crate::{Connection, PeerRole, RecvStream, Revocation, RevocationSubject, RevokeError, SendStream};
+use crate::{
+    Connection, PeerRole, RecvStream, Revocation, RevocationSubject, RevokeError, SendStream,
+};
 
-/// First byte of the streams that carry revocations. The transport handles these streams itself, so it is not
-/// a [`StreamKind`](crate::StreamKind).
+/// First byte of the streams that carry revocations. The transport handles these streams itself, so
+/// it is not a [`StreamKind`](crate::StreamKind).
 pub(super) const REVOCATION_STREAM: u8 = 0xff;
 
 const MAX_FRAME: usize = RevocationList::MAX_ENTRIES * Revocation::LEN;
@@ -43,8 +46,8 @@ pub(super) async fn send_revocations(shared: Arc<Shared>, connection: Connection
 
 const PRIORITY: i32 = 3;
 
-/// Processes the revocations that a peer sends. Only those with the signature of a trusted authority take
-/// effect.
+/// Processes the revocations that a peer sends. Only those with the signature of a trusted
+/// authority take effect.
 pub(super) async fn receive_revocations(
     shared: Arc<Shared>,
     mut send: SendStream,
@@ -65,10 +68,11 @@ pub(super) async fn receive_revocations(
             );
         }
     };
-    let (signed, unsigned) = shared.connections.authorities().verify(unknown, Authorities::MAX_UNSIGNED);
+    let (signed, unsigned) =
+        shared.connections.authorities().verify(unknown, Authorities::MAX_UNSIGNED);
     if unsigned > 0 {
-        // During a change of authorities, the peer may trust others than this node does. Otherwise, the
-        // revocations are forged.
+        // During a change of authorities, the peer may trust others than this node does. Otherwise,
+        // the revocations are forged.
         tracing::debug!(
             peer = from.peer().node_id,
             unsigned,
@@ -81,8 +85,8 @@ pub(super) async fn receive_revocations(
     let _ = apply(&shared, signed, Some(&from)).await;
 }
 
-/// Puts verified revocations in force. Closes the connections of revoked peers, sends the revocations to all
-/// peers except `from`, and stores them.
+/// Puts verified revocations in force. Closes the connections of revoked peers, sends the
+/// revocations to all peers except `from`, and stores them.
 ///
 /// On success, all `entries` are in force and durable, including those that were known before.
 pub(super) async fn apply(
@@ -125,12 +129,12 @@ pub(super) async fn apply(
     stored
 }
 
-/// Stores the current list of revocations, unless it is already stored. On success, the list is durable.
-/// After an error, the next call tries again.
+/// Stores the current list of revocations, unless it is already stored. On success, the list is
+/// durable. After an error, the next call tries again.
 pub(super) async fn store(shared: &Shared) -> Result<(), RevokeError> {
     let Some(store) = shared.options.revocation_store.clone() else { return Ok(()) };
-    // Only one call at a time stores a list, so an older list never replaces a newer one. A call for
-    // revocations that are already in the list waits here until they are durable.
+    // Only one call at a time stores a list, so an older list never replaces a newer one. A call
+    // for revocations that are already in the list waits here until they are durable.
     let mut stored_generation = shared.stored_generation.lock().await;
     let (bytes, generation) = shared.connections.revocations();
     if *stored_generation == Some(generation) {
@@ -148,5 +152,8 @@ pub(super) async fn store(shared: &Shared) -> Result<(), RevokeError> {
 
 /// Returns the subjects in an encoded list that this endpoint has checked before.
 pub(super) fn subjects(list: &[u8]) -> BTreeSet<RevocationSubject> {
-    list.chunks(Revocation::LEN).flat_map(Revocation::from_bytes).map(|entry| entry.subject()).collect()
+    list.chunks(Revocation::LEN)
+        .flat_map(Revocation::from_bytes)
+        .map(|entry| entry.subject())
+        .collect()
 }

@@ -1,6 +1,7 @@
 //! Builds the parts of a new endpoint from its options.
 //!
-//! Stateless resets survive a restart. Their key is a file of its own, because the identity can be replaced.
+//! Stateless resets survive a restart. Their key is a file of its own, because the identity can be
+//! replaced.
 
 use std::sync::Arc;
 
@@ -21,14 +22,21 @@ pub(super) fn open_socket(
 ) -> Result<Arc<dyn AsyncUdpSocket>, BindError> {
     let Some(simulated) = &options.socket else {
         let buffer = options.profile().socket_buffer();
-        return socket::bind(options.bind, options.largest_payload(), buffer, executor, closed_ports);
+        return socket::bind(
+            options.bind,
+            options.largest_payload(),
+            buffer,
+            executor,
+            closed_ports,
+        );
     };
     let closed_ports = closed_ports.clone();
     simulated.report_closed_ports(Box::new(move |addr| closed_ports.report(addr)));
     Ok(Arc::new(Adapted(Arc::clone(simulated))))
 }
 
-/// Verifies the stored revocations. Also returns the generation of the list, unless it must be stored again.
+/// Verifies the stored revocations. Also returns the generation of the list, unless it must be
+/// stored again.
 pub(super) fn load_revocations(
     identity: &Identity,
     options: &EndpointOptions,
@@ -37,7 +45,9 @@ pub(super) fn load_revocations(
     let kept = revoked.unknown(&options.revocations).map_err(|_| BindError::Revocations)?;
     let (kept, unsigned) = revoked.authorities().verify(kept, usize::MAX);
     if unsigned > 0 {
-        tracing::warn!("ignored {unsigned} stored revocations: no trusted authority has signed them");
+        tracing::warn!(
+            "ignored {unsigned} stored revocations: no trusted authority has signed them"
+        );
     }
     revoked.add(kept);
     let stored_generation = (unsigned == 0).then_some(revoked.generation());
@@ -50,7 +60,9 @@ pub(super) fn quic_config(
     options: &EndpointOptions,
     largest: u16,
 ) -> quinn::EndpointConfig {
-    let secret = options.reset_secret.map_or_else(|| identity.key_bytes().to_vec(), |secret| secret.to_vec());
+    let secret = options
+        .reset_secret
+        .map_or_else(|| identity.key_bytes().to_vec(), |secret| secret.to_vec());
     let mut config = quinn::EndpointConfig::new(tls::reset_key(&secret));
     let cid_key = tls::connection_id_key(&secret);
     config

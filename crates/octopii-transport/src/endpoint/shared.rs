@@ -22,8 +22,8 @@ use crate::pool::Pool;
 use crate::pool::names::Names;
 use crate::socket::closed_ports::ClosedPorts;
 use crate::{
-    Address, ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject, Transport,
-    Tunnels,
+    Address, ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject,
+    Transport, Tunnels,
 };
 
 /// State shared by the tasks of an endpoint.
@@ -124,8 +124,8 @@ impl Shared {
 
     /// Closes the connections, waits until the peers have confirmed it, and frees the port.
     ///
-    /// Does not wait for quinn, which keeps a closed connection for three probe timeouts to repeat its last
-    /// packet. This takes 90 ms on a local network, and seconds for an unanswered dial.
+    /// Does not wait for quinn, which keeps a closed connection for three probe timeouts to repeat
+    /// its last packet. This takes 90 ms on a local network, and seconds for an unanswered dial.
     pub(super) async fn close(&self, limit: Duration) {
         let mut open = self.disconnect().to_vec();
         if let Some(listener) = self.tcp.as_ref().and_then(|tcp| tcp.listener.lock().take()) {
@@ -146,7 +146,9 @@ impl Shared {
 
     /// Returns whether new streams to the address of `connection` use it.
     pub(super) fn is_in_use(&self, connection: &Connection) -> bool {
-        self.pool.get_unchecked(connection.remote_addr()).is_some_and(|it| it.id() == connection.id())
+        self.pool
+            .get_unchecked(connection.remote_addr())
+            .is_some_and(|it| it.id() == connection.id())
     }
 
     pub(super) fn has_tunnel(&self, addr: SocketAddr) -> bool {

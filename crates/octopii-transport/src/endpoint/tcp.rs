@@ -1,9 +1,10 @@
 //! The TCP connections of an endpoint.
 //!
-//! Each is a tunnel, under an address that no datagram can come from. It can therefore neither take the path of another
-//! peer, nor be mistaken for UDP to the same one.
+//! Each is a tunnel, under an address that no datagram can come from. It can therefore neither take
+//! the path of another peer, nor be mistaken for UDP to the same one.
 //!
-//! A tunnel carries one QUIC connection, in the frames that ssh uses. A dial can try both paths at once.
+//! A tunnel carries one QUIC connection, in the frames that ssh uses. A dial can try both paths at
+//! once.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +31,8 @@ use crate::socket::tcp::{LINGER, Stream};
 use crate::socket::tunnels::carried_address;
 use crate::{Connection, Executor, Limits, Monitor, Transport, Tunnels};
 
-/// Bytes that a peer can send before it is verified. Each datagram counts as at least the first one of a handshake.
+/// Bytes that a peer can send before it is verified. Each datagram counts as at least the first one
+/// of a handshake.
 const UNVERIFIED_BYTES: usize = 256 << 10;
 const LEAST_COST: usize = 1200;
 
@@ -98,7 +100,11 @@ impl Tcp {
     }
 
     /// Connects from `own` to `remote`.
-    pub(super) async fn dial(self: &Arc<Self>, own: SocketAddr, remote: SocketAddr) -> io::Result<Carrier> {
+    pub(super) async fn dial(
+        self: &Arc<Self>,
+        own: SocketAddr,
+        remote: SocketAddr,
+    ) -> io::Result<Carrier> {
         self.open(Stream::dial(own, remote).await?, remote).await
     }
 
@@ -111,14 +117,19 @@ impl Tcp {
         self.open(Stream::within(io), remote).await
     }
 
-    /// Serves the connection within a stream that a member forwards, until it ends. `remote` stands for the peer.
+    /// Serves the connection within a stream that a member forwards, until it ends. `remote` stands
+    /// for the peer.
     pub(super) async fn accept_within(&self, io: DuplexStream, remote: SocketAddr) {
-        self.carry(Stream::within(io), remote, remote.port(), None, |carrier| self.offer(carrier)).await;
+        self.carry(Stream::within(io), remote, remote.port(), None, |carrier| self.offer(carrier))
+            .await;
     }
 
     async fn open(
         self: &Arc<Self>,
-        stream: Stream<impl AsyncRead + Unpin + Send + 'static, impl AsyncWrite + Unpin + Send + 'static>,
+        stream: Stream<
+            impl AsyncRead + Unpin + Send + 'static,
+            impl AsyncWrite + Unpin + Send + 'static,
+        >,
         remote: SocketAddr,
     ) -> io::Result<Carrier> {
         let (opened, carrier) = oneshot::channel();
@@ -139,7 +150,8 @@ impl Tcp {
         self.waiting.lock().remove(&canonical(tunnel))
     }
 
-    /// Accepts connections for ever. They have places of their own beside those of their handshakes, so idle ones exclude nobody from UDP.
+    /// Accepts connections for ever. They have places of their own beside those of their
+    /// handshakes, so idle ones exclude nobody from UDP.
     pub(super) async fn accept(
         self: Arc<Self>,
         listener: TcpListener,
@@ -165,8 +177,11 @@ impl Tcp {
                         monitor.hit("handshakes");
                         continue;
                     };
-                    let serving =
-                        Arc::clone(&self).serve(stream, canonical(remote), (place, limits.handshake_timeout));
+                    let serving = Arc::clone(&self).serve(
+                        stream,
+                        canonical(remote),
+                        (place, limits.handshake_timeout),
+                    );
                     self.executor.spawn(async move {
                         serving.await;
                         drop(descriptor);
@@ -182,19 +197,28 @@ impl Tcp {
         }
     }
 
-    async fn serve(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, (place, limit): Unverified) {
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        remote: SocketAddr,
+        (place, limit): Unverified,
+    ) {
         let begun = self.executor.now();
         match timeout(limit, self.greet(stream)).await.map_err(io::Error::from).flatten() {
             Ok(None) => {}
             Ok(Some((stream, listens))) => {
                 let unverified = (place, limit.saturating_sub(begun.elapsed()));
-                self.carry(stream, remote, listens, Some(unverified), |carrier| self.offer(carrier)).await;
+                self.carry(stream, remote, listens, Some(unverified), |carrier| {
+                    self.offer(carrier)
+                })
+                .await;
             }
             Err(e) => tracing::debug!(%remote, "closed a TCP connection: {e}"),
         }
     }
 
-    /// Reads how an accepted connection begins. Passes a bulk connection on to its stream, and returns `None` for it.
+    /// Reads how an accepted connection begins. Passes a bulk connection on to its stream, and
+    /// returns `None` for it.
     async fn greet(&self, stream: TcpStream) -> io::Result<Option<(Stream, u16)>> {
         let mut first = [0];
         stream.peek(&mut first).await?;
@@ -205,7 +229,8 @@ impl Tcp {
         Stream::accept(stream).await.map(Some)
     }
 
-    /// Opens a tunnel, passes it to `opened`, and moves its datagrams until the TCP or the QUIC connection ends.
+    /// Opens a tunnel, passes it to `opened`, and moves its datagrams until the TCP or the QUIC
+    /// connection ends.
     async fn carry(
         &self,
         stream: Stream<impl AsyncRead + Unpin, impl AsyncWrite + Unpin>,

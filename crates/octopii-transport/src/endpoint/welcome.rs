@@ -1,8 +1,8 @@
-//! The welcome: both sides of a new connection confirm it to each other. Its stream then carries the reports
-//! about bulk streams.
+//! The welcome: both sides of a new connection confirm it to each other. Its stream then carries
+//! the reports about bulk streams.
 //!
-//! In TLS 1.3, a client finishes its handshake before the server has verified its certificate. Without the welcome,
-//! a dial with an invalid certificate would seem to succeed.
+//! In TLS 1.3, a client finishes its handshake before the server has verified its certificate.
+//! Without the welcome, a dial with an invalid certificate would seem to succeed.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ pub(super) struct Welcome {
     rest: Option<(u32, quinn::RecvStream)>,
 }
 
-/// Sends the welcome: a unidirectional stream with the instance of this node and its limit of open streams.
-/// Both sides of a new connection send one.
+/// Sends the welcome: a unidirectional stream with the instance of this node and its limit of open
+/// streams. Both sides of a new connection send one.
 ///
-/// With its welcome, the accepting side confirms that it has admitted the peer. In TLS 1.3, the dialling side
-/// finishes the handshake before the accepting side has verified its certificate. Without a welcome, a dial
-/// with an invalid certificate would succeed and fail on first use.
+/// With its welcome, the accepting side confirms that it has admitted the peer. In TLS 1.3, the
+/// dialling side finishes the handshake before the accepting side has verified its certificate.
+/// Without a welcome, a dial with an invalid certificate would succeed and fail on first use.
 ///
 /// The instance identifies the current run of the node.
 pub(super) async fn welcome(
@@ -37,13 +37,16 @@ pub(super) async fn welcome(
     let mut stream = quic.open_uni().await?;
     let streams = shared.options.limits.streams_per_connection;
     let welcome = [&[WELCOME][..], &shared.instance.to_le_bytes(), &streams.to_le_bytes()].concat();
-    // An older peer stops reading after the instance. If the connection is lost, the next accept reports that.
+    // An older peer stops reading after the instance. If the connection is lost, the next accept
+    // reports that.
     let _ = stream.write_all(&welcome).await;
     Ok(stream)
 }
 
 /// Receives the welcome of the peer.
-pub(super) async fn await_welcome(quic: &quinn::Connection) -> Result<Welcome, quinn::ConnectionError> {
+pub(super) async fn await_welcome(
+    quic: &quinn::Connection,
+) -> Result<Welcome, quinn::ConnectionError> {
     let mut stream = quic.accept_uni().await?;
     let mut welcome = [0];
     let mut instance = [0; 8];
@@ -66,14 +69,15 @@ pub(super) async fn await_welcome(quic: &quinn::Connection) -> Result<Welcome, q
 }
 
 impl Welcome {
-    /// Applies the welcome to its connection, which has its final window. `own` is the stream of this node's
-    /// welcome.
+    /// Applies the welcome to its connection, which has its final window. `own` is the stream of
+    /// this node's welcome.
     pub(super) fn apply(self, shared: &Shared, connection: &Connection, own: quinn::SendStream) {
         connection.set_instance(self.instance);
         let credit = Arc::clone(&connection.state().credit);
         let Some((peer_streams, recv)) = self.rest else { return credit.stop_reports() };
         connection.set_peer_streams(peer_streams);
-        let streams = u64::from(peer_streams) + u64::from(shared.options.limits.streams_per_connection);
+        let streams =
+            u64::from(peer_streams) + u64::from(shared.options.limits.streams_per_connection);
         let window = u64::from(connection.receive_window());
         credit.pace_reports(window, streams);
         let account = SendAccount::new(&credit, own.id());
@@ -90,7 +94,11 @@ impl Welcome {
     }
 }
 
-async fn send_reports(credit: &Credit, mut send: SendStream, window: u64) -> Result<Infallible, StreamError> {
+async fn send_reports(
+    credit: &Credit,
+    mut send: SendStream,
+    window: u64,
+) -> Result<Infallible, StreamError> {
     send.write_all(&window.to_le_bytes()).await?;
     loop {
         let mut reports = BytesMut::new();

@@ -13,16 +13,18 @@ use super::key::{MAX_ROOTS, PublicKey, endorsed, new_key, renewal, signing, veri
 use super::names::{LIMITED, RIGHTS, cluster_name, named_cluster, node_name};
 use super::pem::{certificates, pem, private_key, public_key_of};
 use super::{
-    CertificateHash, ClusterId, Identity, IdentityError, IssuedCertificate, NodeId, NodeKey, PeerIdentity,
-    PeerRole, Rights, peer_identity,
+    CertificateHash, ClusterId, Identity, IdentityError, IssuedCertificate, NodeId, NodeKey,
+    PeerIdentity, PeerRole, Rights, peer_identity,
 };
 
-/// Private certificate authority of a cluster (Ed25519). Secret: its holder can admit nodes to the cluster.
+/// Private certificate authority of a cluster (Ed25519). Secret: its holder can admit nodes to the
+/// cluster.
 pub struct ClusterAuthority {
     cluster: ClusterId,
     key: KeyPair,
     certificate: CertificateDer<'static>,
-    /// Other authorities of this cluster that nodes must trust too: earlier ones, or an announced successor.
+    /// Other authorities of this cluster that nodes must trust too: earlier ones, or an announced
+    /// successor.
     other_roots: Vec<CertificateDer<'static>>,
     ignores_clocks: bool,
 }
@@ -35,9 +37,9 @@ impl ClusterAuthority {
 
     /// Creates a new authority for the same cluster.
     ///
-    /// Nodes with its certificates also trust up to three earlier authorities, so they can change over one by
-    /// one. Before the first node changes over, every node must trust the new authority: see
-    /// [`with_successor`](Self::with_successor) and [`Identity::trusting`].
+    /// Nodes with its certificates also trust up to three earlier authorities, so they can change
+    /// over one by one. Before the first node changes over, every node must trust the new
+    /// authority: see [`with_successor`](Self::with_successor) and [`Identity::trusting`].
     pub fn successor(&self) -> Result<Self, IdentityError> {
         let mut other_roots = vec![self.certificate.clone()];
         other_roots.extend(self.other_roots.iter().take(MAX_ROOTS - 2).cloned());
@@ -46,11 +48,11 @@ impl ClusterAuthority {
 
     /// Adds `successor` to the authorities that come with each certificate.
     ///
-    /// This is the first step of a change of authorities. Nodes can use certificates of the successor once
-    /// every node trusts it.
+    /// This is the first step of a change of authorities. Nodes can use certificates of the
+    /// successor once every node trusts it.
     ///
-    /// Fails if `successor` belongs to another cluster, or if nodes would have to trust more than four
-    /// authorities.
+    /// Fails if `successor` belongs to another cluster, or if nodes would have to trust more than
+    /// four authorities.
     pub fn with_successor(mut self, successor: &Self) -> Result<Self, IdentityError> {
         if successor.cluster != self.cluster || self.other_roots.len() + 1 >= MAX_ROOTS {
             return Err(IdentityError::NotAnAuthority);
@@ -59,24 +61,30 @@ impl ClusterAuthority {
         Ok(self)
     }
 
-    /// Removes all other authorities from those that come with each certificate. This is the last step of a
-    /// change of authorities.
+    /// Removes all other authorities from those that come with each certificate. This is the last
+    /// step of a change of authorities.
     pub fn without_predecessors(mut self) -> Self {
         self.other_roots.clear();
         self
     }
 
-    /// Makes the certificates that this value issues valid from 1970 to 9999, so that no clock can refuse them.
+    /// Makes the certificates that this value issues valid from 1970 to 9999, so that no clock can
+    /// refuse them.
     ///
-    /// This is for keys that travel over a trusted channel, such as ssh, and end with their process.
-    /// [`to_pem`](Self::to_pem) does not store the setting, and a [`successor`](Self::successor) does not inherit it.
+    /// This is for keys that travel over a trusted channel, such as ssh, and end with their
+    /// process. [`to_pem`](Self::to_pem) does not store the setting, and a
+    /// [`successor`](Self::successor) does not inherit it.
     pub fn ignoring_clocks(self) -> Self {
         Self { ignores_clocks: true, ..self }
     }
 
-    fn fresh(cluster: ClusterId, other_roots: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
+    fn fresh(
+        cluster: ClusterId,
+        other_roots: Vec<CertificateDer<'static>>,
+    ) -> Result<Self, IdentityError> {
         let key = new_key()?;
-        let certificate = authority_params(cluster).self_signed(&key).map_err(signing)?.der().clone();
+        let certificate =
+            authority_params(cluster).self_signed(&key).map_err(signing)?.der().clone();
         Ok(Self { cluster, key, certificate, other_roots, ignores_clocks: false })
     }
 
@@ -100,8 +108,8 @@ impl ClusterAuthority {
         self.issue_with(node_id, role, &Rights::default())
     }
 
-    /// Like [`issue_as`](Self::issue_as), with rights. Only the role `client` can have limits. Nodes before 0.1.2 refuse
-    /// a certificate with limits.
+    /// Like [`issue_as`](Self::issue_as), with rights. Only the role `client` can have limits.
+    /// Nodes before 0.1.2 refuse a certificate with limits.
     pub fn issue_with(
         &self,
         node_id: NodeId,
@@ -132,7 +140,11 @@ impl ClusterAuthority {
         public_key: &[u8; 32],
     ) -> Result<IssuedCertificate, IdentityError> {
         let issuer = Issuer::new(authority_params(self.cluster), &self.key);
-        let name = node_name(node_id, if rights.is_limited() { LIMITED } else { role.name() }, self.cluster);
+        let name = node_name(
+            node_id,
+            if rights.is_limited() { LIMITED } else { role.name() },
+            self.cluster,
+        );
         let mut params =
             CertificateParams::new([cluster_name(self.cluster), name.clone()]).map_err(signing)?;
         params.distinguished_name.push(DnType::CommonName, format!("node-{node_id}"));
@@ -147,7 +159,8 @@ impl ClusterAuthority {
         if rights.is_limited() {
             limit(&mut params, role, rights)?;
         }
-        let certificate = params.signed_by(&PublicKey(*public_key), &issuer).map_err(signing)?.der().clone();
+        let certificate =
+            params.signed_by(&PublicKey(*public_key), &issuer).map_err(signing)?.der().clone();
         let roots = self.roots();
         let endorsement = self.sign(&endorsed(&certificate, &roots))?;
         Ok(IssuedCertificate { endorsement, certificate, roots })
@@ -155,11 +168,13 @@ impl ClusterAuthority {
 
     /// Issues a certificate for a new key of an existing node. Node id and role stay the same.
     ///
-    /// `peer` must come from the verified certificate of the connection that requests the renewal. `proof` is
-    /// the result of [`NodeKey::renewal_proof`] for the new key. Without a valid proof, the call fails with
+    /// `peer` must come from the verified certificate of the connection that requests the renewal.
+    /// `proof` is the result of [`NodeKey::renewal_proof`] for the new key. Without a valid proof,
+    /// the call fails with
     /// [`IdentityError::NotProven`]: a node cannot get a certificate for the key of another node.
     ///
-    /// **The new certificate has no limits.** If any certificate of the cluster has some, use [`renew_with`](Self::renew_with).
+    /// **The new certificate has no limits.** If any certificate of the cluster has some, use
+    /// [`renew_with`](Self::renew_with).
     pub fn renew(
         &self,
         peer: &PeerIdentity,
@@ -169,7 +184,8 @@ impl ClusterAuthority {
         self.renew_with(peer, &Rights::default(), public_key, proof)
     }
 
-    /// Like [`renew`](Self::renew), but keeps the `rights` of the requesting connection, and thereby its end.
+    /// Like [`renew`](Self::renew), but keeps the `rights` of the requesting connection, and
+    /// thereby its end.
     pub fn renew_with(
         &self,
         peer: &PeerIdentity,
@@ -183,10 +199,11 @@ impl ClusterAuthority {
         self.certify_with(peer.node_id, peer.role, rights, public_key)
     }
 
-    /// Encodes the authority as PEM: its certificate, its private key, and the certificates of the other
-    /// authorities to trust. Secret: store it with mode 0600.
+    /// Encodes the authority as PEM: its certificate, its private key, and the certificates of the
+    /// other authorities to trust. Secret: store it with mode 0600.
     pub fn to_pem(&self) -> String {
-        let other_roots: String = self.other_roots.iter().map(|root| pem("CERTIFICATE", root)).collect();
+        let other_roots: String =
+            self.other_roots.iter().map(|root| pem("CERTIFICATE", root)).collect();
         pem("CERTIFICATE", &self.certificate) + &self.key.serialize_pem() + &other_roots
     }
 
@@ -197,13 +214,13 @@ impl ClusterAuthority {
             return Err(IdentityError::Malformed { input: "the authority's certificate" });
         }
         let certificate = found.remove(0);
-        // This is the PEM of a node. It contains the authority's certificate too, but nodes reject signatures
-        // made with its key.
+        // This is the PEM of a node. It contains the authority's certificate too, but nodes reject
+        // signatures made with its key.
         if peer_identity(&certificate).is_ok() || found.len() >= MAX_ROOTS {
             return Err(IdentityError::NotAnAuthority);
         }
-        let key =
-            KeyPair::try_from(&private_key(text)?).map_err(|e| IdentityError::Unusable(e.to_string()))?;
+        let key = KeyPair::try_from(&private_key(text)?)
+            .map_err(|e| IdentityError::Unusable(e.to_string()))?;
         if public_key_of(&certificate)?.as_slice() != key.der_bytes() {
             return Err(IdentityError::NotAnAuthority);
         }
@@ -218,7 +235,10 @@ impl ClusterAuthority {
 
     pub(crate) fn sign(&self, message: &[u8]) -> Result<[u8; 64], IdentityError> {
         let signature = self.key.sign(message).map_err(signing)?;
-        signature.first_chunk().copied().ok_or_else(|| IdentityError::Signing("no Ed25519 key".to_owned()))
+        signature
+            .first_chunk()
+            .copied()
+            .ok_or_else(|| IdentityError::Signing("no Ed25519 key".to_owned()))
     }
 
     pub(crate) fn roots(&self) -> Vec<CertificateDer<'static>> {
@@ -232,14 +252,16 @@ impl Identity {
     /// Returns a copy of this identity that also trusts `authority`, and the other authorities that
     /// `authority` includes.
     ///
-    /// This is the first step of a change of authorities. Nodes can use certificates of the new authority
-    /// once every node trusts it.
+    /// This is the first step of a change of authorities. Nodes can use certificates of the new
+    /// authority once every node trusts it.
     ///
-    /// Fails if `authority` belongs to another cluster, or if the identity would trust more than four
-    /// authorities.
+    /// Fails if `authority` belongs to another cluster, or if the identity would trust more than
+    /// four authorities.
     pub fn trusting(&self, authority: &ClusterAuthority) -> Result<Self, IdentityError> {
         if authority.cluster() != self.cluster() {
-            return Err(IdentityError::Unusable("the authority belongs to another cluster".to_owned()));
+            return Err(IdentityError::Unusable(
+                "the authority belongs to another cluster".to_owned(),
+            ));
         }
         let mut roots = self.roots().to_vec();
         roots.extend(authority.roots().into_iter().filter(|root| !self.roots().contains(root)));
@@ -271,19 +293,24 @@ fn authority_params(cluster: ClusterId) -> CertificateParams {
 }
 
 /// Writes limited rights into a certificate.
-fn limit(params: &mut CertificateParams, role: PeerRole, rights: &Rights) -> Result<(), IdentityError> {
+fn limit(
+    params: &mut CertificateParams,
+    role: PeerRole,
+    rights: &Rights,
+) -> Result<(), IdentityError> {
     rights.check_issuable(role)?;
     let uri = format!("{RIGHTS}{rights}").try_into().map_err(signing)?;
     params.subject_alt_names.push(rcgen::SanType::URI(uri));
-    if let Some(end) = rights.expires().filter(|end| *end < params.not_after.unix_timestamp().unsigned_abs())
+    if let Some(end) =
+        rights.expires().filter(|end| *end < params.not_after.unix_timestamp().unsigned_abs())
     {
         params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(end);
     }
     Ok(())
 }
 
-// Certificates without limits practically never expire, so that an overlooked date cannot stop a cluster. Revocations
-// exclude nodes.
+// Certificates without limits practically never expire, so that an overlooked date cannot stop a
+// cluster. Revocations exclude nodes.
 fn set_validity(params: &mut CertificateParams) {
     params.not_before = rcgen::date_time_ymd(2025, 1, 1);
     params.not_after = rcgen::date_time_ymd(2099, 1, 1);
@@ -335,7 +362,8 @@ mod tests {
             )
             .is_ok()
         };
-        let years = |authority| [1970, 2024, 2030, 2100, 9000].map(|year| is_valid(authority, year));
+        let years =
+            |authority| [1970, 2024, 2030, 2100, 9000].map(|year| is_valid(authority, year));
         let timeless = ClusterAuthority::generate().unwrap().ignoring_clocks();
         let stored = ClusterAuthority::from_pem(&timeless.to_pem()).unwrap();
         let others = [ClusterAuthority::generate().unwrap(), timeless.successor().unwrap(), stored];
@@ -354,7 +382,10 @@ mod tests {
         // The node's certificate, and the authority's certificate, each with the key of the node.
         let its_authority = pem("CERTIFICATE", &authority.certificate) + &text[key_at..];
         for text in [text, its_authority] {
-            assert_eq!(ClusterAuthority::from_pem(&text).unwrap_err(), IdentityError::NotAnAuthority);
+            assert_eq!(
+                ClusterAuthority::from_pem(&text).unwrap_err(),
+                IdentityError::NotAnAuthority
+            );
         }
         assert!(ClusterAuthority::from_pem("hello").is_err());
     }

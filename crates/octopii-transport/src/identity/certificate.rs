@@ -11,8 +11,8 @@ use super::key::MAX_ROOTS;
 use super::names::{named_cluster, rights};
 use super::pem::{certificates, normalize, pem, private_key, public_key_of};
 use super::{
-    CertificateHash, ClusterId, IdentityError, IssuedCertificate, NameRules, NodeId, NodeKey, PeerIdentity,
-    PeerRole, Rights, peer_identity,
+    CertificateHash, ClusterId, IdentityError, IssuedCertificate, NameRules, NodeId, NodeKey,
+    PeerIdentity, PeerRole, Rights, peer_identity,
 };
 
 /// Private key and certificate of a node, with the certificates of the authorities that it trusts.
@@ -41,7 +41,10 @@ impl Identity {
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, IdentityError> {
         if roots.is_empty() || roots.len() > MAX_ROOTS {
-            return Err(IdentityError::Unusable(format!("it contains {} authorities", roots.len())));
+            return Err(IdentityError::Unusable(format!(
+                "it contains {} authorities",
+                roots.len()
+            )));
         }
         Ok(Self { peer, rights: rights(&chain[0])?, chain, roots, key: Arc::new(key), rules: None })
     }
@@ -52,10 +55,15 @@ impl Identity {
     /// - `key` is the private key, of any type that TLS 1.3 supports.
     /// - `roots` contains the authorities to trust.
     ///
-    /// All nodes of a cluster need the same `roots` and `rules`. [`check`](Self::check) verifies the certificate.
-    /// [`Endpoint::set_identity`](crate::Endpoint::set_identity) installs a renewed certificate. Octopii
-    /// cannot revoke external certificates, so use short-lived ones.
-    pub fn external(chain: &str, key: &str, roots: &str, rules: NameRules) -> Result<Self, IdentityError> {
+    /// All nodes of a cluster need the same `roots` and `rules`. [`check`](Self::check) verifies
+    /// the certificate. [`Endpoint::set_identity`](crate::Endpoint::set_identity) installs a
+    /// renewed certificate. Octopii cannot revoke external certificates, so use short-lived ones.
+    pub fn external(
+        chain: &str,
+        key: &str,
+        roots: &str,
+        rules: NameRules,
+    ) -> Result<Self, IdentityError> {
         let chain = certificates(chain)?;
         let roots = certificates(roots)?;
         if chain.is_empty() || chain.len() > MAX_CHAIN {
@@ -71,14 +79,21 @@ impl Identity {
         Ok(Self { peer, rights, chain, roots, key: Arc::new(key), rules: Some(Arc::new(rules)) })
     }
 
-    /// Reads the identity from the certificate of a peer. The caller must have verified its chain. Fails if
-    /// the certificate does not name a node of this cluster.
-    pub(crate) fn identify(&self, certificate: &CertificateDer<'_>) -> Result<PeerIdentity, IdentityError> {
+    /// Reads the identity from the certificate of a peer. The caller must have verified its chain.
+    /// Fails if the certificate does not name a node of this cluster.
+    pub(crate) fn identify(
+        &self,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<PeerIdentity, IdentityError> {
         let peer = match &self.rules {
             Some(rules) => rules.identify(certificate)?,
             None => peer_identity(certificate)?,
         };
-        if peer.cluster == self.peer.cluster { Ok(peer) } else { Err(IdentityError::InvalidNodeName) }
+        if peer.cluster == self.peer.cluster {
+            Ok(peer)
+        } else {
+            Err(IdentityError::InvalidNodeName)
+        }
     }
 
     /// Returns whether [`NameRules`] read the node ids from the certificates.
@@ -111,8 +126,8 @@ impl Identity {
         &self.rights
     }
 
-    /// Returns the hash of the certificate, for example to [revoke](crate::RevocationSubject::Certificate)
-    /// it.
+    /// Returns the hash of the certificate, for example to
+    /// [revoke](crate::RevocationSubject::Certificate) it.
     pub fn hash(&self) -> CertificateHash {
         CertificateHash::of(&self.chain[0])
     }
@@ -124,25 +139,35 @@ impl Identity {
 
     /// Returns the identity of the same node with a new key and certificate.
     ///
-    /// An authority that this identity trusts must have signed the certificate and the list of authorities
-    /// beside it. It is therefore safe to receive `certified` from any node. Node id, cluster and role must
-    /// stay the same.
-    pub fn renewed(&self, key: NodeKey, certified: IssuedCertificate) -> Result<Self, IdentityError> {
+    /// An authority that this identity trusts must have signed the certificate and the list of
+    /// authorities beside it. It is therefore safe to receive `certified` from any node. Node id,
+    /// cluster and role must stay the same.
+    pub fn renewed(
+        &self,
+        key: NodeKey,
+        certified: IssuedCertificate,
+    ) -> Result<Self, IdentityError> {
         let next = key.with(certified, |root| self.roots.iter().any(|own| own == root))?;
         if (next.peer.node_id, next.peer.cluster) != (self.peer.node_id, self.peer.cluster) {
-            return Err(IdentityError::AnotherNode { found: next.peer.node_id, expected: self.peer.node_id });
+            return Err(IdentityError::AnotherNode {
+                found: next.peer.node_id,
+                expected: self.peer.node_id,
+            });
         }
         if next.peer.role != self.peer.role {
-            return Err(IdentityError::AnotherRole { found: next.peer.role, expected: self.peer.role });
+            return Err(IdentityError::AnotherRole {
+                found: next.peer.role,
+                expected: self.peer.role,
+            });
         }
         Ok(next)
     }
 
-    /// Encodes the identity as PEM: the node's certificate, the authorities' certificates and the private
-    /// key. Secret: store it with mode 0600.
+    /// Encodes the identity as PEM: the node's certificate, the authorities' certificates and the
+    /// private key. Secret: store it with mode 0600.
     ///
-    /// [`from_pem`](Self::from_pem) cannot read an [`external`](Self::external) identity, because the PEM
-    /// lacks the name rules.
+    /// [`from_pem`](Self::from_pem) cannot read an [`external`](Self::external) identity, because
+    /// the PEM lacks the name rules.
     pub fn to_pem(&self) -> String {
         let certificates: String =
             self.chain.iter().chain(&self.roots).map(|der| pem("CERTIFICATE", der)).collect();
@@ -153,14 +178,18 @@ impl Identity {
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
         let mut found = certificates(text)?;
         if found.len() < 2 {
-            return Err(IdentityError::Malformed { input: "the identity (node and authority certificates)" });
+            return Err(IdentityError::Malformed {
+                input: "the identity (node and authority certificates)",
+            });
         }
         let certificate = found.remove(0);
         let key = PrivateKeyDer::Pkcs8(private_key(text)?);
         let peer = peer_identity(&certificate)?;
         for root in &found {
             if named_cluster(root)? != peer.cluster {
-                return Err(IdentityError::Unusable("the authority belongs to another cluster".to_owned()));
+                return Err(IdentityError::Unusable(
+                    "the authority belongs to another cluster".to_owned(),
+                ));
             }
         }
         Self::assemble(peer, vec![certificate], found, key)
@@ -194,8 +223,8 @@ impl Identity {
 impl NodeKey {
     /// Combines the key with its certificate.
     ///
-    /// Fails if the certificate is for another key. Also fails unless the authority with the hash `authority`
-    /// has signed the certificate and the list of authorities beside it.
+    /// Fails if the certificate is for another key. Also fails unless the authority with the hash
+    /// `authority` has signed the certificate and the list of authorities beside it.
     pub fn into_identity(
         self,
         certified: IssuedCertificate,
@@ -204,8 +233,8 @@ impl NodeKey {
         self.with(certified, |root| CertificateHash::of(root) == *authority)
     }
 
-    /// Combines the key with its certificate, like [`into_identity`](Self::into_identity). `is_trusted` decides
-    /// about the authority.
+    /// Combines the key with its certificate, like [`into_identity`](Self::into_identity).
+    /// `is_trusted` decides about the authority.
     pub(crate) fn with(
         self,
         certified: IssuedCertificate,
@@ -239,7 +268,10 @@ mod tests {
         let identity = identity.trusting(&authority.successor().unwrap()).unwrap();
         let read = Identity::from_pem(&identity.to_pem()).unwrap();
         assert_eq!((read.peer, read.roots.clone()), (identity.peer, identity.roots.clone()));
-        assert_eq!((read.node_id(), read.role(), read.cluster()), (7, PeerRole::Client, authority.cluster()));
+        assert_eq!(
+            (read.node_id(), read.role(), read.cluster()),
+            (7, PeerRole::Client, authority.cluster())
+        );
         assert_eq!(read.authority_hash(), authority.hash());
         assert!(identity.trusting(&ClusterAuthority::generate().unwrap()).is_err());
     }

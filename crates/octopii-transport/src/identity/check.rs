@@ -11,23 +11,26 @@ use webpki::{EndEntityCert, Error, KeyUsage};
 use super::{Identity, IdentityError};
 
 impl Identity {
-    /// Checks that peers with the same authorities accept this identity now, when it dials and when they dial.
+    /// Checks that peers with the same authorities accept this identity now, when it dials and when
+    /// they dial.
     ///
-    /// The key must match the certificate. The certificate needs a chain to one of the authorities, and the
-    /// usages `clientAuth` and `serverAuth`. No certificate in the chain may have expired.
+    /// The key must match the certificate. The certificate needs a chain to one of the authorities,
+    /// and the usages `clientAuth` and `serverAuth`. No certificate in the chain may have expired.
     pub fn check(&self) -> Result<(), IdentityError> {
         self.check_as_client()?;
         self.check_usage(KeyUsage::server_auth(), "serverAuth")
     }
 
-    /// Like [`check`](Self::check), for an endpoint that only dials. It does not need the usage `serverAuth`.
+    /// Like [`check`](Self::check), for an endpoint that only dials. It does not need the usage
+    /// `serverAuth`.
     pub fn check_as_client(&self) -> Result<(), IdentityError> {
         self.check_usage(KeyUsage::client_auth(), "clientAuth")?;
         let provider = super::key::ring_provider();
         match CertifiedKey::from_der(self.chain(), self.key(), &provider) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InconsistentKeys(_)) => Err(IdentityError::Unacceptable(
-                "it belongs to another private key: replace the certificate and the key together".to_owned(),
+                "it belongs to another private key: replace the certificate and the key together"
+                    .to_owned(),
             )),
             Err(e) => Err(IdentityError::Unusable(e.to_string())),
         }
@@ -70,7 +73,8 @@ pub(super) fn verify_chain(
 ) -> Result<(), Error> {
     let algorithms = super::key::ring_provider().signature_verification_algorithms.all;
     let own = EndEntityCert::try_from(&chain[0])?;
-    own.verify_for_usage(algorithms, &roots.roots, &chain[1..], UnixTime::now(), usage, None, None).map(drop)
+    own.verify_for_usage(algorithms, &roots.roots, &chain[1..], UnixTime::now(), usage, None, None)
+        .map(drop)
 }
 
 fn explain(error: &Error, usage: &str) -> String {

@@ -24,7 +24,9 @@ pub enum IdentityError {
     #[error("a role is \"member\", \"operator\" or \"client\"")]
     UnknownRole,
     /// The pattern for names is invalid.
-    #[error("the name pattern {pattern:?} is invalid: {reason}. Example: node-{{id}}.prod.example.com")]
+    #[error(
+        "the name pattern {pattern:?} is invalid: {reason}. Example: node-{{id}}.prod.example.com"
+    )]
     Pattern {
         /// The pattern.
         pattern: String,
@@ -61,10 +63,14 @@ pub enum IdentityError {
     #[error("the request does not prove that the node holds the private key")]
     NotProven,
     /// The input is the authority of a cluster, not the identity of a node.
-    #[error("this is an authority, not an identity: `octopii cluster issue` creates an identity with it")]
+    #[error(
+        "this is an authority, not an identity: `octopii cluster issue` creates an identity with it"
+    )]
     NotAnIdentity,
     /// The input is not an authority of the cluster. It may be the identity of a node.
-    #[error("this is not the authority of the cluster: use the file that `octopii cluster init` created")]
+    #[error(
+        "this is not the authority of the cluster: use the file that `octopii cluster init` created"
+    )]
     NotAnAuthority,
     /// The rights are invalid. Contains the reason, with a remedy.
     #[error("the rights of the certificate {0}")]

@@ -12,13 +12,14 @@ use super::names::named_cluster;
 use super::pem::{private_key, public_key_of};
 use super::{CertificateHash, IdentityError, PeerIdentity, peer_identity, sha256};
 
-/// Private key of a node that does not have the certificate for it yet. The key never leaves the node.
+/// Private key of a node that does not have the certificate for it yet. The key never leaves the
+/// node.
 pub struct NodeKey(pub(super) KeyPair);
 
 /// An issued certificate, with the list of authorities that its holder must trust.
 ///
-/// The issuing authority signs both together. A node that forwards them can therefore neither add an
-/// authority nor remove one. Not secret: the certificate is useless without the private key.
+/// The issuing authority signs both together. A node that forwards them can therefore neither add
+/// an authority nor remove one. Not secret: the certificate is useless without the private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
     /// Signature of the certificate and `roots`, made by the first of `roots`.
@@ -51,8 +52,8 @@ impl NodeKey {
 
     /// Decodes the output of [`to_pem`](Self::to_pem).
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
-        let key =
-            KeyPair::try_from(&private_key(text)?).map_err(|e| IdentityError::Unusable(e.to_string()))?;
+        let key = KeyPair::try_from(&private_key(text)?)
+            .map_err(|e| IdentityError::Unusable(e.to_string()))?;
         if key.is_compatible(&PKCS_ED25519) {
             Ok(Self(key))
         } else {
@@ -68,7 +69,10 @@ impl NodeKey {
     /// Signs `message`. The signature proves that this node holds the private key.
     pub fn sign(&self, message: &[u8]) -> Result<[u8; 64], IdentityError> {
         let signature = self.0.sign(message).map_err(signing)?;
-        signature.first_chunk().copied().ok_or_else(|| IdentityError::Signing("no Ed25519 key".to_owned()))
+        signature
+            .first_chunk()
+            .copied()
+            .ok_or_else(|| IdentityError::Signing("no Ed25519 key".to_owned()))
     }
 
     /// Signs a request to certify this key for the existing node `peer`.
@@ -79,28 +83,37 @@ impl NodeKey {
 }
 
 impl IssuedCertificate {
-    /// Returns the hash of the certificate, for example to [revoke](crate::RevocationSubject::Certificate)
-    /// it.
+    /// Returns the hash of the certificate, for example to
+    /// [revoke](crate::RevocationSubject::Certificate) it.
     pub fn hash(&self) -> CertificateHash {
         CertificateHash::of(&self.certificate)
     }
 
-    /// Verifies the signatures of the issuing authority and returns the identity in the certificate.
-    /// `is_trusted` decides about the authority.
+    /// Verifies the signatures of the issuing authority and returns the identity in the
+    /// certificate. `is_trusted` decides about the authority.
     pub(super) fn verify(
         &self,
         is_trusted: impl Fn(&CertificateDer<'_>) -> bool,
     ) -> Result<PeerIdentity, IdentityError> {
-        let issuer =
-            self.roots.first().filter(|root| is_trusted(root)).ok_or(IdentityError::UntrustedIssuer)?;
+        let issuer = self
+            .roots
+            .first()
+            .filter(|root| is_trusted(root))
+            .ok_or(IdentityError::UntrustedIssuer)?;
         verify_issued(&self.certificate, issuer)?;
-        if !verify(&public_key_of(issuer)?, &endorsed(&self.certificate, &self.roots), &self.endorsement) {
+        if !verify(
+            &public_key_of(issuer)?,
+            &endorsed(&self.certificate, &self.roots),
+            &self.endorsement,
+        ) {
             return Err(IdentityError::UntrustedIssuer);
         }
         let peer = peer_identity(&self.certificate)?;
         for root in &self.roots {
             if named_cluster(root)? != peer.cluster {
-                return Err(IdentityError::Unusable("the authority belongs to another cluster".to_owned()));
+                return Err(IdentityError::Unusable(
+                    "the authority belongs to another cluster".to_owned(),
+                ));
             }
         }
         Ok(peer)
@@ -118,8 +131,8 @@ impl IssuedCertificate {
         bytes
     }
 
-    /// Decodes the output of [`IssuedCertificate::to_bytes`]: one certificate, and one to four authorities.
-    /// Does not verify the signatures.
+    /// Decodes the output of [`IssuedCertificate::to_bytes`]: one certificate, and one to four
+    /// authorities. Does not verify the signatures.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         const DAMAGED: IdentityError = IdentityError::Malformed { input: "an issued certificate" };
         let (endorsement, mut bytes) = bytes.split_first_chunk().ok_or(DAMAGED)?;
@@ -141,8 +154,8 @@ impl IssuedCertificate {
     }
 }
 
-/// Returns the statement that a new key signs to request a certificate. It includes the requesting node, so
-/// no other node can use the signature.
+/// Returns the statement that a new key signs to request a certificate. It includes the requesting
+/// node, so no other node can use the signature.
 pub(super) fn renewal(peer: &PeerIdentity, public_key: &[u8; 32]) -> Vec<u8> {
     let head = b"octopii renew 1".as_slice();
     let cluster = peer.cluster.to_bytes();
@@ -150,9 +163,9 @@ pub(super) fn renewal(peer: &PeerIdentity, public_key: &[u8; 32]) -> Vec<u8> {
     [head, &cluster, &node, &[peer.role.byte()], public_key].concat()
 }
 
-/// Returns the statement that an authority signs beside a certificate: the hashes of the certificate and of
-/// the authorities to trust. The signature is valid for this certificate only, so an old list cannot be
-/// combined with a new certificate.
+/// Returns the statement that an authority signs beside a certificate: the hashes of the
+/// certificate and of the authorities to trust. The signature is valid for this certificate only,
+/// so an old list cannot be combined with a new certificate.
 pub(super) fn endorsed(certificate: &CertificateDer<'_>, roots: &[CertificateDer<'_>]) -> Vec<u8> {
     let mut statement = b"octopii certified 1".to_vec();
     for der in std::iter::once(certificate).chain(roots) {
@@ -171,14 +184,22 @@ fn verify_issued(
     let verified = added.and_then(|()| {
         let algorithms = ring_provider().signature_verification_algorithms;
         let certificate = ParsedCertificate::try_from(certificate)?;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], UnixTime::now(), algorithms.all)
+        verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &roots,
+            &[],
+            UnixTime::now(),
+            algorithms.all,
+        )
     });
     verified.map_err(|_| IdentityError::UntrustedIssuer)
 }
 
 /// Returns whether `signature` is a valid signature of `message` by `key`.
 pub(crate) fn verify(key: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
-    ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, key).verify(message, signature).is_ok()
+    ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, key)
+        .verify(message, signature)
+        .is_ok()
 }
 
 pub(super) fn new_key() -> Result<KeyPair, IdentityError> {
@@ -196,7 +217,10 @@ impl fmt::Debug for NodeKey {
 }
 
 /// Returns the algorithms of ring, in the form of rustls.
-#[allow(deprecated, reason = "newer versions of rustls prefer aws-lc; ARCHITECTURE.md says why we use ring")]
+#[allow(
+    deprecated,
+    reason = "newer versions of rustls prefer aws-lc; ARCHITECTURE.md says why we use ring"
+)]
 pub(super) fn ring_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
@@ -215,7 +239,11 @@ mod tests {
         assert_eq!(IssuedCertificate::from_bytes(&bytes).unwrap(), certified);
         for cut in 0..bytes.len() {
             if let Ok(short) = IssuedCertificate::from_bytes(&bytes[..cut]) {
-                assert_eq!(short.roots.len(), 1, "cut at {cut}, which is not the end of a certificate");
+                assert_eq!(
+                    short.roots.len(),
+                    1,
+                    "cut at {cut}, which is not the end of a certificate"
+                );
             }
         }
         assert!(IssuedCertificate::from_bytes(&[&bytes[..], &[0]].concat()).is_err());
@@ -228,18 +256,25 @@ mod tests {
         let key = NodeKey::generate().unwrap();
         let text = key.to_pem();
         assert_eq!(NodeKey::from_pem(&text).unwrap().public(), key.public());
-        assert_eq!(NodeKey::from_pem(&format!("# a line before it\n{text}")).unwrap().public(), key.public());
-        let other_kind = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
-        for wrong in ["", "text", &text[..text.len() / 2], &text.replace("PRIVATE", "PUBLIC"), &other_kind] {
+        assert_eq!(
+            NodeKey::from_pem(&format!("# a line before it\n{text}")).unwrap().public(),
+            key.public()
+        );
+        let other_kind =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
+        for wrong in
+            ["", "text", &text[..text.len() / 2], &text.replace("PRIVATE", "PUBLIC"), &other_kind]
+        {
             assert!(NodeKey::from_pem(wrong).is_err(), "{wrong}");
         }
     }
 
-    /// A node that repeats its request after a lost response gets the same certificate again. Otherwise,
-    /// there would be two certificates to revoke.
+    /// A node that repeats its request after a lost response gets the same certificate again.
+    /// Otherwise, there would be two certificates to revoke.
     #[test]
     fn certificates_are_deterministic() {
-        let (authority, key) = (ClusterAuthority::generate().unwrap(), NodeKey::generate().unwrap());
+        let (authority, key) =
+            (ClusterAuthority::generate().unwrap(), NodeKey::generate().unwrap());
         let certify = || authority.certify(5, PeerRole::Member, &key.public()).unwrap();
         assert_eq!(certify(), certify());
     }
@@ -247,7 +282,8 @@ mod tests {
     #[test]
     fn a_certificate_for_another_key_is_refused() {
         let ours = ClusterAuthority::generate().unwrap();
-        let for_another = ours.certify(1, PeerRole::Member, &NodeKey::generate().unwrap().public()).unwrap();
+        let for_another =
+            ours.certify(1, PeerRole::Member, &NodeKey::generate().unwrap().public()).unwrap();
         assert!(NodeKey::generate().unwrap().into_identity(for_another, &ours.hash()).is_err());
     }
 
@@ -268,8 +304,10 @@ mod tests {
             lie
         };
         let foreign = by(&forged, 1, PeerRole::Member);
-        let announced = ClusterAuthority::from_pem(&ours.to_pem()).unwrap().with_successor(&forged).unwrap();
-        let earlier = announced.certify(1, PeerRole::Member, &NodeKey::generate().unwrap().public()).unwrap();
+        let announced =
+            ClusterAuthority::from_pem(&ours.to_pem()).unwrap().with_successor(&forged).unwrap();
+        let earlier =
+            announced.certify(1, PeerRole::Member, &NodeKey::generate().unwrap().public()).unwrap();
         let lies = [
             foreign.clone(),
             // Certificate of one authority and root of the other, in both orders.
@@ -301,14 +339,15 @@ mod tests {
         assert!(matches!(role, Err(IdentityError::AnotherRole { .. })));
         current.renewed(key(), honest).unwrap();
 
-        // A change of authorities. In each step, the issuer is an authority that the previous step made
-        // trusted.
+        // A change of authorities. In each step, the issuer is an authority that the previous step
+        // made trusted.
         let next = ours.successor().unwrap();
         assert!(
             current.renewed(key(), by(&next, 1, PeerRole::Member)).is_err(),
             "the identity does not trust the new authority yet"
         );
-        let announcing = ClusterAuthority::from_pem(&ours.to_pem()).unwrap().with_successor(&next).unwrap();
+        let announcing =
+            ClusterAuthority::from_pem(&ours.to_pem()).unwrap().with_successor(&next).unwrap();
         let first = current.renewed(key(), by(&announcing, 1, PeerRole::Member)).unwrap();
         let second = first.renewed(key(), by(&next, 1, PeerRole::Member)).unwrap();
         let alone = next.without_predecessors();
@@ -333,7 +372,11 @@ mod tests {
         // The proof is not valid for another node, another role or another cluster.
         refused(&PeerIdentity { node_id: 2, ..peer }, &key.public(), &proof);
         refused(&PeerIdentity { role: PeerRole::Operator, ..peer }, &key.public(), &proof);
-        refused(&ClusterAuthority::generate().unwrap().issue(1).unwrap().peer(), &key.public(), &proof);
+        refused(
+            &ClusterAuthority::generate().unwrap().issue(1).unwrap().peer(),
+            &key.public(),
+            &proof,
+        );
         // The proof is not valid for another key.
         refused(&peer, &NodeKey::generate().unwrap().public(), &proof);
         refused(&peer, &key.public(), &NodeKey::generate().unwrap().renewal_proof(&peer).unwrap());

@@ -47,8 +47,8 @@ pub struct PeerIdentity {
     pub role: PeerRole,
 }
 
-/// Role that a certificate grants to its holder. The layers below the handlers enforce it; handlers can be
-/// stricter.
+/// Role that a certificate grants to its holder. The layers below the handlers enforce it; handlers
+/// can be stricter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum PeerRole {
@@ -56,8 +56,8 @@ pub enum PeerRole {
     Member,
     /// A person or program that administers the cluster. Can make every call.
     Operator,
-    /// A user of the cluster's services. Can make calls and send messages and chunks, but cannot change the
-    /// membership. Its certificate can have [`Rights`] that permit less.
+    /// A user of the cluster's services. Can make calls and send messages and chunks, but cannot
+    /// change the membership. Its certificate can have [`Rights`] that permit less.
     Client,
 }
 
@@ -171,7 +171,10 @@ fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    *ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+    *ring::digest::digest(&ring::digest::SHA256, bytes)
+        .as_ref()
+        .first_chunk()
+        .expect("SHA-256 has 32 bytes")
 }
 
 #[cfg(test)]

@@ -5,15 +5,16 @@ use rustls::pki_types::CertificateDer;
 use super::names::names;
 use super::{ClusterId, IdentityError, PeerIdentity, PeerRole, sha256};
 
-/// Rules that read node ids and roles from the names in external certificates. All nodes of a cluster need
-/// the same rules.
+/// Rules that read node ids and roles from the names in external certificates. All nodes of a
+/// cluster need the same rules.
 ///
-/// A pattern is a DNS name or a URI. It contains `{id}`, and `{role}` if the name states the role. Examples
-/// are `node-{id}.prod.example.com` and `spiffe://example.com/octopii/{role}/{id}`. `{id}` matches a decimal
-/// number without leading zeroes. `{role}` matches `member`, `operator` or `client`.
+/// A pattern is a DNS name or a URI. It contains `{id}`, and `{role}` if the name states the role.
+/// Examples are `node-{id}.prod.example.com` and `spiffe://example.com/octopii/{role}/{id}`. `{id}`
+/// matches a decimal number without leading zeroes. `{role}` matches `member`, `operator` or
+/// `client`.
 ///
-/// Names that match no pattern are ignored. A certificate is rejected if none of its names match, or if they
-/// match with different results.
+/// Names that match no pattern are ignored. A certificate is rejected if none of its names match,
+/// or if they match with different results.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameRules {
     cluster: ClusterId,
@@ -38,8 +39,8 @@ enum Part {
 const MAX_PATTERNS: usize = 16;
 
 impl NameRules {
-    /// Creates the rules for the cluster with the name `cluster`. The role beside each pattern applies if the
-    /// pattern has no `{role}`.
+    /// Creates the rules for the cluster with the name `cluster`. The role beside each pattern
+    /// applies if the pattern has no `{role}`.
     ///
     /// Fails if a pattern is invalid, or unless there are 1 to 16 patterns.
     pub fn new<P: AsRef<str>>(
@@ -51,10 +52,14 @@ impl NameRules {
             .map(|(text, role)| Pattern::new(text.as_ref(), role))
             .collect::<Result<_, _>>()?;
         if patterns.is_empty() || patterns.len() > MAX_PATTERNS {
-            return Err(IdentityError::Pattern { pattern: String::new(), reason: "use 1 to 16 patterns" });
+            return Err(IdentityError::Pattern {
+                pattern: String::new(),
+                reason: "use 1 to 16 patterns",
+            });
         }
         let name = sha256(&[b"octopii external cluster\0", cluster.as_bytes()].concat());
-        let cluster = ClusterId::from_bytes(*name.first_chunk().expect("32 bytes are more than 16"));
+        let cluster =
+            ClusterId::from_bytes(*name.first_chunk().expect("32 bytes are more than 16"));
         Ok(Self { cluster, patterns })
     }
 
@@ -64,7 +69,10 @@ impl NameRules {
     }
 
     /// Reads the identity from a certificate. The caller must have verified its chain.
-    pub(crate) fn identify(&self, certificate: &CertificateDer<'_>) -> Result<PeerIdentity, IdentityError> {
+    pub(crate) fn identify(
+        &self,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<PeerIdentity, IdentityError> {
         let dns = names(certificate)?.map(|name| (name.to_ascii_lowercase(), false));
         let parsed = webpki::EndEntityCert::try_from(certificate)
             .map_err(|_| IdentityError::Malformed { input: "a certificate" })?;
@@ -86,7 +94,8 @@ impl NameRules {
 
 impl Pattern {
     fn new(text: &str, role: PeerRole) -> Result<Self, IdentityError> {
-        let wrong = |reason| IdentityError::Pattern { pattern: text.chars().take(200).collect(), reason };
+        let wrong =
+            |reason| IdentityError::Pattern { pattern: text.chars().take(200).collect(), reason };
         let is_uri = text.contains("://");
         let mut parts = Vec::new();
         let mut rest = text;
@@ -116,8 +125,12 @@ impl Pattern {
         if !parts.contains(&Part::Id) {
             return Err(wrong("{id} is missing"));
         }
-        // A pattern that is only `{id}` would match names that have nothing to do with this cluster.
-        if parts.len() < 2 || text.len() > 1024 || (!is_uri && text.chars().any(|c| c.is_ascii_uppercase())) {
+        // A pattern that is only `{id}` would match names that have nothing to do with this
+        // cluster.
+        if parts.len() < 2
+            || text.len() > 1024
+            || (!is_uri && text.chars().any(|c| c.is_ascii_uppercase()))
+        {
             return Err(wrong(
                 "a pattern needs text beside its placeholders, in lower case and with at most 1,024 characters",
             ));

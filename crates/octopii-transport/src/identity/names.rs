@@ -6,20 +6,23 @@ use super::{ClusterId, IdentityError, NodeId, PeerIdentity, PeerRole, Rights};
 
 const SUFFIX: &str = ".octopii.internal";
 
-/// Takes the place of the role for a client with limited rights. Earlier releases refuse such a name.
+/// Takes the place of the role for a client with limited rights. Earlier releases refuse such a
+/// name.
 pub(super) const LIMITED: &str = "limited";
 
 /// Start of the URI that states the rights.
 pub(super) const RIGHTS: &str = "octopii:";
 
-/// Returns the DNS name that all certificates of a cluster share. The dialling side verifies this name,
-/// because it has only an address and no node id.
+/// Returns the DNS name that all certificates of a cluster share. The dialling side verifies this
+/// name, because it has only an address and no node id.
 pub(crate) fn cluster_name(cluster: ClusterId) -> String {
     format!("{cluster}{SUFFIX}")
 }
 
 /// Reads node id, role and cluster from a certificate that TLS has verified.
-pub(crate) fn peer_identity(certificate: &CertificateDer<'_>) -> Result<PeerIdentity, IdentityError> {
+pub(crate) fn peer_identity(
+    certificate: &CertificateDer<'_>,
+) -> Result<PeerIdentity, IdentityError> {
     let mut named = names(certificate)?.filter_map(|name| parse_node_name(&name));
     // A certificate with two node names is ambiguous.
     match (named.next(), named.next()) {
@@ -50,7 +53,9 @@ pub(super) fn node_name(node: NodeId, role: impl std::fmt::Display, cluster: Clu
 
 /// Reads the cluster id from the certificate of an authority or a node.
 pub(crate) fn named_cluster(certificate: &CertificateDer<'_>) -> Result<ClusterId, IdentityError> {
-    names(certificate)?.find_map(|name| parse_cluster_name(&name)).ok_or(IdentityError::InvalidNodeName)
+    names(certificate)?
+        .find_map(|name| parse_cluster_name(&name))
+        .ok_or(IdentityError::InvalidNodeName)
 }
 
 fn parse_cluster_name(name: &str) -> Option<ClusterId> {
@@ -110,27 +115,35 @@ mod tests {
             (PeerRole::Client, &stated, 4_000_000_000)
         );
         // They need a name with one of their roles behind the node id.
-        let has_role =
-            |name: String| ["member", "operator", "client"].contains(&name.split('.').nth(1).unwrap());
+        let has_role = |name: String| {
+            ["member", "operator", "client"].contains(&name.split('.').nth(1).unwrap())
+        };
         assert!(!names(&identity.chain()[0]).unwrap().any(has_role));
         for role in [PeerRole::Member, PeerRole::Operator] {
-            assert!(matches!(authority.issue_with(7, role, &stated), Err(IdentityError::Rights(_))));
+            assert!(matches!(
+                authority.issue_with(7, role, &stated),
+                Err(IdentityError::Rights(_))
+            ));
         }
     }
 
     #[test]
     fn limited_certificate_needs_one_list_of_known_rights() {
         let read = |uris: &[&str]| {
-            let mut params = rcgen::CertificateParams::new([node_name(7, LIMITED, ClusterId(1))]).unwrap();
+            let mut params =
+                rcgen::CertificateParams::new([node_name(7, LIMITED, ClusterId(1))]).unwrap();
             params
                 .subject_alt_names
                 .extend(uris.iter().map(|uri| rcgen::SanType::URI((*uri).try_into().unwrap())));
             rights(params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
         };
         assert_eq!(read(&["octopii:read-only"]), Ok(Rights::default().read_only()));
-        for uris in
-            [&[][..], &["octopii:"], &["octopii:read-only,later"], &["octopii:calls", "octopii:read-only"]]
-        {
+        for uris in [
+            &[][..],
+            &["octopii:"],
+            &["octopii:read-only,later"],
+            &["octopii:calls", "octopii:read-only"],
+        ] {
             assert!(read(uris).is_err(), "{uris:?}");
         }
     }

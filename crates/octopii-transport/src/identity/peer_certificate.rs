@@ -1,6 +1,7 @@
 //! The certificate that keeps a connection open, and the proof with which a peer replaces it.
 //!
-//! TLS checks a certificate once. A connection can outlive the certificate, and the trust in its authority.
+//! TLS checks a certificate once. A connection can outlive the certificate, and the trust in its
+//! authority.
 
 use std::sync::Arc;
 
@@ -90,8 +91,8 @@ impl PeerCertificate {
             Side::Accepting => KeyUsage::server_auth(),
         };
         let roots = own.root_store().map_err(|_| Withdrawal::Untrusted)?;
-        let is_trusted =
-            verify_chain(&self.chain, &roots, usage).is_ok() && own.identify(&self.chain[0]) == Ok(self.peer);
+        let is_trusted = verify_chain(&self.chain, &roots, usage).is_ok()
+            && own.identify(&self.chain[0]) == Ok(self.peer);
         if !is_trusted || self.rights.has_expired() {
             return Err(if self.has_ended() { Withdrawal::Expired } else { Withdrawal::Untrusted });
         }
@@ -103,13 +104,19 @@ impl PeerCertificate {
     /// Returns the certificate in a [`proof`], if it can take the place of this one.
     ///
     /// The handlers of a connection keep its node id, role and rights, so only the end can differ.
-    pub(crate) fn successor(&self, proof: &[u8], binding: &Binding, own: &Arc<Identity>) -> Option<Self> {
+    pub(crate) fn successor(
+        &self,
+        proof: &[u8],
+        binding: &Binding,
+        own: &Arc<Identity>,
+    ) -> Option<Self> {
         let parts = split(proof)?;
         let (signature, chain) = parts.split_first()?;
         let chain = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
         let mut next = Self::new(chain, self.side, Arc::clone(own)).ok()?;
         next.verify(own).ok()?;
-        let is_same_holder = next.peer == self.peer && next.rights.without_end() == self.rights.without_end();
+        let is_same_holder =
+            next.peer == self.peer && next.rights.without_end() == self.rights.without_end();
         let is_signed = next.has_signed(&statement(self.side, binding), signature);
         (is_same_holder && is_signed).then_some(next)
     }
@@ -130,7 +137,11 @@ impl PeerCertificate {
 /// Returns the proof that the `side` of the connection with `binding` has the key of `identity`.
 ///
 /// It consists of a signature and the chain. Each part begins with its length in two bytes.
-pub(crate) fn proof(identity: &Identity, side: Side, binding: &Binding) -> Result<Vec<u8>, IdentityError> {
+pub(crate) fn proof(
+    identity: &Identity,
+    side: Side,
+    binding: &Binding,
+) -> Result<Vec<u8>, IdentityError> {
     let failed = |reason: &dyn std::fmt::Display| IdentityError::Unusable(reason.to_string());
     let provider = provider();
     let key = provider.key_provider.load_private_key(identity.key()).map_err(|e| failed(&e))?;
@@ -162,7 +173,8 @@ fn split(mut proof: &[u8]) -> Option<Vec<&[u8]>> {
     proof.is_empty().then_some(parts)
 }
 
-/// Returns the first end in the chain. An intermediate certificate that has ended before was not needed.
+/// Returns the first end in the chain. An intermediate certificate that has ended before was not
+/// needed.
 fn next_end(chain: &[CertificateDer<'_>]) -> u64 {
     let now = UnixTime::now().as_secs();
     let mut ends = chain.iter().map(|certificate| *validity_of(certificate).end());
@@ -186,7 +198,8 @@ mod tests {
                 .unwrap()
         };
         let first = client(7, "a/", end);
-        let current = PeerCertificate::new(first.chain(), Side::Dialling, Arc::clone(&own)).unwrap();
+        let current =
+            PeerCertificate::new(first.chain(), Side::Dialling, Arc::clone(&own)).unwrap();
         let next = |proof: &[u8]| current.successor(proof, &[1; 32], &own).map(|next| next.hash);
         let proof_of = |identity: &Identity| proof(identity, Side::Dialling, &[1; 32]).unwrap();
 
@@ -194,11 +207,20 @@ mod tests {
         let valid = proof_of(&renewed);
         assert_eq!(next(&valid), Some(renewed.hash()));
         assert!((0..valid.len()).all(|len| next(&valid[..len]).is_none()));
-        assert_eq!(next(&proof(&renewed, Side::Dialling, &[2; 32]).unwrap()), None, "another connection");
-        assert_eq!(next(&proof(&renewed, Side::Accepting, &[1; 32]).unwrap()), None, "the other side");
+        assert_eq!(
+            next(&proof(&renewed, Side::Dialling, &[2; 32]).unwrap()),
+            None,
+            "another connection"
+        );
+        assert_eq!(
+            next(&proof(&renewed, Side::Accepting, &[1; 32]).unwrap()),
+            None,
+            "the other side"
+        );
         assert_eq!(next(&proof_of(&client(8, "a/", end))), None, "another node");
         assert_eq!(next(&proof_of(&client(7, "b/", end))), None, "other rights");
-        let untrusted = authority.successor().unwrap().issue_with(7, PeerRole::Client, first.rights());
+        let untrusted =
+            authority.successor().unwrap().issue_with(7, PeerRole::Client, first.rights());
         assert_eq!(next(&proof_of(&untrusted.unwrap())), None, "another authority");
     }
 }

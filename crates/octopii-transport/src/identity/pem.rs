@@ -16,8 +16,8 @@ pub(super) fn private_key(text: &str) -> Result<PrivatePkcs8KeyDer<'static>, Ide
         .map_err(|_| IdentityError::Malformed { input: "the private key" })
 }
 
-/// Repairs the result of joining files that begin with a byte order mark, or end without a line break. The
-/// parser would silently skip the section after such a place.
+/// Repairs the result of joining files that begin with a byte order mark, or end without a line
+/// break. The parser would silently skip the section after such a place.
 pub(super) fn normalize(text: &str) -> String {
     text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ")
 }
@@ -39,4 +39,5 @@ pub(crate) fn public_key_of(certificate: &CertificateDer<'_>) -> Result<[u8; 32]
     key.ok_or_else(|| IdentityError::Unusable("its key is not an Ed25519 key".to_owned()))
 }
 
-const ED25519_SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+const ED25519_SPKI: [u8; 12] =
+    [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];

@@ -1,11 +1,12 @@
 //! The rights of a client. Certificates and HTTP tokens share this check.
 //!
-//! Rights never change, so the node that gets a request checks them. The store checks the rest when it applies the
-//! command: the owner of a lease, and for a token its revocation and copies. Rights travel beside the role, on
-//! `Connection` and `Context`, because `PeerIdentity` cannot get a field. Without limits they are an empty
-//! `Option`.
+//! Rights never change, so the node that gets a request checks them. The store checks the rest when
+//! it applies the command: the owner of a lease, and for a token its revocation and copies. Rights
+//! travel beside the role, on `Connection` and `Context`, because `PeerIdentity` cannot get a
+//! field. Without limits they are an empty `Option`.
 //!
-//! A limited certificate has a name that earlier releases refuse, and a node refuses a right that it does not know.
+//! A limited certificate has a name that earlier releases refuse, and a node refuses a right that
+//! it does not know.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +15,8 @@ use std::time::UNIX_EPOCH;
 
 use super::{IdentityError, PeerRole};
 
-/// Limits of a certificate with the role `client`, or of an HTTP token. The default has none. Cloning is cheap.
+/// Limits of a certificate with the role `client`, or of an HTTP token. The default has none.
+/// Cloning is cheap.
 ///
 /// ```
 /// use octopii_transport::{Right, Rights};
@@ -68,21 +70,22 @@ impl Rights {
     /// Maximum length of the text form in a certificate, in bytes.
     pub const MAX_TEXT: usize = 1024;
 
-    /// Permits the keys that begin with `prefix`. With any prefix, other keys, calls and files are denied. The lock `NAME`
-    /// counts as the key `locks/NAME`.
+    /// Permits the keys that begin with `prefix`. With any prefix, other keys, calls and files are
+    /// denied. The lock `NAME` counts as the key `locks/NAME`.
     #[must_use]
     pub fn with_prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
         self.change(|limits| limits.prefixes.push(prefix.into()))
     }
 
-    /// Permits reading and following the release `name`, or all releases for `*`. Like a prefix, this denies all that is
-    /// not named.
+    /// Permits reading and following the release `name`, or all releases for `*`. Like a prefix,
+    /// this denies all that is not named.
     #[must_use]
     pub fn with_follow(self, name: impl Into<String>) -> Self {
         self.change(|limits| limits.followed.push(name.into()))
     }
 
-    /// Like [`with_follow`](Self::with_follow), and also permits changes of the release. No other client can change it.
+    /// Like [`with_follow`](Self::with_follow), and also permits changes of the release. No other
+    /// client can change it.
     #[must_use]
     pub fn with_publish(self, name: impl Into<String>) -> Self {
         self.change(|limits| limits.published.push(name.into()))
@@ -100,7 +103,8 @@ impl Rights {
         self.change(|limits| limits.allows_calls = true)
     }
 
-    /// Permits files in spite of prefixes. [`read_only`](Self::read_only) still denies sending them.
+    /// Permits files in spite of prefixes. [`read_only`](Self::read_only) still denies sending
+    /// them.
     #[must_use]
     pub fn with_files(self) -> Self {
         self.change(|limits| limits.allows_files = true)
@@ -112,7 +116,8 @@ impl Rights {
         self.change(|limits| limits.expires = Some(expires))
     }
 
-    /// States the seconds from the issue to the [end](Self::until). Warnings then begin only in their last quarter.
+    /// States the seconds from the issue to the [end](Self::until). Warnings then begin only in
+    /// their last quarter.
     #[must_use]
     pub fn with_lifetime(self, seconds: u64) -> Self {
         self.change(|limits| limits.lifetime = Some(seconds))
@@ -132,14 +137,19 @@ impl Rights {
     /// Returns whether these rights name a release.
     #[doc(hidden)]
     pub fn names_releases(&self) -> bool {
-        self.0.as_ref().is_some_and(|limits| !(limits.followed.is_empty() && limits.published.is_empty()))
+        self.0
+            .as_ref()
+            .is_some_and(|limits| !(limits.followed.is_empty() && limits.published.is_empty()))
     }
 
-    /// Fails unless these rights include reading the release `name`. To `follow` it also writes to the log.
+    /// Fails unless these rights include reading the release `name`. To `follow` it also writes to
+    /// the log.
     #[doc(hidden)]
     pub fn check_release(&self, name: &str, follows: bool) -> Result<(), Denied> {
-        let is_named =
-            self.0.as_ref().is_some_and(|it| covers(&it.followed, name) || covers(&it.published, name));
+        let is_named = self
+            .0
+            .as_ref()
+            .is_some_and(|it| covers(&it.followed, name) || covers(&it.published, name));
         let is_implied = self.has_all_keys() && (!follows || self.check(Right::Write).is_ok());
         self.require(
             is_named || is_implied,
@@ -150,7 +160,9 @@ impl Rights {
     /// Returns whether these rights name the release for changes.
     #[doc(hidden)]
     pub fn publishes(&self, name: &str) -> bool {
-        self.0.as_ref().is_some_and(|limits| !limits.is_read_only && covers(&limits.published, name))
+        self.0
+            .as_ref()
+            .is_some_and(|limits| !limits.is_read_only && covers(&limits.published, name))
     }
 
     /// Returns the prefixes. Without any, all keys are permitted, unless the rights name a release.
@@ -176,15 +188,20 @@ impl Rights {
         let has_files = has_all_keys || limits.allows_files;
         match right {
             Right::Connect => Ok(()),
-            Right::Write => self.require(writes && (has_all_keys || !limits.prefixes.is_empty()), "writes"),
-            Right::Call => self.require(has_all_keys && writes || limits.allows_calls, "calls or messages"),
+            Right::Write => {
+                self.require(writes && (has_all_keys || !limits.prefixes.is_empty()), "writes")
+            }
+            Right::Call => {
+                self.require(has_all_keys && writes || limits.allows_calls, "calls or messages")
+            }
             Right::SendFiles => self.require(has_files && writes, "sending files"),
             Right::FetchFiles => self.require(has_files, "fetching files"),
             Right::Unlimited => self.require(false, "this request"),
         }
     }
 
-    /// Fails unless one prefix covers all keys from `start` to the exclusive `end`. `None` extends the range to the last key.
+    /// Fails unless one prefix covers all keys from `start` to the exclusive `end`. `None` extends
+    /// the range to the last key.
     pub fn check_keys(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Denied> {
         let covers = |prefix: &Vec<u8>| {
             let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
@@ -235,9 +252,11 @@ impl fmt::Display for Rights {
             true => char::from(*byte).to_string(),
             false => format!("%{byte:02X}"),
         };
-        let word =
-            |key: &str, value: &[u8]| format!("{key}={}", value.iter().map(escape).collect::<String>());
-        let mut words: Vec<_> = limits.prefixes.iter().map(|prefix| word("prefix", prefix)).collect();
+        let word = |key: &str, value: &[u8]| {
+            format!("{key}={}", value.iter().map(escape).collect::<String>())
+        };
+        let mut words: Vec<_> =
+            limits.prefixes.iter().map(|prefix| word("prefix", prefix)).collect();
         words.extend(limits.followed.iter().map(|name| word("follow", name.as_bytes())));
         words.extend(limits.published.iter().map(|name| word("publish", name.as_bytes())));
         words.extend(limits.is_read_only.then(|| "read-only".to_owned()));
@@ -259,8 +278,12 @@ impl FromStr for Rights {
         }
         let add = |rights: Self, word: &str| match word.split_once('=').ok_or(word) {
             Ok(("prefix", prefix)) => Some(rights.with_prefix(unescape(prefix)?)),
-            Ok(("follow", name)) => Some(rights.with_follow(String::from_utf8(unescape(name)?).ok()?)),
-            Ok(("publish", name)) => Some(rights.with_publish(String::from_utf8(unescape(name)?).ok()?)),
+            Ok(("follow", name)) => {
+                Some(rights.with_follow(String::from_utf8(unescape(name)?).ok()?))
+            }
+            Ok(("publish", name)) => {
+                Some(rights.with_publish(String::from_utf8(unescape(name)?).ok()?))
+            }
             Ok(("expires", end)) => Some(rights.until(end.parse().ok()?)),
             Ok(("lifetime", seconds)) => Some(rights.with_lifetime(seconds.parse().ok()?)),
             Err("read-only") => Some(rights.read_only()),
@@ -323,7 +346,9 @@ mod tests {
     #[test]
     fn a_named_release_permits_nothing_else() {
         let rights: Rights = "follow=site,publish=model".parse().unwrap();
-        for right in [Right::Write, Right::Call, Right::SendFiles, Right::FetchFiles, Right::Unlimited] {
+        for right in
+            [Right::Write, Right::Call, Right::SendFiles, Right::FetchFiles, Right::Unlimited]
+        {
             rights.check(right).unwrap_err();
         }
         rights.check_keys(b"site", Some(b"site\0")).unwrap_err();
@@ -352,9 +377,13 @@ mod tests {
             rights.check_keys(start.as_bytes(), end.map(str::as_bytes)).is_ok()
         };
         assert!(covers("b/", Some("b0")) && covers("d/x", Some("d/y")));
-        for (start, end) in
-            [("b/", None), ("b/", Some("b0\0")), ("b", Some("b0")), ("b/", Some("d0")), ("c", Some("b0"))]
-        {
+        for (start, end) in [
+            ("b/", None),
+            ("b/", Some("b0\0")),
+            ("b", Some("b0")),
+            ("b/", Some("d0")),
+            ("c", Some("b0")),
+        ] {
             assert!(!covers(start, end), "{start} {end:?}");
         }
     }

@@ -1,9 +1,9 @@
-//! TLS configuration: version 1.3 only, with certificates on both sides. The trusted roots are those of the
-//! cluster.
+//! TLS configuration: version 1.3 only, with certificates on both sides. The trusted roots are
+//! those of the cluster.
 //!
-//! Certificates pass the standard verifier, because they contain the cluster's name as a DNS name. Only joining
-//! nodes, and certificates of a company's authority, need verifiers of our own. Both leave chains and signatures to
-//! the library.
+//! Certificates pass the standard verifier, because they contain the cluster's name as a DNS name.
+//! Only joining nodes, and certificates of a company's authority, need verifiers of our own. Both
+//! leave chains and signatures to the library.
 
 use std::sync::Arc;
 
@@ -29,8 +29,9 @@ pub(crate) fn server_config(
     protocol: &[u8],
 ) -> Result<rustls::ServerConfig, IdentityError> {
     let roots = identity.root_store()?;
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build().map_err(unusable)?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
+        .build()
+        .map_err(unusable)?;
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(unusable)?
@@ -55,12 +56,14 @@ pub(crate) fn client_config(
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(unusable)?;
     let builder = if identity.is_external() {
-        let verifier = ExternalVerifier { identity: identity.clone(), roots: identity.root_store()? };
+        let verifier =
+            ExternalVerifier { identity: identity.clone(), roots: identity.root_store()? };
         builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(verifier)))
     } else {
         builder.with_root_certificates(identity.root_store()?)
     };
-    let mut config = builder.with_client_auth_cert(identity.chain(), identity.key()).map_err(unusable)?;
+    let mut config =
+        builder.with_client_auth_cert(identity.chain(), identity.key()).map_err(unusable)?;
     config.alpn_protocols = vec![protocol.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(config)
@@ -68,11 +71,14 @@ pub(crate) fn client_config(
 
 /// Returns the chain of the peer, which the handshake has verified.
 pub(crate) fn peer_chain(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
-    connection.peer_identity().and_then(|any| any.downcast().ok()).map_or_else(Vec::new, |chain| *chain)
+    connection
+        .peer_identity()
+        .and_then(|any| any.downcast().ok())
+        .map_or_else(Vec::new, |chain| *chain)
 }
 
-/// Verifies server certificates of external authorities. Checks the chain like the standard verifier, but
-/// accepts names that match the [`NameRules`](crate::NameRules).
+/// Verifies server certificates of external authorities. Checks the chain like the standard
+/// verifier, but accepts names that match the [`NameRules`](crate::NameRules).
 #[derive(Debug)]
 struct ExternalVerifier {
     identity: Identity,
@@ -111,7 +117,8 @@ pub(crate) trait CheckChain: std::fmt::Debug + Send + Sync {
     ) -> Result<ServerCertVerified, rustls::Error>;
 }
 
-/// Checks the chain of a server with `C`, and the signature of its handshake like the standard verifier.
+/// Checks the chain of a server with `C`, and the signature of its handshake like the standard
+/// verifier.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier<C>(pub(crate) C);
 
@@ -155,8 +162,8 @@ impl<C: CheckChain> ServerCertVerifier for ServerVerifier<C> {
     }
 }
 
-/// Derives the key for stateless resets from a secret that survives restarts. With it, a restarted node can
-/// end the old connections of its peers.
+/// Derives the key for stateless resets from a secret that survives restarts. With it, a restarted
+/// node can end the old connections of its peers.
 pub(crate) fn reset_key(secret: &[u8]) -> Arc<ring::hmac::Key> {
     let derived = derived(secret, b"octopii stateless reset");
     Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, derived.as_ref()))
@@ -164,11 +171,12 @@ pub(crate) fn reset_key(secret: &[u8]) -> Arc<ring::hmac::Key> {
 
 /// Derives the key for connection ids from a secret that survives restarts.
 ///
-/// quinn sends a stateless reset only for a connection id made with this key. With a new key after each
-/// restart, quinn would silently drop packets of old connections, and peers would wait for their idle
-/// timeout.
+/// quinn sends a stateless reset only for a connection id made with this key. With a new key after
+/// each restart, quinn would silently drop packets of old connections, and peers would wait for
+/// their idle timeout.
 ///
-/// The key is not secret: an observer can compute it from enough connection ids. It does not reveal `secret`.
+/// The key is not secret: an observer can compute it from enough connection ids. It does not reveal
+/// `secret`.
 pub(crate) fn connection_id_key(secret: &[u8]) -> u64 {
     let derived = derived(secret, b"octopii connection ids");
     u64::from_le_bytes(*derived.as_ref().first_chunk().expect("a tag has 32 bytes"))

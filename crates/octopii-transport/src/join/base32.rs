@@ -1,5 +1,5 @@
-//! Base32 (RFC 4648) in lowercase without padding. A double click selects the whole text, and shells, file
-//! names and addresses need no quoting for it.
+//! Base32 (RFC 4648) in lowercase without padding. A double click selects the whole text, and
+//! shells, file names and addresses need no quoting for it.
 
 use std::sync::LazyLock;
 

@@ -24,8 +24,8 @@ use crate::socket::Adapted;
 use crate::socket::pipe::Pipe;
 use crate::socket::tcp::{HEAD_START, LINGER, Stream};
 use crate::{
-    CertificateHash, Executor, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole, RecvStream,
-    SendStream, StreamError, Transport,
+    CertificateHash, Executor, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
+    RecvStream, SendStream, StreamError, Transport,
 };
 
 /// Error of [`join()`](crate::join()).
@@ -42,14 +42,15 @@ pub enum JoinError {
         "{0} accepts no join requests: start it with the authority's key (--authority), or try again if it is overloaded"
     )]
     Closed(String),
-    /// The node has no member certificate of the authority in the token. This side disclosed no secret.
+    /// The node has no member certificate of the authority in the token. This side disclosed no
+    /// secret.
     #[error("{0} does not belong to the cluster of the token: check the address and the token")]
     NotTrusted(String),
     /// The issuing node refused the request.
     #[error(transparent)]
     Refused(JoinRefusal),
-    /// The connection was lost during the request. If the token has been used, it remains valid for the same
-    /// key.
+    /// The connection was lost during the request. If the token has been used, it remains valid for
+    /// the same key.
     #[error("lost the connection to {address} ({reason}): join again with the same token")]
     Lost {
         /// Address of the issuing node.
@@ -57,8 +58,8 @@ pub enum JoinError {
         /// Cause of the loss.
         reason: String,
     },
-    /// The certificate does not match the token, or comes from another authority. The token may have been
-    /// used.
+    /// The certificate does not match the token, or comes from another authority. The token may
+    /// have been used.
     #[error(
         "the issued certificate does not match the token: another member than the issuing node may answer at this address; inform \
          the operator of the cluster"
@@ -80,7 +81,8 @@ pub(super) struct Invitation {
     pub(super) transport: Transport,
 }
 
-/// Start of the hash of an authority's certificate. Join tokens contain the whole hash, tickets 16 bytes.
+/// Start of the hash of an authority's certificate. Join tokens contain the whole hash, tickets 16
+/// bytes.
 #[derive(Debug, Clone)]
 pub(super) struct AuthorityPin(pub(super) Vec<u8>);
 
@@ -92,16 +94,16 @@ impl AuthorityPin {
 
 /// Exchanges a join token for an identity. Asks the nodes in the token, one after the other.
 ///
-/// The private key stays on this machine. The node that answers must have a member certificate of the
-/// authority that the token pins. It receives no secret, only signatures that are valid on this connection.
-/// The new certificate must come from the same authority, which must also have signed the list of authorities
-/// beside it.
+/// The private key stays on this machine. The node that answers must have a member certificate of
+/// the authority that the token pins. It receives no secret, only signatures that are valid on this
+/// connection. The new certificate must come from the same authority, which must also have signed
+/// the list of authorities beside it.
 ///
-/// If a response is lost, `join` repeats the request with the same key. The issuing node then sends the same
-/// certificate again.
+/// If a response is lost, `join` repeats the request with the same key. The issuing node then sends
+/// the same certificate again.
 ///
-/// Not cancel-safe: after a dropped call, the token may have been used. It then remains valid for the same
-/// key only. To be able to repeat the call, store the key first (see [`NodeKey::to_pem`]).
+/// Not cancel-safe: after a dropped call, the token may have been used. It then remains valid for
+/// the same key only. To be able to repeat the call, store the key first (see [`NodeKey::to_pem`]).
 pub async fn join(
     executor: &Executor,
     token: &JoinToken,
@@ -164,8 +166,9 @@ async fn join_on(
     Err(last)
 }
 
-/// Repeats a request that a node without the authority has refused, or that gets no answer, until `end`. Each request
-/// comes from a new port, so a balancer can lead it to another node. All have the same key, and so get the same certificate.
+/// Repeats a request that a node without the authority has refused, or that gets no answer, until
+/// `end`. Each request comes from a new port, so a balancer can lead it to another node. All have
+/// the same key, and so get the same certificate.
 async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
     request: impl Fn() -> F,
     address: &str,
@@ -179,7 +182,8 @@ async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
         requests.extend(tries.next().map(|_| request()));
         match timeout_at(end.min(Instant::now() + ASK_AGAIN), requests.next()).await {
             Ok(Some(Err(closed @ JoinError::Closed(_)))) => last = closed,
-            // A balancer can have led this request to a dead node, and another one to the issuing node.
+            // A balancer can have led this request to a dead node, and another one to the issuing
+            // node.
             Ok(Some(Err(JoinError::Unreachable(_))))
                 if dead_ends.next().is_some() || matches!(last, JoinError::Closed(_)) => {}
             Ok(Some(answer)) => return answer,
@@ -196,8 +200,8 @@ const DEAD_ENDS: usize = 4;
 /// Time without an answer after which a further request begins. The earlier ones go on.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Requests to one address in one round. In both rounds, a random choice among five nodes misses the issuing one in
-/// fewer than one of a million joins.
+/// Requests to one address in one round. In both rounds, a random choice among five nodes misses
+/// the issuing one in fewer than one of a million joins.
 const BALANCED_TRIES: usize = 32;
 
 async fn request_from_host(
@@ -236,7 +240,8 @@ pub(super) async fn request_certificate(
         let answer = exchange(&invitation.secret, key, &connection, address).await;
         connection.close(0u32.into(), b"");
         endpoint.close(0u32.into(), b"");
-        // Gives the close time to reach the issuing node. If it is lost, that node waits for its idle timeout.
+        // Gives the close time to reach the issuing node. If it is lost, that node waits for its
+        // idle timeout.
         let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
         answer
     };
@@ -244,7 +249,8 @@ pub(super) async fn request_certificate(
     let runtime = || Arc::new(executor.clone());
     let udp = async {
         let socket = std::net::UdpSocket::bind(local);
-        ask(socket.and_then(|socket| quinn::Endpoint::new(config(), None, socket, runtime())), to).await
+        ask(socket.and_then(|socket| quinn::Endpoint::new(config(), None, socket, runtime())), to)
+            .await
     };
     let tcp = || async {
         let stream = Stream::dial(local, to).await.map_err(|_| unreachable())?;
@@ -258,8 +264,10 @@ pub(super) async fn request_certificate(
         }
     };
     // Both requests can arrive. They have the same key, and so get the same certificate.
-    Box::pin(invitation.transport.race(HEAD_START, udp, tcp, |e| matches!(e, JoinError::Unreachable(_))))
-        .await
+    Box::pin(
+        invitation.transport.race(HEAD_START, udp, tcp, |e| matches!(e, JoinError::Unreachable(_))),
+    )
+    .await
 }
 
 async fn exchange(
@@ -268,13 +276,15 @@ async fn exchange(
     connection: &quinn::Connection,
     address: &str,
 ) -> Result<IssuedCertificate, JoinError> {
-    let lost = |e: StreamError| JoinError::Lost { address: address.to_owned(), reason: e.to_string() };
+    let lost =
+        |e: StreamError| JoinError::Lost { address: address.to_owned(), reason: e.to_string() };
     let binding = binding(connection).ok_or_else(|| JoinError::Lost {
         address: address.to_owned(),
         reason: "no keying material".into(),
     })?;
-    let signature =
-        key.sign(&statement(&binding, &secret.verifier(), &key.public())).map_err(JoinError::Identity)?;
+    let signature = key
+        .sign(&statement(&binding, &secret.verifier(), &key.public()))
+        .map_err(JoinError::Identity)?;
     let (send, recv) = connection.open_bi().await.map_err(|e| lost(stream::lost(&e)))?;
     let mut send = SendStream::new(send);
     let mut recv = RecvStream::new(recv);
@@ -283,11 +293,14 @@ async fn exchange(
     let frame = recv.read_frame(MAX_RESPONSE).await.map_err(lost)?.unwrap_or_default();
     match read_response(&frame) {
         Some(outcome) => outcome.map_err(JoinError::Refused),
-        None => Err(JoinError::Lost { address: address.to_owned(), reason: "invalid response".into() }),
+        None => {
+            Err(JoinError::Lost { address: address.to_owned(), reason: "invalid response".into() })
+        }
     }
 }
 
-/// Name in the first message of the connection. The server ignores it, because it has one certificate only.
+/// Name in the first message of the connection. The server ignores it, because it has one
+/// certificate only.
 const SERVER_NAME: &str = "join.octopii.internal";
 
 fn client_config(authority: AuthorityPin) -> Result<quinn::ClientConfig, JoinError> {
@@ -313,7 +326,9 @@ fn client_config(authority: AuthorityPin) -> Result<quinn::ClientConfig, JoinErr
 
 fn connect_error(address: &str, e: &quinn::ConnectionError) -> JoinError {
     match e {
-        quinn::ConnectionError::TransportError(found) if (0x100..0x200).contains(&u64::from(found.code)) => {
+        quinn::ConnectionError::TransportError(found)
+            if (0x100..0x200).contains(&u64::from(found.code)) =>
+        {
             JoinError::NotTrusted(address.to_owned())
         }
         quinn::ConnectionError::ConnectionClosed(close)
@@ -341,12 +356,13 @@ impl tls::CheckChain for PinnedAuthority {
         let pinned = pinned.ok_or(CertificateError::UnknownIssuer)?;
         let mut roots = RootCertStore::empty();
         roots.add(pinned.clone().into_owned())?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), tls::provider())
-            .build()
-            .map_err(|_| CertificateError::UnknownIssuer)?;
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), tls::provider())
+                .build()
+                .map_err(|_| CertificateError::UnknownIssuer)?;
         let cluster = named_cluster(pinned).map_err(|_| CertificateError::UnknownIssuer)?;
-        let name =
-            ServerName::try_from(cluster_name(cluster)).map_err(|_| CertificateError::UnknownIssuer)?;
+        let name = ServerName::try_from(cluster_name(cluster))
+            .map_err(|_| CertificateError::UnknownIssuer)?;
         let verified = verifier.verify_server_cert(end_entity, &[], &name, &[], now)?;
         // Clients and operators have certificates of this authority too, but do not issue any.
         match peer_identity(end_entity) {

@@ -5,10 +5,11 @@ use crate::identity::verify;
 
 use super::secret::{Secret, TokenVerifier};
 
-/// Length of a request: version, verifier of the token, public key of the node, and a signature with each of
-/// the two keys.
+/// Length of a request: version, verifier of the token, public key of the node, and a signature
+/// with each of the two keys.
 pub(super) const REQUEST: usize = 1 + 32 + 32 + 64 + 64;
-/// Maximum length of a response: status, signature of the authority, one certificate and four authorities.
+/// Maximum length of a response: status, signature of the authority, one certificate and four
+/// authorities.
 pub(super) const MAX_RESPONSE: usize = 1 + 64 + 5 * (2 + 4096);
 
 const VERSION: u8 = 1;
@@ -17,7 +18,8 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinRefusal {
-    /// The issuing node has no such token, or the proof is invalid. The response does not reveal which.
+    /// The issuing node has no such token, or the proof is invalid. The response does not reveal
+    /// which.
     #[error(
         "the issuing node does not accept this token: it may be revoked, or come from another node; request a new token"
     )]
@@ -53,9 +55,13 @@ pub(super) struct Request {
     pub(super) public_key: [u8; 32],
 }
 
-/// Returns the statement that both keys sign. It contains the binding to the connection, the token and the
-/// key of the node.
-pub(super) fn statement(binding: &[u8; 32], token: &TokenVerifier, public_key: &[u8; 32]) -> Vec<u8> {
+/// Returns the statement that both keys sign. It contains the binding to the connection, the token
+/// and the key of the node.
+pub(super) fn statement(
+    binding: &[u8; 32],
+    token: &TokenVerifier,
+    public_key: &[u8; 32],
+) -> Vec<u8> {
     [b"octopii join 1".as_slice(), binding, &token.0, public_key].concat()
 }
 
@@ -79,7 +85,8 @@ pub(super) fn read_request(frame: &[u8], binding: &[u8; 32]) -> Option<Request> 
     let (node_signature, proof) = rest.split_at_checked(64)?;
     let token = TokenVerifier(*token);
     let statement = statement(binding, &token, public_key);
-    let holds = verify(public_key, &statement, node_signature) && verify(&token.0, &statement, proof);
+    let holds =
+        verify(public_key, &statement, node_signature) && verify(&token.0, &statement, proof);
     holds.then_some(Request { token, public_key: *public_key })
 }
 
@@ -113,7 +120,8 @@ mod tests {
         assert_eq!(good.len(), REQUEST);
         let read = read_request(&good, &binding).unwrap();
         assert_eq!((read.token, read.public_key), (secret.verifier(), key.public()));
-        // An attacker in the middle forwards the request on its own connection, which has another binding.
+        // An attacker in the middle forwards the request on its own connection, which has another
+        // binding.
         assert!(read_request(&good, &[6; 32]).is_none());
         for i in 0..good.len() {
             let mut wrong = good.clone();

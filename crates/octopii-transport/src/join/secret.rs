@@ -6,13 +6,13 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 
 use crate::CertificateHash;
 
-/// Random secret of a join token or a ticket. Its holder proves it with a signature, so the secret itself
-/// never leaves the machine.
+/// Random secret of a join token or a ticket. Its holder proves it with a signature, so the secret
+/// itself never leaves the machine.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Secret(pub(super) [u8; Self::LEN]);
 
-/// Public key that is derived from the secret of a join token. The issuing node stores it instead of the
-/// token. Its text form has 64 hexadecimal digits.
+/// Public key that is derived from the secret of a join token. The issuing node stores it instead
+/// of the token. Its text form has 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TokenVerifier(pub(super) [u8; 32]);
 
@@ -26,7 +26,9 @@ impl Secret {
     /// Returns the public key that verifies the signatures.
     pub(super) fn verifier(&self) -> TokenVerifier {
         let key = self.key();
-        TokenVerifier(key.public_key().as_ref().try_into().expect("an Ed25519 public key has 32 bytes"))
+        TokenVerifier(
+            key.public_key().as_ref().try_into().expect("an Ed25519 public key has 32 bytes"),
+        )
     }
 
     pub(super) fn sign(&self, message: &[u8]) -> [u8; 64] {

@@ -1,5 +1,5 @@
-//! Server side of the join protocol. Joining nodes have no certificate, so their connections have separate,
-//! strict limits.
+//! Server side of the join protocol. Joining nodes have no certificate, so their connections have
+//! separate, strict limits.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,21 +16,22 @@ use crate::identity::tls;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::{Executor, Identity, IdentityError, IssuedCertificate, RecvStream, SendStream};
 
-/// Decides about join requests and issues certificates. Belongs on nodes with the key of the authority.
+/// Decides about join requests and issues certificates. Belongs on nodes with the key of the
+/// authority.
 pub trait Admission: Send + Sync + fmt::Debug + 'static {
     /// Marks the join token as used and issues a certificate for the applicant's key.
     ///
-    /// The implementation must make the use of the token durable before it returns a certificate. If the same
-    /// key asks again with the same token, it should return the certificate again: the response may have been
-    /// lost.
+    /// The implementation must make the use of the token durable before it returns a certificate.
+    /// If the same key asks again with the same token, it should return the certificate again: the
+    /// response may have been lost.
     ///
-    /// The endpoint calls this outside the async threads, so it may block. Calls for several applicants run
-    /// at once.
+    /// The endpoint calls this outside the async threads, so it may block. Calls for several
+    /// applicants run at once.
     fn admit(&self, applicant: &Applicant) -> Result<IssuedCertificate, JoinRefusal>;
 }
 
-/// A node that requests a certificate. It has proven that it holds the secret of the token and the private
-/// key.
+/// A node that requests a certificate. It has proven that it holds the secret of the token and the
+/// private key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Applicant {
@@ -42,8 +43,8 @@ pub struct Applicant {
     pub remote: SocketAddr,
 }
 
-/// Serves joining nodes, with separate TLS settings, a limit of concurrent requests and little memory for
-/// each.
+/// Serves joining nodes, with separate TLS settings, a limit of concurrent requests and little
+/// memory for each.
 #[derive(Debug)]
 pub(crate) struct JoinServer {
     admission: Arc<dyn Admission>,
@@ -68,8 +69,8 @@ impl JoinServer {
         mtu: u16,
     ) -> Result<Arc<quinn::ServerConfig>, IdentityError> {
         let unusable = |e: rustls::Error| IdentityError::Unusable(e.to_string());
-        // The joining node has only the hash of the authority's certificate, so the chain includes the
-        // certificate.
+        // The joining node has only the hash of the authority's certificate, so the chain includes
+        // the certificate.
         let chain = identity.chain().into_iter().chain(identity.roots().iter().cloned()).collect();
         let mut tls = rustls::ServerConfig::builder_with_provider(tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -79,7 +80,8 @@ impl JoinServer {
             .map_err(unusable)?;
         tls.alpn_protocols = vec![ALPN.to_vec()];
         tls.send_tls13_tickets = 0;
-        let crypto = QuicServerConfig::try_from(tls).map_err(|e| IdentityError::Unusable(e.to_string()))?;
+        let crypto =
+            QuicServerConfig::try_from(tls).map_err(|e| IdentityError::Unusable(e.to_string()))?;
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(1u32.into())
@@ -149,22 +151,23 @@ impl JoinServer {
         let outcome = match read_request(&frame, &binding) {
             Some(request) => {
                 let admission = Arc::clone(&self.admission);
-                let applicant = Applicant { token: request.token, public_key: request.public_key, remote };
+                let applicant =
+                    Applicant { token: request.token, public_key: request.public_key, remote };
                 executor.blocking(move || admission.admit(&applicant)).await
             }
             None => Err(JoinRefusal::Unknown),
         };
         send.write_frame(&response(&outcome)).await.map_err(|e| e.to_string())?;
         send.finish().map_err(|e| e.to_string())?;
-        // The joining node closes the connection after it has read the response. An earlier close by this
-        // side could discard the response.
+        // The joining node closes the connection after it has read the response. An earlier close
+        // by this side could discard the response.
         connection.closed().await;
         Ok(outcome.map(drop))
     }
 }
 
-/// Returns whether a connection attempt comes from a joining node. Checks the connection id in its first
-/// packet.
+/// Returns whether a connection attempt comes from a joining node. Checks the connection id in its
+/// first packet.
 pub(crate) fn is_join_request(incoming: &quinn::Incoming) -> bool {
     incoming.orig_dst_cid().starts_with(&MARK)
 }

@@ -1,8 +1,8 @@
 //! Text form of tickets.
 //!
-//! A ticket is a small join token. Its issuer has an authority in memory, and its holder joins with the ticket.
-//! Everything above the handshake is the same as in a cluster. Only the holder opens connections, so only the
-//! issuer needs an open port.
+//! A ticket is a small join token. Its issuer has an authority in memory, and its holder joins with
+//! the ticket. Everything above the handshake is the same as in a cluster. Only the holder opens
+//! connections, so only the issuer needs an open port.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,11 +14,12 @@ use crate::CertificateHash;
 
 /// One word that connects two machines without a cluster, until it expires.
 ///
-/// The *issuer* listens, and the *holder* of the ticket connects to it. The ticket contains the addresses of
-/// the issuer, the hash of its temporary authority, and a secret. The issuer keeps the expiry.
+/// The *issuer* listens, and the *holder* of the ticket connects to it. The ticket contains the
+/// addresses of the issuer, the hash of its temporary authority, and a secret. The issuer keeps the
+/// expiry.
 ///
-/// [`expose`](Self::expose) returns the ticket as text, which must be handled like a password. `Debug` does
-/// not show the secret, and there is no `Display`.
+/// [`expose`](Self::expose) returns the ticket as text, which must be handled like a password.
+/// `Debug` does not show the secret, and there is no `Display`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ticket {
     permits: TicketUse,
@@ -57,8 +58,8 @@ pub enum TicketError {
     Addresses,
 }
 
-/// Lowercase letters and digits only: a double click selects the whole ticket, and no shell or chat program
-/// changes it.
+/// Lowercase letters and digits only: a double click selects the whole ticket, and no shell or chat
+/// program changes it.
 const PREFIX: &str = "octo";
 const CHECKSUM: usize = 3;
 /// Flags, port, hash and secret.
@@ -73,13 +74,15 @@ impl Ticket {
     /// Maximum number of addresses in a ticket.
     pub const MAX_ADDRESSES: usize = 8;
     /// Maximum length of the text form in bytes.
-    pub const MAX_TEXT: usize = PREFIX.len() + (HEAD + Self::MAX_ADDRESSES * 16 + CHECKSUM) * 8 / 5 + 1;
+    pub const MAX_TEXT: usize =
+        PREFIX.len() + (HEAD + Self::MAX_ADDRESSES * 16 + CHECKSUM) * 8 / 5 + 1;
     /// Length of the authority's hash in a ticket, in bytes.
     const PIN: usize = 16;
 
     /// Creates a ticket with a new secret.
     ///
-    /// `addresses` are 1 to 8 addresses of the issuer. It listens on the same port, not 0, on each of them.
+    /// `addresses` are 1 to 8 addresses of the issuer. It listens on the same port, not 0, on each
+    /// of them.
     pub fn generate(
         permits: TicketUse,
         authority: CertificateHash,
@@ -145,7 +148,8 @@ impl Ticket {
 impl FromStr for Ticket {
     type Err = TicketError;
 
-    /// Parses the text form. Accepts capital letters, which some keyboards insert, and spaces around it.
+    /// Parses the text form. Accepts capital letters, which some keyboards insert, and spaces
+    /// around it.
     fn from_str(text: &str) -> Result<Self, TicketError> {
         let text = text.trim();
         if !Self::resembles(text) {
@@ -155,7 +159,8 @@ impl FromStr for Ticket {
             return Err(TicketError::Mistyped);
         }
         let text = text.to_ascii_lowercase();
-        let body = base32::decode::<CHECKSUM>(&text[PREFIX.len()..]).ok_or(TicketError::Mistyped)?;
+        let body =
+            base32::decode::<CHECKSUM>(&text[PREFIX.len()..]).ok_or(TicketError::Mistyped)?;
         parse(&body).ok_or(TicketError::Version)
     }
 }
@@ -166,12 +171,16 @@ fn parse(body: &[u8]) -> Option<Ticket> {
     let (authority, rest) = rest.split_first_chunk()?;
     let (secret, rest) = rest.split_first_chunk()?;
     let (ipv4s, rest) = rest.split_at_checked(4 * usize::from(flags & IPV4S))?;
-    let (ipv4s, (ipv6s, [])) = (ipv4s.as_chunks::<4>().0, rest.as_chunks::<16>()) else { return None };
+    let (ipv4s, (ipv6s, [])) = (ipv4s.as_chunks::<4>().0, rest.as_chunks::<16>()) else {
+        return None;
+    };
     let ipv4s = ipv4s.iter().map(|ip| IpAddr::from(Ipv4Addr::from(*ip)));
-    let addresses: Vec<_> = ipv4s.chain(ipv6s.iter().map(|ip| Ipv6Addr::from(*ip).into())).collect();
+    let addresses: Vec<_> =
+        ipv4s.chain(ipv6s.iter().map(|ip| Ipv6Addr::from(*ip).into())).collect();
     let port = u16::from_le_bytes(*port);
-    let is_valid =
-        flags & !(SENDS | IPV4S) == 0 && port != 0 && (1..=Ticket::MAX_ADDRESSES).contains(&addresses.len());
+    let is_valid = flags & !(SENDS | IPV4S) == 0
+        && port != 0
+        && (1..=Ticket::MAX_ADDRESSES).contains(&addresses.len());
     is_valid.then_some(Ticket {
         permits: if flags & SENDS == 0 { TicketUse::Receive } else { TicketUse::Send },
         port,
@@ -202,15 +211,26 @@ mod tests {
 
     #[test]
     fn text_form_round_trips_and_is_one_short_word() {
-        for (addresses, longest) in [(vec!["10.0.0.1"], 72), (vec!["::1", "10.0.0.1", "2001:db8::7"], 125)] {
+        for (addresses, longest) in
+            [(vec!["10.0.0.1"], 72), (vec!["::1", "10.0.0.1", "2001:db8::7"], 125)]
+        {
             for permits in [TicketUse::Receive, TicketUse::Send] {
                 let ticket = ticket(permits, &addresses);
                 let text = ticket.expose();
                 assert!(text.len() <= longest, "{} characters: {text}", text.len());
-                assert!(text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()), "{text}");
+                assert!(
+                    text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()),
+                    "{text}"
+                );
                 assert_eq!(text.parse::<Ticket>().unwrap(), ticket);
-                assert_eq!(format!(" {}\n", text.to_uppercase()).parse::<Ticket>().unwrap(), ticket);
-                assert_eq!((ticket.permits(), ticket.addresses().len()), (permits, addresses.len()));
+                assert_eq!(
+                    format!(" {}\n", text.to_uppercase()).parse::<Ticket>().unwrap(),
+                    ticket
+                );
+                assert_eq!(
+                    (ticket.permits(), ticket.addresses().len()),
+                    (permits, addresses.len())
+                );
             }
         }
         let most = ticket(TicketUse::Receive, &["2001:db8::1"; Ticket::MAX_ADDRESSES]).expose();
@@ -224,12 +244,19 @@ mod tests {
             let mut wrong = text.clone().into_bytes();
             wrong[i] = if wrong[i] == b'a' { b'b' } else { b'a' };
             let wrong = String::from_utf8(wrong).unwrap();
-            assert_eq!(wrong.parse::<Ticket>().unwrap_err(), TicketError::Mistyped, "changed at {i}");
+            assert_eq!(
+                wrong.parse::<Ticket>().unwrap_err(),
+                TicketError::Mistyped,
+                "changed at {i}"
+            );
             assert!(text[..i].parse::<Ticket>().is_err(), "cut at {i}");
             if i > PREFIX.len() && text.as_bytes()[i] != text.as_bytes()[i - 1] {
                 let mut swapped = text.clone().into_bytes();
                 swapped.swap(i, i - 1);
-                assert!(String::from_utf8(swapped).unwrap().parse::<Ticket>().is_err(), "swapped at {i}");
+                assert!(
+                    String::from_utf8(swapped).unwrap().parse::<Ticket>().is_err(),
+                    "swapped at {i}"
+                );
             }
         }
         assert_eq!(format!("{text}a").parse::<Ticket>().unwrap_err(), TicketError::Mistyped);
@@ -243,7 +270,8 @@ mod tests {
     fn any_body_is_refused_or_round_trips() {
         let mut accepted = 0;
         for round in 0..20_000 {
-            let mut body: Vec<u8> = (0..rand::random_range(0..200)).map(|_| rand::random()).collect();
+            let mut body: Vec<u8> =
+                (0..rand::random_range(0..200)).map(|_| rand::random()).collect();
             if round % 2 == 0 && !body.is_empty() {
                 let ipv4s = rand::random_range(0..=9);
                 body[0] = rand::random::<u8>() & SENDS | ipv4s;

@@ -11,10 +11,12 @@ use super::client::{AuthorityPin, Invitation, JoinError, request_certificate};
 use super::ticket::Ticket;
 use crate::{Executor, Identity, NodeKey, Transport};
 
-/// Exchanges a ticket for an identity, like [`join`](crate::join()). Also returns the address that has answered.
+/// Exchanges a ticket for an identity, like [`join`](crate::join()). Also returns the address that
+/// has answered.
 ///
-/// Asks all addresses of the ticket at the same time. Some of them may lead to other machines, because private
-/// addresses exist in many networks. Their answers count only if no address leads to the issuer.
+/// Asks all addresses of the ticket at the same time. Some of them may lead to other machines,
+/// because private addresses exist in many networks. Their answers count only if no address leads
+/// to the issuer.
 pub async fn join_with_ticket(
     executor: &Executor,
     ticket: &Ticket,
@@ -56,7 +58,12 @@ async fn request_from_all(
         requests.spawn(async move {
             let address = to.to_string();
             let request = request_certificate(&executor, &invitation, &key, to, &address);
-            (to, timeout(limit, request).await.unwrap_or(Err(JoinError::Unreachable(address.clone()))))
+            (
+                to,
+                timeout(limit, request)
+                    .await
+                    .unwrap_or(Err(JoinError::Unreachable(address.clone()))),
+            )
         });
     }
     let mut error = None;
@@ -66,7 +73,9 @@ async fn request_from_all(
                 requests.shutdown().await;
                 let key = Arc::into_inner(key).expect("the other tasks have ended");
                 let identity = key.with(certified, |root| invitation.authority.matches(root));
-                return identity.map(|identity| (identity, to)).map_err(|_| JoinError::UnexpectedCertificate);
+                return identity
+                    .map(|identity| (identity, to))
+                    .map_err(|_| JoinError::UnexpectedCertificate);
             }
             // Only the issuer can refuse, because it has the pinned authority.
             Ok((_, Err(refused @ JoinError::Refused(_)))) => return Err(refused),

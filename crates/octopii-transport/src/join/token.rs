@@ -9,12 +9,12 @@ use super::secret::{Secret, TokenVerifier};
 use crate::address::{MAX_ADDRESS, is_address};
 use crate::{CertificateHash, ClusterId, PeerRole};
 
-/// A single-use secret that admits one node to a cluster, until it expires. It also contains the hash of the
-/// cluster's authority and the addresses of issuing nodes.
+/// A single-use secret that admits one node to a cluster, until it expires. It also contains the
+/// hash of the cluster's authority and the addresses of issuing nodes.
 ///
-/// [`expose`](Self::expose) returns the token as text, which must be handled like a password. `Debug` does
-/// not show the secret, and there is no `Display`. The issuing node stores only the [`TokenVerifier`], which
-/// reveals neither the secret nor a proof.
+/// [`expose`](Self::expose) returns the token as text, which must be handled like a password.
+/// `Debug` does not show the secret, and there is no `Display`. The issuing node stores only the
+/// [`TokenVerifier`], which reveals neither the secret nor a proof.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     cluster: ClusterId,
@@ -30,7 +30,9 @@ pub struct JoinToken {
 #[non_exhaustive]
 pub enum TokenError {
     /// The text does not have the form of a join token.
-    #[error("this is not a join token: a token starts with octopii-join- (see `octopii token create`)")]
+    #[error(
+        "this is not a join token: a token starts with octopii-join- (see `octopii token create`)"
+    )]
     NotAToken,
     /// The encoding or the checksum is wrong.
     #[error("the join token is damaged: copy all of it")]
@@ -58,13 +60,14 @@ impl JoinToken {
     /// Maximum length of an address in bytes.
     pub const MAX_ADDRESS: usize = MAX_ADDRESS;
     /// Maximum length of the text form in bytes.
-    pub const MAX_TEXT: usize =
-        PREFIX.len() + (HEAD + Self::MAX_ADDRESSES * (1 + Self::MAX_ADDRESS) + CHECKSUM) * 8 / 5 + 1;
+    pub const MAX_TEXT: usize = PREFIX.len()
+        + (HEAD + Self::MAX_ADDRESSES * (1 + Self::MAX_ADDRESS) + CHECKSUM) * 8 / 5
+        + 1;
 
     /// Creates a token with a new secret.
     ///
-    /// `addresses` contains 1 to 8 issuing nodes, as `IP:PORT` or `HOST:PORT`. `expires` is truncated to
-    /// whole seconds.
+    /// `addresses` contains 1 to 8 issuing nodes, as `IP:PORT` or `HOST:PORT`. `expires` is
+    /// truncated to whole seconds.
     pub fn generate(
         cluster: ClusterId,
         authority: CertificateHash,
@@ -217,8 +220,10 @@ mod tests {
             assert_eq!(text.parse::<JoinToken>().unwrap(), token);
             assert_eq!(token.addresses(), addresses);
         }
-        let long =
-            format!("{}:4701", ["a".repeat(62), "b".repeat(62), "c".repeat(62), "d".repeat(60)].join("."));
+        let long = format!(
+            "{}:4701",
+            ["a".repeat(62), "b".repeat(62), "c".repeat(62), "d".repeat(60)].join(".")
+        );
         let eight = token(&[long.as_str(); 8]).unwrap();
         assert!(eight.expose().len() <= JoinToken::MAX_TEXT);
         assert_eq!(eight.expose().parse::<JoinToken>().unwrap(), eight);
@@ -234,7 +239,9 @@ mod tests {
             assert!(wrong.parse::<JoinToken>().is_err(), "changed at {i}");
             assert!(text[..i].parse::<JoinToken>().is_err(), "cut at {i}");
         }
-        for wrong in [format!("{text}a"), format!(" {text}"), text.to_uppercase(), "a".repeat(1 << 20)] {
+        for wrong in
+            [format!("{text}a"), format!(" {text}"), text.to_uppercase(), "a".repeat(1 << 20)]
+        {
             assert!(wrong.parse::<JoinToken>().is_err());
         }
     }
@@ -270,7 +277,9 @@ mod tests {
         let kept = token.verifier().to_string();
         for shown in [format!("{token:?}"), format!("{:?}", token.verifier()), kept.clone()] {
             assert!(
-                !shown.contains(&secret) && !shown.contains(&bytes) && !shown.contains(&token.expose()),
+                !shown.contains(&secret)
+                    && !shown.contains(&bytes)
+                    && !shown.contains(&token.expose()),
                 "{shown}"
             );
         }

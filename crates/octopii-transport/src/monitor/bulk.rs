@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 
 use super::Monitor;
 
-/// Maximum number of peers with a count of their own. Only a command takes these counts, so those of a node stay.
+/// Maximum number of peers with a count of their own. Only a command takes these counts, so those
+/// of a node stay.
 const MAX_PEERS: usize = 1024;
 
 /// The traffic of the bulk connections of one node.

@@ -1,5 +1,5 @@
-//! Histograms of durations. They contain no atomics: each one is behind a lock that its layer takes anyway, or once
-//! for a whole batch.
+//! Histograms of durations. They contain no atomics: each one is behind a lock that its layer takes
+//! anyway, or once for a whole batch.
 
 use std::time::Duration;
 
@@ -7,14 +7,15 @@ use tokio::time::Instant;
 
 /// Upper bounds of the buckets in microseconds.
 const BOUNDS: [u64; 18] = [
-    25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 5_000_000, 10_000_000,
+    25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    1_000_000, 2_500_000, 5_000_000, 10_000_000,
 ];
 
 /// Number of operations per second that a [`Sampler`] measures without exception.
 const EXACT_PER_SECOND: u32 = 1000;
 
-/// Beyond that, it measures one in this many. A prime does not select the same position in every batch.
+/// Beyond that, it measures one in this many. A prime does not select the same position in every
+/// batch.
 const STRIDE: u32 = 31;
 
 /// Counts durations in buckets from 25 µs to 10 s.
@@ -30,7 +31,8 @@ impl Histogram {
     #[inline]
     pub fn record(&mut self, duration: Duration, times: u32) {
         let nanos = duration.as_nanos();
-        self.counts[BOUNDS.partition_point(|bound| u128::from(bound * 1000) < nanos)] += u64::from(times);
+        self.counts[BOUNDS.partition_point(|bound| u128::from(bound * 1000) < nanos)] +=
+            u64::from(times);
         self.sum_nanos += nanos * u128::from(times);
     }
 
@@ -41,7 +43,10 @@ impl Histogram {
 
     /// Returns the sum of all durations.
     pub fn sum(&self) -> Duration {
-        Duration::new((self.sum_nanos / 1_000_000_000) as u64, (self.sum_nanos % 1_000_000_000) as u32)
+        Duration::new(
+            (self.sum_nanos / 1_000_000_000) as u64,
+            (self.sum_nanos % 1_000_000_000) as u32,
+        )
     }
 
     /// Returns the upper bound of each bucket, with the number of all durations up to that bound.
@@ -55,7 +60,8 @@ impl Histogram {
 
 /// Selects the operations to measure, because reading the clock twice would slow down a small call.
 ///
-/// It selects the first 1,000 operations of each second, and then one in 31. That one also stands for the next 30.
+/// It selects the first 1,000 operations of each second, and then one in 31. That one also stands
+/// for the next 30.
 #[derive(Debug, Default)]
 pub struct Sampler {
     skipped: u32,
@@ -109,7 +115,8 @@ mod tests {
         histogram.record(millisecond, 2);
         histogram.record(millisecond + Duration::from_nanos(1), 4);
         histogram.record(Duration::from_secs(3600), 8);
-        let up_to = |micros| histogram.buckets().find(|(bound, _)| bound.as_micros() == micros).unwrap().1;
+        let up_to =
+            |micros| histogram.buckets().find(|(bound, _)| bound.as_micros() == micros).unwrap().1;
         assert_eq!([25, 500, 1_000, 2_500, 10_000_000].map(up_to), [1, 1, 3, 7, 7]);
         assert_eq!((histogram.count(), histogram.sum()), (15, Duration::new(8 * 3600, 6_000_004)));
     }

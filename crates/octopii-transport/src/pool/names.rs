@@ -1,7 +1,9 @@
-//! Connections to host names. Each new connection looks the name up again and tries its addresses in order.
+//! Connections to host names. Each new connection looks the name up again and tries its addresses
+//! in order.
 //!
-//! Every node may have the same names in its configuration and use them for every heartbeat. The number of
-//! look-ups is therefore limited: one at a time per name, a few in total, and a backoff after each failure.
+//! Every node may have the same names in its configuration and use them for every heartbeat. The
+//! number of look-ups is therefore limited: one at a time per name, a few in total, and a backoff
+//! after each failure.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -22,11 +24,11 @@ use crate::{ConnectError, Connection, Executor, NodeId};
 
 /// Resolver for host names.
 ///
-/// The endpoint calls it on threads for blocking work, for at most four names at once. It drops an answer
-/// that takes longer than [`connect_timeout`](crate::EndpointOptions::connect_timeout).
+/// The endpoint calls it on threads for blocking work, for at most four names at once. It drops an
+/// answer that takes longer than [`connect_timeout`](crate::EndpointOptions::connect_timeout).
 pub trait Resolve: fmt::Debug + Send + Sync + 'static {
-    /// Returns the addresses of `host`, each with `port`, in order of preference. The endpoint reads at most
-    /// 64 of them.
+    /// Returns the addresses of `host`, each with `port`, in order of preference. The endpoint
+    /// reads at most 64 of them.
     fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
 }
 
@@ -67,8 +69,8 @@ struct Name {
 struct Reached {
     addr: SocketAddr,
     node: NodeId,
-    /// The node has connected from another address since then. This address is only used while the look-up of
-    /// the name fails.
+    /// The node has connected from another address since then. This address is only used while the
+    /// look-up of the name fails.
     is_stale: bool,
 }
 
@@ -83,7 +85,8 @@ enum Answer {
 
 type LookUpOutcome = Option<Result<Vec<SocketAddr>, ConnectError>>;
 
-/// Maximum number of names in memory. At this limit, all entries are dropped, which costs one look-up each.
+/// Maximum number of names in memory. At this limit, all entries are dropped, which costs one
+/// look-up each.
 const MAX_NAMES: usize = 4096;
 
 /// Maximum number of concurrent look-ups.
@@ -125,7 +128,8 @@ impl Names {
         })
     }
 
-    /// Returns a live connection to a host. If `node` is given, accepts only a connection to this node.
+    /// Returns a live connection to a host. If `node` is given, accepts only a connection to this
+    /// node.
     pub(crate) async fn connect<D: Dialer>(
         self: &Arc<Self>,
         dialer: &Arc<D>,
@@ -152,15 +156,17 @@ impl Names {
                 self.reached(host, addr, &connection);
                 Ok(connection)
             }
-            // A node can have several addresses, so its connection from another address does not invalidate
-            // this one.
-            (Err(_), Some(former)) if !former.is_closed() && is_expected(&former, node) => Ok(former),
+            // A node can have several addresses, so its connection from another address does not
+            // invalidate this one.
+            (Err(_), Some(former)) if !former.is_closed() && is_expected(&former, node) => {
+                Ok(former)
+            }
             (Err(e), _) => Err(e),
         }
     }
 
-    /// Looks a host up and dials all its addresses, regardless of their connections. Returns the first new
-    /// connection, or the last error.
+    /// Looks a host up and dials all its addresses, regardless of their connections. Returns the
+    /// first new connection, or the last error.
     pub(crate) async fn redial<D: Dialer>(
         self: &Arc<Self>,
         dialer: &Arc<D>,
@@ -171,7 +177,10 @@ impl Names {
         for addr in self.addresses(host).await? {
             let pool = Arc::clone(&self.pool);
             let dialer = Arc::clone(dialer);
-            dials.spawn_on(async move { (addr, pool.redial(&dialer, addr).await) }, self.executor.handle());
+            dials.spawn_on(
+                async move { (addr, pool.redial(&dialer, addr).await) },
+                self.executor.handle(),
+            );
         }
         while let Some(Ok((addr, dialled))) = dials.join_next().await {
             match dialled {
@@ -206,7 +215,8 @@ impl Names {
             if let Some(addr) = next.take() {
                 let pool = Arc::clone(&self.pool);
                 let dialer = Arc::clone(dialer);
-                // The pool owns the dial, which continues for other callers if this task is dropped.
+                // The pool owns the dial, which continues for other callers if this task is
+                // dropped.
                 let dial = async move { (addr, pool.connect(&dialer, addr).await) };
                 dials.spawn_on(dial, self.executor.handle());
             }
@@ -234,16 +244,22 @@ impl Names {
         Err(last)
     }
 
-    /// Resolves `HOST:PORT` to at most eight addresses, alternating between IPv6 and IPv4. Cancel-safe: the
-    /// look-up continues for other callers.
-    pub(crate) async fn addresses(self: &Arc<Self>, host: &str) -> Result<Vec<SocketAddr>, ConnectError> {
+    /// Resolves `HOST:PORT` to at most eight addresses, alternating between IPv6 and IPv4.
+    /// Cancel-safe: the look-up continues for other callers.
+    pub(crate) async fn addresses(
+        self: &Arc<Self>,
+        host: &str,
+    ) -> Result<Vec<SocketAddr>, ConnectError> {
         let mut addresses = self.all_addresses(host).await?;
         addresses.truncate(MAX_ADDRESSES);
         Ok(addresses)
     }
 
     /// Like [`addresses`](Self::addresses), with all that were read from the answer.
-    pub(crate) async fn all_addresses(self: &Arc<Self>, host: &str) -> Result<Vec<SocketAddr>, ConnectError> {
+    pub(crate) async fn all_addresses(
+        self: &Arc<Self>,
+        host: &str,
+    ) -> Result<Vec<SocketAddr>, ConnectError> {
         let patience = Instant::now() + NEXT_AFTER;
         loop {
             match self.ask(host) {
@@ -255,8 +271,8 @@ impl Names {
                         Err(_) => Err(ConnectError::EndpointClosed),
                     };
                 }
-                // After a short backoff, a new look-up is more useful than the old error. If the backoff is
-                // long, the error explains the reason.
+                // After a short backoff, a new look-up is more useful than the old error. If the
+                // backoff is long, the error explains the reason.
                 LookUpStep::Sleep(until, error) if until > patience => return Err(error),
                 LookUpStep::Sleep(until, _) => sleep_until(until).await,
             }
@@ -282,8 +298,8 @@ impl Names {
 
     /// Records that a node has connected from `to`.
     ///
-    /// Names that led to another address of this node are looked up again. After a move of the node, this
-    /// finds the new address before the old connection times out.
+    /// Names that led to another address of this node are looked up again. After a move of the
+    /// node, this finds the new address before the old connection times out.
     pub(crate) fn moved(&self, node: NodeId, to: SocketAddr) {
         for name in self.known.lock().values_mut() {
             if let Some(reached) = &mut name.reached
@@ -296,7 +312,8 @@ impl Names {
         }
     }
 
-    /// Drops the last known address, because its connection is lost. Also drops the answer that led to it.
+    /// Drops the last known address, because its connection is lost. Also drops the answer that led
+    /// to it.
     fn lost(&self, host: &str, addr: SocketAddr) {
         if let Some(name) = self.known.lock().get_mut(host)
             && name.reached.is_some_and(|reached| reached.addr == addr)
@@ -344,7 +361,8 @@ impl Names {
     }
 
     async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
-        let (host, port) = split(address).ok_or("it is not an address such as host.example.com:4701")?;
+        let (host, port) =
+            split(address).ok_or("it is not an address such as host.example.com:4701")?;
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|e| e.to_string())?;
         let resolver = Arc::clone(&self.resolver);
         let host = host.to_owned();
@@ -373,9 +391,10 @@ impl Names {
                 name.failures = name.failures.saturating_add(1);
                 let wait = BACKOFF.jittered(name.failures);
                 name.answer = Answer::Failed(now + wait, error.clone());
-                // The caller receives the first failure as an error. From the second one on, the log also
-                // reports it, because callers that retry may drop their errors.
-                if name.failures > 1 && name.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                // The caller receives the first failure as an error. From the second one on, the
+                // log also reports it, because callers that retry may drop their errors.
+                if name.failures > 1 && name.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
+                {
                     name.logged_at = Some(now);
                     tracing::warn!("{error}; the next connection looks it up again");
                 }
@@ -400,8 +419,8 @@ impl Name {
 /// Maximum number of characters of a name in an error message.
 const MAX_SHOWN: usize = 255;
 
-/// Keeps the order of the resolver, but alternates between IPv6 and IPv4. One of the two may be unreachable
-/// as a whole.
+/// Keeps the order of the resolver, but alternates between IPv6 and IPv4. One of the two may be
+/// unreachable as a whole.
 fn in_turn(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut ordered: Vec<SocketAddr> = Vec::new();
     let mut first = VecDeque::new();
@@ -428,25 +447,34 @@ fn in_turn(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
 mod tests {
     use super::*;
 
-    /// The first address does not answer. The second has a family that cannot be dialled. The third belongs
-    /// to another cluster, and the fourth to another node of this cluster.
+    /// The first address does not answer. The second has a family that cannot be dialled. The third
+    /// belongs to another cluster, and the fourth to another node of this cluster.
     #[tokio::test]
     async fn addresses_are_tried_until_the_expected_node_answers() {
         use crate::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+        let (ours, theirs) =
+            (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
         let on = |authority: &ClusterAuthority, node| {
-            let options =
-                EndpointOptions { connect_timeout: Duration::from_secs(1), ..EndpointOptions::default() };
+            let options = EndpointOptions {
+                connect_timeout: Duration::from_secs(1),
+                ..EndpointOptions::default()
+            };
             Endpoint::bind(&executor, &authority.issue(node).unwrap(), options).unwrap()
         };
         let (a, b, c, stranger) = (on(&ours, 1), on(&ours, 2), on(&ours, 3), on(&theirs, 2));
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let wrong = vec![silent.local_addr().unwrap(), "[::1]:4701".parse().unwrap(), stranger.local_addr()];
+        let wrong = vec![
+            silent.local_addr().unwrap(),
+            "[::1]:4701".parse().unwrap(),
+            stranger.local_addr(),
+        ];
         let all = [wrong.clone(), vec![c.local_addr(), b.local_addr()]].concat();
-        let (addr, connection) = a.shared().names.first_of(a.shared(), all.clone(), Some(2)).await.unwrap();
+        let (addr, connection) =
+            a.shared().names.first_of(a.shared(), all.clone(), Some(2)).await.unwrap();
         assert_eq!((addr, connection.peer().node_id), (b.local_addr(), 2));
-        let (_, connection) = a.shared().names.first_of(a.shared(), all.clone(), None).await.unwrap();
+        let (_, connection) =
+            a.shared().names.first_of(a.shared(), all.clone(), None).await.unwrap();
         assert_eq!(connection.peer().node_id, 3);
         let error = a.shared().names.first_of(a.shared(), all, Some(9)).await.unwrap_err();
         assert!(!matches!(error, ConnectError::EndpointClosed), "{error}");

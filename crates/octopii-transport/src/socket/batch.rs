@@ -1,8 +1,9 @@
 //! Sends the datagrams of a busy connection with few system calls.
 //!
-//! quinn hands over at most ten datagrams at once, but the kernel takes 45 of the usual size for nearly the same
-//! cost. A batch collects them while the task of a connection runs, and leaves before that task waits. No datagram
-//! is therefore delayed, and quinn's pacer still limits the bursts on slow paths.
+//! quinn hands over at most ten datagrams at once, but the kernel takes 45 of the usual size for
+//! nearly the same cost. A batch collects them while the task of a connection runs, and leaves
+//! before that task waits. No datagram is therefore delayed, and quinn's pacer still limits the
+//! bursts on slow paths.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -67,8 +68,8 @@ impl Batch {
         if !fits {
             self.flush(socket)?;
         }
-        let can_grow =
-            contents.len() == FULL * segment_size && self.contents.len() + 2 * contents.len() <= limit;
+        let can_grow = contents.len() == FULL * segment_size
+            && self.contents.len() + 2 * contents.len() <= limit;
         if self.header.is_none() && !can_grow {
             return socket.try_send(transmit);
         }
@@ -86,10 +87,17 @@ impl Batch {
 
     /// Sends the datagrams. They stay only if the socket is full.
     fn flush(&mut self, socket: &dyn AsyncUdpSocket) -> io::Result<()> {
-        let Some(Header { destination, ecn, src_ip, segment_size }) = self.header else { return Ok(()) };
+        let Some(Header { destination, ecn, src_ip, segment_size }) = self.header else {
+            return Ok(());
+        };
         let segment_size = Some(segment_size);
-        let sent =
-            socket.try_send(&Transmit { destination, ecn, src_ip, segment_size, contents: &self.contents });
+        let sent = socket.try_send(&Transmit {
+            destination,
+            ecn,
+            src_ip,
+            segment_size,
+            contents: &self.contents,
+        });
         if !sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.header = None;
             self.contents.clear();
@@ -113,7 +121,8 @@ impl Turn {
         loop {
             let polled = task.as_mut().poll(cx);
             // quinn yields after two full transmits.
-            let before = std::mem::replace(&mut collected, BATCH.with_borrow(|batch| batch.contents.len()));
+            let before =
+                std::mem::replace(&mut collected, BATCH.with_borrow(|batch| batch.contents.len()));
             if polled.is_ready() || collected <= before {
                 return polled;
             }
@@ -162,7 +171,10 @@ async fn drive(mut task: Task, socket: Arc<dyn AsyncUdpSocket>) {
     }
 }
 
-async fn flush_when_writable(batch: &mut Batch, socket: &Arc<dyn AsyncUdpSocket>) -> io::Result<()> {
+async fn flush_when_writable(
+    batch: &mut Batch,
+    socket: &Arc<dyn AsyncUdpSocket>,
+) -> io::Result<()> {
     loop {
         match batch.flush(&**socket) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -265,8 +277,13 @@ mod tests {
                 let Some((port, size, contents)) = left.pop_front() else { return Poll::Pending };
                 let (destination, segment_size) =
                     (([127, 0, 0, 1], port).into(), (contents.len() > size).then_some(size));
-                let transmit =
-                    Transmit { destination, ecn: None, src_ip: None, segment_size, contents: &contents };
+                let transmit = Transmit {
+                    destination,
+                    ecn: None,
+                    src_ip: None,
+                    segment_size,
+                    contents: &contents,
+                };
                 while send(&*socket, &transmit).is_err() {}
             }
             cx.waker().wake_by_ref();
@@ -290,7 +307,11 @@ mod tests {
         let mut random = StdRng::seed_from_u64(2);
         let mut transmit = |n: usize| {
             let size = if random.random_bool(0.9) { SIZE } else { 1_200 };
-            let len = if random.random_bool(0.7) { FULL * size } else { random.random_range(1..FULL * size) };
+            let len = if random.random_bool(0.7) {
+                FULL * size
+            } else {
+                random.random_range(1..FULL * size)
+            };
             (1 + u16::from(random.random_bool(0.1)), size, vec![n as u8; len])
         };
         let transmits: Vec<Call> = (0..500).map(&mut transmit).collect();
@@ -301,7 +322,10 @@ mod tests {
                 .collect()
         };
         for full in [0.0, 0.5] {
-            assert!(datagrams(&calls_for(&transmits, full).await) == datagrams(&transmits), "full: {full}");
+            assert!(
+                datagrams(&calls_for(&transmits, full).await) == datagrams(&transmits),
+                "full: {full}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The file descriptors that accepted connections can take.
 //!
-//! A store that cannot open a file stops its node. All listeners of a process therefore share one budget, which leaves
-//! the rest of the limit of open files to the disk.
+//! A store that cannot open a file stops its node. All listeners of a process therefore share one
+//! budget, which leaves the rest of the limit of open files to the disk.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -32,7 +32,10 @@ impl DescriptorPermit {
 
     /// Returns the number of files that this process can have open.
     pub fn open_file_limit() -> usize {
-        getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
+        getrlimit(Resource::Nofile)
+            .current
+            .and_then(|limit| limit.try_into().ok())
+            .unwrap_or(usize::MAX)
     }
 }
 

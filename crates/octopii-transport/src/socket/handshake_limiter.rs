@@ -10,8 +10,8 @@ use crate::socket::canonical;
 
 /// Limits the number of unverified peers that are served at once.
 ///
-/// If half of the places are taken, a source with a quarter of all places gets no more. One address can
-/// therefore not exclude all others.
+/// If half of the places are taken, a source with a quarter of all places gets no more. One address
+/// can therefore not exclude all others.
 #[derive(Debug)]
 pub(crate) struct HandshakeLimiter {
     limit: usize,
@@ -53,15 +53,18 @@ impl HandshakeLimiter {
         Arc::new(Self { limit, taken: Mutex::default() })
     }
 
-    /// Returns whether a quarter of the places is taken. From then on, peers must prove their address,
-    /// because shares apply only to proven addresses.
+    /// Returns whether a quarter of the places is taken. From then on, peers must prove their
+    /// address, because shares apply only to proven addresses.
     pub(crate) fn is_quarter_full(&self) -> bool {
         self.taken.lock().all * 4 >= self.limit
     }
 
-    /// Takes a place if one is free for this source. `None` stands for an address that is not proven; it has
-    /// no share.
-    pub(crate) fn try_acquire(self: &Arc<Self>, proven: Option<SocketAddr>) -> Option<HandshakePermit> {
+    /// Takes a place if one is free for this source. `None` stands for an address that is not
+    /// proven; it has no share.
+    pub(crate) fn try_acquire(
+        self: &Arc<Self>,
+        proven: Option<SocketAddr>,
+    ) -> Option<HandshakePermit> {
         let source = proven.map(Source::of);
         let mut taken = self.taken.lock();
         if taken.all >= self.limit {

@@ -18,7 +18,8 @@ use super::DatagramSocket;
 use super::read_buffers::ReadBuffers;
 use super::tunnels::Tunnels;
 
-/// Maximum number of bytes that wait for the stream. The window of a connection stops its sender long before.
+/// Maximum number of bytes that wait for the stream. The window of a connection stops its sender
+/// long before.
 const MAX_OUTGOING: usize = 2 * Tunnels::WINDOW;
 
 /// Maximum number of datagrams that wait for the endpoint. Beyond it, the pipe stops reading.
@@ -61,7 +62,8 @@ impl Pipe {
     /// Stands for the other side, which has no address in a pipe. A tunnel supplies its own.
     pub(crate) const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-    /// Returns a pipe that leads from an endpoint to itself. It holds all datagrams that a window allows.
+    /// Returns a pipe that leads from an endpoint to itself. It holds all datagrams that a window
+    /// allows.
     pub fn looped() -> Self {
         Self::with(MAX_OUTGOING >> 10, true)
     }
@@ -77,8 +79,9 @@ impl Pipe {
         }
     }
 
-    /// Returns a future that moves frames until the other side closes the stream, or sends nothing for `silence`.
-    /// `inspect` sees each received frame. The pipe accepts frames from this call on.
+    /// Returns a future that moves frames until the other side closes the stream, or sends nothing
+    /// for `silence`. `inspect` sees each received frame. The pipe accepts frames from this call
+    /// on.
     pub fn connect(
         &self,
         mut frames: Frames<impl AsyncRead + Unpin>,
@@ -119,10 +122,13 @@ impl Pipe {
         }
     }
 
-    /// Queues a frame. Drops it without a stream, or if the queue is full. Other frames leave room for messages.
+    /// Queues a frame. Drops it without a stream, or if the queue is full. Other frames leave room
+    /// for messages.
     pub fn push(&self, kind: Kind, body: &[u8]) -> io::Result<()> {
         let limit = MAX_OUTGOING + if kind == Kind::Message { BUFFER } else { 0 };
-        if let Some(outgoing) = self.outgoing.lock().as_mut().filter(|outgoing| outgoing.len() < limit) {
+        if let Some(outgoing) =
+            self.outgoing.lock().as_mut().filter(|outgoing| outgoing.len() < limit)
+        {
             encode(kind, body, outgoing)?;
             self.has_outgoing.notify_one();
         }
@@ -145,9 +151,15 @@ impl DatagramSocket for Pipe {
         Ok(())
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         // The queue never ends, because the pipe holds its sender.
-        let Poll::Ready(Some(datagram)) = self.incoming.lock().poll_recv(cx) else { return Poll::Pending };
+        let Poll::Ready(Some(datagram)) = self.incoming.lock().poll_recv(cx) else {
+            return Poll::Pending;
+        };
         // Like UDP, cuts a datagram that is too long. QUIC then discards it.
         let len = datagram.len().min(buf.len());
         buf[..len].copy_from_slice(&datagram[..len]);
@@ -168,7 +180,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                 return Ok(Some(frame));
             }
             if self.latest >= BUFFER / 4 {
-                // quinn copies each datagram. If the streams read these first, the next ones reuse that memory.
+                // quinn copies each datagram. If the streams read these first, the next ones reuse
+                // that memory.
                 tokio::task::yield_now().await;
             }
             let size = (8 * self.latest).clamp(SMALL_BUFFER, BUFFER);
@@ -176,9 +189,11 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             if size < BUFFER {
                 self.buffers.shrink();
             }
-            let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {silence:?}"));
-            self.latest =
-                timeout(silence, self.reader.read_buf(&mut self.buffer)).await.map_err(silent)??;
+            let silent =
+                |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {silence:?}"));
+            self.latest = timeout(silence, self.reader.read_buf(&mut self.buffer))
+                .await
+                .map_err(silent)??;
             if self.latest == 0 {
                 return Ok(None);
             }

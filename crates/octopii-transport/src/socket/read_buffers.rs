@@ -1,4 +1,5 @@
-//! Reuses the buffers of a reader that hands out parts of them. A new buffer would cost a page fault for each page.
+//! Reuses the buffers of a reader that hands out parts of them. A new buffer would cost a page
+//! fault for each page.
 
 use std::collections::VecDeque;
 
@@ -21,7 +22,8 @@ impl ReadBuffers {
         }
         let needed = buffer.len() + size / 2;
         if needed > size {
-            // A long frame arrives in short reads. Its buffer grows by doubling, and the outgrown ones are not kept.
+            // A long frame arrives in short reads. Its buffer grows by doubling, and the outgrown
+            // ones are not kept.
             return buffer.reserve(size);
         }
         let free = self.spent.iter_mut().position(|spent| spent.try_reclaim(needed));
@@ -35,7 +37,8 @@ impl ReadBuffers {
         self.spent.push_back(std::mem::replace(buffer, next));
     }
 
-    /// Frees the oldest buffer. A reader that has become quiet thus returns its memory step by step.
+    /// Frees the oldest buffer. A reader that has become quiet thus returns its memory step by
+    /// step.
     pub(crate) fn shrink(&mut self) {
         self.spent.pop_front();
     }

@@ -1,8 +1,8 @@
 //! The UDP socket of the operating system. On Linux, it also reports closed ports.
 //!
-//! quinn's own socket cannot be used with `IP_RECVERR`. An error for one peer fails the next call for any peer, and quinn
-//! would drop that datagram. After the first error, tokio also takes the socket as writable for ever, so a sender with a
-//! full buffer would spin.
+//! quinn's own socket cannot be used with `IP_RECVERR`. An error for one peer fails the next call
+//! for any peer, and quinn would drop that datagram. After the first error, tokio also takes the
+//! socket as writable for ever, so a sender with a full buffer would spin.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IoSliceMut};
@@ -27,13 +27,15 @@ use super::closed_ports::ClosedPorts;
 use super::{AlwaysWritable, MAX_RECEIVE_BYTES, MAX_SEND_BYTES};
 use crate::Executor;
 
-/// Number of failed calls after which the error belongs to the datagram itself, and not to earlier ones.
+/// Number of failed calls after which the error belongs to the datagram itself, and not to earlier
+/// ones.
 const SEND_RETRIES: usize = 3;
 
 /// Approximate number of bytes for one call that receives.
 ///
-/// quinn copies all of them into new buffers before a connection reads the first one. A few buffers stay in the processor's
-/// cache, and the allocator reuses them. The 2 MiB that quinn asks for would cost a page fault for every 6 KiB.
+/// quinn copies all of them into new buffers before a connection reads the first one. A few buffers
+/// stay in the processor's cache, and the allocator reuses them. The 2 MiB that quinn asks for
+/// would cost a page fault for every 6 KiB.
 const RECEIVE_STEP: usize = 2 * MAX_RECEIVE_BYTES;
 
 pub(super) struct SystemSocket {
@@ -41,7 +43,8 @@ pub(super) struct SystemSocket {
     state: UdpSocketState,
     executor: Executor,
     closed_ports: ClosedPorts,
-    /// Empties the queue of errors, which counts against the receive buffer. A task would delay the release of the port.
+    /// Empties the queue of errors, which counts against the receive buffer. A task would delay the
+    /// release of the port.
     reading_errors: Mutex<Fuse<BoxFuture<'static, io::Result<()>>>>,
     /// Whether the send buffer had no room for the latest datagram.
     is_full: AtomicBool,
@@ -130,7 +133,10 @@ impl AsyncUdpSocket for SystemSocket {
         let count = self.buffers.load(Relaxed).min(bufs.len());
         let bufs = &mut bufs[..count];
         while self.io.poll_recv_ready(cx)?.is_ready() {
-            match self.io.try_io(Interest::READABLE, || self.state.recv((&self.io).into(), bufs, meta)) {
+            match self
+                .io
+                .try_io(Interest::READABLE, || self.state.recv((&self.io).into(), bufs, meta))
+            {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(_) => errors::read(&self.io, &self.closed_ports),
                 Ok(count) => {
@@ -219,7 +225,8 @@ mod errors {
 
     /// Empties the queue of errors, and reports the closed ports.
     ///
-    /// Each entry carries its own cause. The error that a call returns belongs to the newest entry, so it proves nothing about others.
+    /// Each entry carries its own cause. The error that a call returns belongs to the newest entry,
+    /// so it proves nothing about others.
     pub(super) fn read(socket: &UdpSocket, closed_ports: &ClosedPorts) {
         let mut control = Control([0; _]);
         while let Ok(entry) = recvmsg::<SockaddrStorage>(
@@ -289,32 +296,45 @@ mod tests {
 
     fn send(socket: &SystemSocket, destination: SocketAddr, contents: &[u8]) {
         socket
-            .try_send(&Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None })
+            .try_send(&Transmit {
+                destination,
+                ecn: None,
+                contents,
+                segment_size: None,
+                src_ip: None,
+            })
             .unwrap();
     }
 
     async fn receive(socket: &SystemSocket) -> u8 {
         let (mut buf, mut meta) = ([0; 16], [RecvMeta::default()]);
-        poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buf)], &mut meta)).await.unwrap();
+        poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buf)], &mut meta))
+            .await
+            .unwrap();
         buf[0]
     }
 
     #[tokio::test]
     async fn large_datagrams_are_read_in_steps_and_small_ones_together() {
-        let (socket, peer) = (socket("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let (socket, peer) =
+            (socket("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let (mut memory, mut meta) = (vec![0; 8 << 16], [RecvMeta::default(); 8]);
         let mut bufs: Vec<_> = memory.chunks_mut(1 << 16).map(IoSliceMut::new).collect();
         for (lengths, expected) in [(&[60_000][..], 1), (&[10; 8], 2), (&[], 6)] {
             for len in lengths {
                 peer.send_to(&vec![0; *len], socket.local_addr().unwrap()).unwrap();
             }
-            assert_eq!(poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta)).await.unwrap(), expected);
+            assert_eq!(
+                poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta)).await.unwrap(),
+                expected
+            );
         }
     }
 
     #[tokio::test]
     async fn idle_socket_reports_a_closed_port_of_each_family() {
-        for (own, peer) in [("127.0.0.1:0", "127.0.0.1:0"), ("[::]:0", "127.0.0.1:0"), ("[::1]:0", "[::1]:0")]
+        for (own, peer) in
+            [("127.0.0.1:0", "127.0.0.1:0"), ("[::]:0", "127.0.0.1:0"), ("[::1]:0", "[::1]:0")]
         {
             if own.starts_with('[') && UdpSocket::bind("[::1]:0").is_err() {
                 continue;

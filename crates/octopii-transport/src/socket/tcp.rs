@@ -1,4 +1,5 @@
-//! TCP connections that carry the datagrams of one QUIC connection each, and the choice between UDP and TCP.
+//! TCP connections that carry the datagrams of one QUIC connection each, and the choice between UDP
+//! and TCP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -62,8 +63,9 @@ impl FromStr for Transport {
 }
 
 impl Transport {
-    /// Returns the first success. `udp` must end by itself. `tcp` begins after `head_start`, or when `udp` has failed. It is
-    /// repeated while its error `is_silence`, because the peer may be starting.
+    /// Returns the first success. `udp` must end by itself. `tcp` begins after `head_start`, or
+    /// when `udp` has failed. It is repeated while its error `is_silence`, because the peer may be
+    /// starting.
     pub(crate) async fn race<T, E, F: Future<Output = Result<T, E>>>(
         self,
         head_start: Duration,
@@ -138,15 +140,18 @@ pub(crate) async fn connect(own: SocketAddr, to: SocketAddr) -> io::Result<TcpSt
 }
 
 impl Stream {
-    /// Connects to `to`, from the IP address of `own`. The port of `own` is the one at which this side is reached.
+    /// Connects to `to`, from the IP address of `own`. The port of `own` is the one at which this
+    /// side is reached.
     pub(crate) async fn dial(own: SocketAddr, to: SocketAddr) -> io::Result<Self> {
         Self::new(connect(own, to).await?, Some([HELLO, &own.port().to_le_bytes()].concat()))
     }
 
-    /// Waits for the first frame of an accepted connection. Returns the port that the other side states as its own.
+    /// Waits for the first frame of an accepted connection. Returns the port that the other side
+    /// states as its own.
     pub(crate) async fn accept(stream: TcpStream) -> io::Result<(Self, u16)> {
         let mut stream = Self::new(stream, None)?;
-        let hello = stream.frames.next(Duration::MAX).await?.filter(|(kind, _)| *kind == Kind::Message);
+        let hello =
+            stream.frames.next(Duration::MAX).await?.filter(|(kind, _)| *kind == Kind::Message);
         let port = hello.and_then(|(_, body)| body.strip_prefix(HELLO)?.first_chunk().copied());
         Ok((stream, port.map(u16::from_le_bytes).ok_or_else(foreign)?))
     }
@@ -167,8 +172,8 @@ impl Stream<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>> {
 }
 
 impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
-    /// Returns a future that moves the datagrams of `pipe`, until the connection ends or `admits` refuses the length of one.
-    /// The pipe accepts datagrams from this call on.
+    /// Returns a future that moves the datagrams of `pipe`, until the connection ends or `admits`
+    /// refuses the length of one. The pipe accepts datagrams from this call on.
     pub(crate) fn carry(
         self,
         pipe: &Pipe,

@@ -1,7 +1,8 @@
 //! A UDP port for one connection of a client.
 //!
-//! A balancer selects a node by the source port, and keeps that choice while datagrams flow. Only another port leads to
-//! another node. The endpoint's own port stays, because its other connections would lose their nodes.
+//! A balancer selects a node by the source port, and keeps that choice while datagrams flow. Only
+//! another port leads to another node. The endpoint's own port stays, because its other connections
+//! would lose their nodes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,7 +18,8 @@ use super::tunnels::{Tunnels, carried_address};
 use super::{DatagramSocket, set_largest};
 use crate::Executor;
 
-/// An open port, which the endpoint uses like a tunnel. Dropping this closes it after the last datagrams.
+/// An open port, which the endpoint uses like a tunnel. Dropping this closes it after the last
+/// datagrams.
 #[derive(Debug)]
 pub(crate) struct TemporaryPort {
     /// Address of its tunnel.
@@ -33,7 +35,8 @@ struct Socket {
 }
 
 impl TemporaryPort {
-    /// Opens a port for datagrams to and from `peer`, with a receive buffer of up to `buffer` bytes.
+    /// Opens a port for datagrams to and from `peer`, with a receive buffer of up to `buffer`
+    /// bytes.
     pub(crate) fn open(
         executor: &Executor,
         tunnels: &Tunnels,
@@ -81,7 +84,11 @@ impl DatagramSocket for Socket {
         Ok(())
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         loop {
             let mut buf = ReadBuf::new(buf);
             match ready!(self.io.poll_recv_from(cx, &mut buf)) {

@@ -1,11 +1,11 @@
 //! Tunnels: reliable paths to single peers, beside the UDP socket of an endpoint.
 //!
-//! Without UDP, the ssh connection carries the same datagrams. A *tunnel* replaces UDP for one address, below QUIC.
-//! A connection can therefore move into it with its streams, and there is one transfer protocol. The cost is a
-//! second encryption.
+//! Without UDP, the ssh connection carries the same datagrams. A *tunnel* replaces UDP for one
+//! address, below QUIC. A connection can therefore move into it with its streams, and there is one
+//! transfer protocol. The cost is a second encryption.
 //!
-//! The window is the backpressure of a tunnel. Its queue is longer than the window, so it drops nothing. A socket
-//! that blocks would stop the connections to all other hosts too.
+//! The window is the backpressure of a tunnel. Its queue is longer than the window, so it drops
+//! nothing. A socket that blocks would stop the connections to all other hosts too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
@@ -20,13 +20,16 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::{DatagramSocket, MAX_RECEIVE_BYTES, canonical};
 
-/// Paths to single peers that replace UDP, such as ssh connections. Clones refer to the same tunnels.
+/// Paths to single peers that replace UDP, such as ssh connections. Clones refer to the same
+/// tunnels.
 ///
-/// A tunnel is a [`DatagramSocket`] that loses nothing and keeps the order. The endpoint sends all datagrams
-/// for the address of a tunnel through it, and treats all datagrams from it as coming from that address.
+/// A tunnel is a [`DatagramSocket`] that loses nothing and keeps the order. The endpoint sends all
+/// datagrams for the address of a tunnel through it, and treats all datagrams from it as coming
+/// from that address.
 ///
-/// A connection that begins in a tunnel uses datagrams of [`MAX_DATAGRAM`](Self::MAX_DATAGRAM) bytes. It waits while
-/// [`WINDOW`](Self::WINDOW) bytes are unacknowledged, so a tunnel with a longer queue never has to drop one.
+/// A connection that begins in a tunnel uses datagrams of [`MAX_DATAGRAM`](Self::MAX_DATAGRAM)
+/// bytes. It waits while [`WINDOW`](Self::WINDOW) bytes are unacknowledged, so a tunnel with a
+/// longer queue never has to drop one.
 #[derive(Debug, Clone, Default)]
 pub struct Tunnels(Arc<Mutex<State>>);
 
@@ -81,12 +84,14 @@ impl Tunnels {
         self.0.lock().sockets.contains_key(&canonical(addr))
     }
 
-    /// Returns whether any datagram has arrived over UDP, outside the tunnels. Its sender is not verified.
+    /// Returns whether any datagram has arrived over UDP, outside the tunnels. Its sender is not
+    /// verified.
     pub fn has_received_udp(&self) -> bool {
         self.0.lock().has_received_udp
     }
 
-    /// Returns a socket that combines `udp` with the tunnels, for an endpoint with this `largest` datagram.
+    /// Returns a socket that combines `udp` with the tunnels, for an endpoint with this `largest`
+    /// datagram.
     pub(crate) fn beside(
         &self,
         udp: Arc<dyn AsyncUdpSocket>,
@@ -97,7 +102,8 @@ impl Tunnels {
     }
 }
 
-/// Returns an address for a tunnel that no datagram can come from: that of a random multicast group.
+/// Returns an address for a tunnel that no datagram can come from: that of a random multicast
+/// group.
 pub(crate) fn carried_address() -> SocketAddr {
     let group = Ipv4Addr::from_bits(0xe000_0000 | rand::random::<u32>() >> 4);
     (group, rand::random_range(1..=u16::MAX)).into()
@@ -143,7 +149,9 @@ impl Combined {
                 busy = Some(addr);
                 // quinn compares addresses in the form in which the UDP socket reports them.
                 let addr = match addr {
-                    SocketAddr::V4(v4) if self.is_ipv6 => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
+                    SocketAddr::V4(v4) if self.is_ipv6 => {
+                        (v4.ip().to_ipv6_mapped(), v4.port()).into()
+                    }
                     addr => addr,
                 };
                 meta[filled] = RecvMeta { addr, len, stride: len, ecn: None, dst_ip: None };

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, Limits, PeerRole, StreamKind,
-    Transport,
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, Limits, PeerRole,
+    StreamKind, Transport,
 };
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -44,7 +44,8 @@ async fn client_leaves_a_silent_node_behind_a_balancer() {
     assert_eq!(first.peer().node_id, 1);
     balancer.silence_first();
     timeout(PATIENCE, first.closed()).await.unwrap();
-    let second = client.cached_connection(&balancer.addr.into()).expect("the replacement comes first");
+    let second =
+        client.cached_connection(&balancer.addr.into()).expect("the replacement comes first");
     assert_eq!((second.peer().node_id, second.remote_addr()), (2, balancer.addr));
     assert!(echoes(&second, StreamKind::Rpc, 1 << 20).await);
 
@@ -79,7 +80,8 @@ async fn search_finds_another_node_only_behind_a_balancer() {
 #[ignore = "needs IPv6: just system-tests"]
 async fn client_reaches_an_address_that_its_own_socket_cannot() {
     let authority = ClusterAuthority::generate().unwrap();
-    let options = EndpointOptions { bind: "[::1]:0".parse().unwrap(), ..EndpointOptions::default() };
+    let options =
+        EndpointOptions { bind: "[::1]:0".parse().unwrap(), ..EndpointOptions::default() };
     let node = crate::endpoint_with(&authority, 1, options);
     let client = client(&authority, PeerRole::Client);
     assert_eq!(client.connect(node.local_addr()).await.unwrap().remote_addr(), node.local_addr());
@@ -100,9 +102,13 @@ async fn member_forwards_only_for_an_administrator_and_only_to_a_member() {
     assert!(wrong.to_string().contains("member 2 answers at"), "{wrong}");
 
     let other = client(&authority, PeerRole::Client);
-    let to_client = operator.connect_through(&via, 100, &other.local_addr().into()).await.unwrap_err();
+    let to_client =
+        operator.connect_through(&via, 100, &other.local_addr().into()).await.unwrap_err();
     assert!(to_client.to_string().contains("client 100 answers at"), "{to_client}");
-    assert!(matches!(other.connect_through(&via, 2, &target).await, Err(ConnectError::Refused { .. })));
+    assert!(matches!(
+        other.connect_through(&via, 2, &target).await,
+        Err(ConnectError::Refused { .. })
+    ));
     forwarded.close("the next dial takes another way");
     let through_client = operator.connect_through(&other.local_addr().into(), 2, &target).await;
     assert!(matches!(through_client, Err(ConnectError::Refused { .. })));
@@ -118,7 +124,8 @@ async fn source_port_of_tcp_is_no_address_to_dial() {
     let follower = client(&authority, PeerRole::Client);
     for (peer, expected) in [(&member, Some(member.local_addr())), (&follower, None)] {
         peer.set_transport(Transport::Tcp);
-        let _call = peer.connect(holder.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
+        let _call =
+            peer.connect(holder.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
         assert_eq!(holder.dialable_addr(&calls.accept().await.unwrap().connection), expected);
     }
 }
@@ -155,7 +162,8 @@ async fn member_out_of_reach_is_dialled_through_another_one_again_and_again() {
     let operator = with_one_port(&authority, PeerRole::Operator);
     operator.set_transport(Transport::Udp);
     operator.block(second.local_addr());
-    let forwarded = operator.connect_either_way(&via, 2, &second.local_addr().into()).await.unwrap();
+    let forwarded =
+        operator.connect_either_way(&via, 2, &second.local_addr().into()).await.unwrap();
     assert_ne!(forwarded.remote_addr(), second.local_addr());
     forwarded.close("lost");
     let again = operator.connect(forwarded.remote_addr()).await.unwrap();

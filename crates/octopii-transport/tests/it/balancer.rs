@@ -1,5 +1,5 @@
-//! A balancer for UDP. Like a real one, it keeps the node that it has selected for a source port, and its own source ports
-//! are temporary.
+//! A balancer for UDP. Like a real one, it keeps the node that it has selected for a source port,
+//! and its own source ports are temporary.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,12 +1,14 @@
-//! Limits on the resources that one peer, or a flood of unverified peers, can use. Each test tries to exceed
-//! its limit.
+//! Limits on the resources that one peer, or a flood of unverified peers, can use. Each test tries
+//! to exceed its limit.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use octopii_transport::{ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Limits, StreamKind};
+use octopii_transport::{
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Limits, StreamKind,
+};
 
 use crate::limits::{bare_client, dial};
 use crate::{endpoint, endpoint_with};
@@ -137,7 +139,8 @@ async fn call(from: &Endpoint, to: SocketAddr, time: Duration) -> (Duration, Dur
     let mut took = Vec::new();
     while begun.elapsed() < time || took.len() < 200 {
         let at = Instant::now();
-        let (mut send, mut recv) = from.connect(to).await.unwrap().open(StreamKind::Rpc).await.unwrap();
+        let (mut send, mut recv) =
+            from.connect(to).await.unwrap().open(StreamKind::Rpc).await.unwrap();
         send.write_frame(b"ping").await.unwrap();
         recv.read_frame(10).await.unwrap().unwrap();
         took.push(at.elapsed());
@@ -159,8 +162,9 @@ async fn forged_handshakes_use_bounded_memory() {
     assert!(growth < 96 << 10, "memory grew by {growth} KiB");
 }
 
-/// Sends genuine first packets again and again, from many addresses without an answer, and random bytes
-/// between them. Checks the endpoint meanwhile, and returns the growth of this process in KiB.
+/// Sends genuine first packets again and again, from many addresses without an answer, and random
+/// bytes between them. Checks the endpoint meanwhile, and returns the growth of this process in
+/// KiB.
 async fn flood_with_forged_handshakes() -> u64 {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));

@@ -81,10 +81,13 @@ impl Pair {
 }
 
 impl Stream {
-    /// Sends `len` bytes, and checks that they arrive while the sender no longer touches its stream.
+    /// Sends `len` bytes, and checks that they arrive while the sender no longer touches its
+    /// stream.
     async fn carry(&mut self, len: usize) {
         let mut arrived = vec![0; len];
-        let both = async { tokio::try_join!(write(&mut self.send, len), self.recv.read_exact(&mut arrived)) };
+        let both = async {
+            tokio::try_join!(write(&mut self.send, len), self.recv.read_exact(&mut arrived))
+        };
         timeout(PATIENCE, both).await.unwrap().unwrap();
         assert!(arrived == CONTENT[..len], "other bytes have arrived");
     }
@@ -124,9 +127,12 @@ async fn read_to_end(recv: &mut RecvStream) -> Result<usize, StreamError> {
 #[tokio::test]
 async fn stream_moves_if_either_side_listens() {
     use BulkRoute::{Dial, Listen};
-    for pair in
-        [Pair::new(Listen, Dial), Pair::new(Dial, Listen), Pair::new(Listen, Listen), Pair::with_node_port()]
-    {
+    for pair in [
+        Pair::new(Listen, Dial),
+        Pair::new(Dial, Listen),
+        Pair::new(Listen, Listen),
+        Pair::with_node_port(),
+    ] {
         let mut stream = pair.open().await;
         stream.carry(CONTENT.len()).await;
         let connection = stream.connection.clone();
@@ -134,7 +140,10 @@ async fn stream_moves_if_either_side_listens() {
         assert!(pair.totals().received > CONTENT.len() as u64 / 2, "{:?}", pair.totals());
         assert!(connection.stats().bytes_sent > CONTENT.len() as u64);
         assert!(pair.receiver.connections()[0].bytes_received > CONTENT.len() as u64);
-        until(|| connection.streams_open() == 0 && pair.receiver.connections()[0].streams_open == 0).await;
+        until(|| {
+            connection.streams_open() == 0 && pair.receiver.connections()[0].streams_open == 0
+        })
+        .await;
     }
 }
 
@@ -147,7 +156,9 @@ async fn stream_stays_on_quic_without_a_port_or_without_consent() {
         pair
     });
     in_tunnel.sender.set_bulk_route(Listen);
-    for pair in [Pair::new(Dial, Dial), Pair::new(Listen, Off), Pair::new(Off, Listen), only_udp, in_tunnel] {
+    for pair in
+        [Pair::new(Dial, Dial), Pair::new(Listen, Off), Pair::new(Off, Listen), only_udp, in_tunnel]
+    {
         let mut stream = pair.open().await;
         stream.carry(1 << 20).await;
         stream.finish().await;

@@ -34,11 +34,14 @@ async fn closed_port_puts_only_its_connection_in_doubt_and_leaves_it_open() {
     let authority = ClusterAuthority::generate().unwrap();
     let [own, killed, alive] = [1, 2, 3].map(|id| endpoint(&authority, id));
     let addr = killed.local_addr();
-    let (doubted, other) = (own.connect(addr).await.unwrap(), own.connect(alive.local_addr()).await.unwrap());
+    let (doubted, other) =
+        (own.connect(addr).await.unwrap(), own.connect(alive.local_addr()).await.unwrap());
     // The port closes without a last packet, like that of a killed process.
     killed.block(own.local_addr());
     killed.close(Duration::ZERO).await;
     let _stream = doubted.open(octopii_transport::StreamKind::Rpc).await.unwrap();
-    timeout(PATIENCE, async { tokio::join!(own.port_closed(addr), doubted.doubted()) }).await.unwrap();
+    timeout(PATIENCE, async { tokio::join!(own.port_closed(addr), doubted.doubted()) })
+        .await
+        .unwrap();
     assert!(!doubted.is_closed() && !other.is_in_doubt());
 }

@@ -1,8 +1,8 @@
 //! Certificates of an external authority: names that identify a node, and names that do not.
 
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError, NameRules,
-    PeerRole,
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
+    NameRules, PeerRole,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -12,8 +12,8 @@ use tokio::runtime::Handle;
 
 use crate::withdrawal::{call_outlives, ends, soon};
 
-/// A typical company authority: it has an intermediate authority, and its keys are of another type than
-/// Octopii's.
+/// A typical company authority: it has an intermediate authority, and its keys are of another type
+/// than Octopii's.
 struct Company {
     root: String,
     intermediate: String,
@@ -29,7 +29,8 @@ impl Company {
             params.distinguished_name.push(DnType::CommonName, name);
             (params, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap())
         };
-        let ((root_params, root_key), (params, key)) = (authority("root"), authority("intermediate"));
+        let ((root_params, root_key), (params, key)) =
+            (authority("root"), authority("intermediate"));
         let root = root_params.self_signed(&root_key).unwrap().pem();
         let intermediate =
             params.signed_by(&key, &Issuer::from_params(&root_params, &root_key)).unwrap().pem();
@@ -46,10 +47,12 @@ impl Company {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         for name in names {
             let value = rcgen::string::Ia5String::try_from(*name).unwrap();
-            let san = if name.contains("://") { SanType::URI(value) } else { SanType::DnsName(value) };
+            let san =
+                if name.contains("://") { SanType::URI(value) } else { SanType::DnsName(value) };
             params.subject_alt_names.push(san);
         }
-        let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
+        let certificate =
+            params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
         (certificate.pem() + &self.intermediate, key.serialize_pem())
     }
 }
@@ -69,7 +72,8 @@ fn rules(cluster: &str) -> NameRules {
 #[tokio::test]
 async fn external_certificates_identify_nodes_by_name() {
     let (company, rules) = (Company::new(), rules("prod"));
-    let by_dns = company.identity(&["Node-7.prod.example.com", "host.example.com"], &rules).unwrap();
+    let by_dns =
+        company.identity(&["Node-7.prod.example.com", "host.example.com"], &rules).unwrap();
     let by_uri = company.identity(&["spiffe://example.com/octopii/operator/8"], &rules).unwrap();
     let (a, b) = (bind(&by_dns), bind(&by_uri));
     let to_b = a.connect(b.local_addr()).await.unwrap();
@@ -87,19 +91,26 @@ async fn external_certificates_identify_nodes_by_name() {
 #[tokio::test]
 async fn unmatched_certificates_are_refused() {
     let (company, other_company, ours) = (Company::new(), Company::new(), rules("prod"));
-    let a = bind(&company.identity(&["node-7.prod.example.com", "y-7.example.com"], &ours).unwrap());
-    // The same authority has issued certificates for the whole company. The rules of these nodes accept this
-    // node.
+    let a =
+        bind(&company.identity(&["node-7.prod.example.com", "y-7.example.com"], &ours).unwrap());
+    // The same authority has issued certificates for the whole company. The rules of these nodes
+    // accept this node.
     let lax = |pattern| {
-        NameRules::new("prod", [(pattern, PeerRole::Member), ("y-{id}.example.com", PeerRole::Member)])
-            .unwrap()
+        NameRules::new(
+            "prod",
+            [(pattern, PeerRole::Member), ("y-{id}.example.com", PeerRole::Member)],
+        )
+        .unwrap()
     };
     let (everybody, ambiguous) = (lax("host-{id}.example.com"), lax("x-{id}.example.com"));
     let own = ClusterAuthority::generate().unwrap();
     for stranger in [
         company.identity(&["host-9.example.com"], &everybody).unwrap(),
         company
-            .identity(&["x-1.example.com", "node-8.prod.example.com", "node-9.prod.example.com"], &ambiguous)
+            .identity(
+                &["x-1.example.com", "node-8.prod.example.com", "node-9.prod.example.com"],
+                &ambiguous,
+            )
             .unwrap(),
         other_company.identity(&["node-8.prod.example.com"], &ours).unwrap(),
         own.issue(8).unwrap(),
@@ -107,7 +118,8 @@ async fn unmatched_certificates_are_refused() {
         let stranger = bind(&stranger);
         for (from, to) in [(&a, &stranger), (&stranger, &a)] {
             let error = from.connect(to.local_addr()).await.unwrap_err();
-            let refused = matches!(error, ConnectError::NotTrusted { .. } | ConnectError::Refused { .. });
+            let refused =
+                matches!(error, ConnectError::NotTrusted { .. } | ConnectError::Refused { .. });
             assert!(refused, "{error}");
         }
         assert!(a.connections().is_empty());
@@ -123,7 +135,8 @@ fn check_finds_certificates_that_peers_refuse() {
     let issue = |usages: &[ExtendedKeyUsagePurpose], (from, until)| {
         let mut params = CertificateParams::default();
         params.extended_key_usages = usages.to_vec();
-        (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
+        (params.not_before, params.not_after) =
+            (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
         company.issue(&["node-7.prod.example.com"], params)
     };
     let identity = |(chain, key): &(String, String), roots: &str| {
@@ -137,7 +150,11 @@ fn check_finds_certificates_that_peers_refuse() {
         (&issue(&[ServerAuth], always), &company.root, "usage clientAuth"),
         (&dials, &company.root, "usage serverAuth"),
         (&good, &other.root, "none of the trusted"),
-        (&(good.0.replace(&company.intermediate, ""), good.1.clone()), &company.root, "intermediate"),
+        (
+            &(good.0.replace(&company.intermediate, ""), good.1.clone()),
+            &company.root,
+            "intermediate",
+        ),
         (&(good.0.clone(), dials.1.clone()), &company.root, "another private key"),
     ] {
         let error = identity(files, roots).check().unwrap_err().to_string();
@@ -173,7 +190,9 @@ async fn connection_ends_with_the_certificate_of_a_company() {
 #[tokio::test]
 async fn call_outlives_the_certificate_of_a_server_that_has_renewed() {
     let company = Company::new();
-    let client = bind(&company.identity(&["spiffe://example.com/octopii/client/8"], &rules("prod")).unwrap());
+    let client = bind(
+        &company.identity(&["spiffe://example.com/octopii/client/8"], &rules("prod")).unwrap(),
+    );
     let first = short_lived(&company);
     let (server, copy) = (bind(&first), bind(&first));
     let unrenewed = client.connect(copy.local_addr()).await.unwrap();

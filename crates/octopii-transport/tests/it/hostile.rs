@@ -13,7 +13,8 @@ use crate::{endpoint, endpoint_with};
 
 #[tokio::test]
 async fn a_node_of_another_cluster_gets_no_stream() {
-    let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+    let (ours, theirs) =
+        (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
     let (a, stranger) = (endpoint(&ours, 1), endpoint(&theirs, 1));
     let mut acceptors: Vec<_> = StreamKind::ALL.iter().map(|k| a.acceptor(*k).unwrap()).collect();
 
@@ -33,7 +34,8 @@ async fn a_node_of_another_cluster_gets_no_stream() {
     }
 }
 
-/// The client has the certificate of the authority, which is not secret, but no certificate of its own.
+/// The client has the certificate of the authority, which is not secret, but no certificate of its
+/// own.
 #[tokio::test]
 async fn a_client_without_a_certificate_gets_no_stream() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -43,12 +45,13 @@ async fn a_client_without_a_certificate_gets_no_stream() {
     for certificate in CertificateDer::pem_slice_iter(authority.to_pem().as_bytes()) {
         roots.add(certificate.unwrap()).unwrap();
     }
-    let mut tls =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+    let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ))
+    .with_protocol_versions(&[&rustls::version::TLS13])
+    .unwrap()
+    .with_root_certificates(roots)
+    .with_no_client_auth();
     tls.alpn_protocols = vec![b"octopii/1".to_vec()];
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let client = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -79,7 +82,8 @@ async fn garbage_and_half_open_handshakes_do_not_block_peers() {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for round in 0..2_000u32 {
         // Random bytes, and packets that start like a QUIC handshake but never continue.
-        let mut junk: Vec<u8> = (0..1200u32).map(|i| (i.wrapping_mul(2_654_435_761) ^ round) as u8).collect();
+        let mut junk: Vec<u8> =
+            (0..1200u32).map(|i| (i.wrapping_mul(2_654_435_761) ^ round) as u8).collect();
         if round % 2 == 0 {
             junk[..6].copy_from_slice(&[0xc0, 0, 0, 0, 1, 8]);
         }
@@ -98,7 +102,8 @@ async fn an_oversized_frame_is_refused_before_it_is_read() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
     let mut acceptor = b.acceptor(StreamKind::Rpc).unwrap();
-    let (mut send, _recv) = a.connect(b.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
+    let (mut send, _recv) =
+        a.connect(b.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
     // Announces 4 GiB, but sends ten bytes.
     send.write_all(&u32::MAX.to_le_bytes()).await.unwrap();
     send.write_all(&[0; 10]).await.unwrap();

@@ -1,4 +1,5 @@
-//! The join protocol: admission of nodes, confidentiality of tokens, and the cost of unverified peers.
+//! The join protocol: admission of nodes, confidentiality of tokens, and the cost of unverified
+//! peers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use octopii_transport::{
-    Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity, IssuedCertificate,
-    JoinError, JoinRefusal, JoinToken, Limits, NodeKey, PeerRole, StreamError, StreamKind, TokenVerifier,
+    Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity,
+    IssuedCertificate, JoinError, JoinRefusal, JoinToken, Limits, NodeKey, PeerRole, StreamError,
+    StreamKind, TokenVerifier,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -56,7 +58,11 @@ impl Admission for Desk {
 }
 
 /// Joins with a new key.
-async fn join(executor: &Executor, token: &JoinToken, limit: Duration) -> Result<Identity, JoinError> {
+async fn join(
+    executor: &Executor,
+    token: &JoinToken,
+    limit: Duration,
+) -> Result<Identity, JoinError> {
     octopii_transport::join(executor, token, NodeKey::generate().unwrap(), limit).await
 }
 
@@ -65,8 +71,11 @@ fn here() -> Executor {
 }
 
 fn issuing(desk: &Arc<Desk>, identity: &Identity, limits: Limits) -> Endpoint {
-    let options =
-        EndpointOptions { admission: Some(Arc::<Desk>::clone(desk)), limits, ..EndpointOptions::default() };
+    let options = EndpointOptions {
+        admission: Some(Arc::<Desk>::clone(desk)),
+        limits,
+        ..EndpointOptions::default()
+    };
     Endpoint::bind(&here(), identity, options).unwrap()
 }
 
@@ -117,8 +126,8 @@ async fn concurrent_joins_with_one_token_admit_one_node() {
     assert_eq!(admitted, 1);
 }
 
-/// Answers at the token's address: a node of another cluster, a client and an operator of this cluster, and a
-/// member that issues no certificates.
+/// Answers at the token's address: a node of another cluster, a client and an operator of this
+/// cluster, and a member that issues no certificates.
 #[tokio::test]
 async fn impostors_do_not_use_up_the_token() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
@@ -126,8 +135,16 @@ async fn impostors_do_not_use_up_the_token() {
     let foreign = Desk::new(ClusterAuthority::generate().unwrap());
     let impostors = [
         issuing(&foreign, &foreign.authority.issue(1).unwrap(), Limits::default()),
-        issuing(&foreign, &desk.authority.issue_as(2, PeerRole::Client).unwrap(), Limits::default()),
-        issuing(&foreign, &desk.authority.issue_as(2, PeerRole::Operator).unwrap(), Limits::default()),
+        issuing(
+            &foreign,
+            &desk.authority.issue_as(2, PeerRole::Client).unwrap(),
+            Limits::default(),
+        ),
+        issuing(
+            &foreign,
+            &desk.authority.issue_as(2, PeerRole::Operator).unwrap(),
+            Limits::default(),
+        ),
     ];
     for impostor in &impostors {
         let token = desk.token(PeerRole::Member, &[impostor.local_addr()]);
@@ -142,13 +159,14 @@ async fn impostors_do_not_use_up_the_token() {
     join(&here(), &token, SOON).await.unwrap();
 }
 
-/// A member without the key of the authority answers at the token's address. Its TLS certificate is valid.
+/// A member without the key of the authority answers at the token's address. Its TLS certificate is
+/// valid.
 #[tokio::test]
 async fn certificates_of_another_authority_are_refused() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
     let a = issuing(&desk, &desk.authority.issue(1).unwrap(), Limits::default());
-    // The member has an authority with the id of the cluster. The second one also lists the real authority as
-    // trusted.
+    // The member has an authority with the id of the cluster. The second one also lists the real
+    // authority as trusted.
     let own = || desk.authority.successor().unwrap();
     for forged in [own().without_predecessors(), own()] {
         let liar = Desk::new(forged);
@@ -157,14 +175,17 @@ async fn certificates_of_another_authority_are_refused() {
         liar.tokens.lock().unwrap().insert(token.verifier(), (PeerRole::Member, None));
         let error = join(&here(), &token, SOON).await.unwrap_err();
         assert!(matches!(error, JoinError::UnexpectedCertificate), "{error}");
-        assert!(liar.tokens.lock().unwrap()[&token.verifier()].1.is_some(), "the member received no request");
+        assert!(
+            liar.tokens.lock().unwrap()[&token.verifier()].1.is_some(),
+            "the member received no request"
+        );
     }
     let token = desk.token(PeerRole::Member, &[a.local_addr()]);
     join(&here(), &token, SOON).await.unwrap();
 }
 
-/// The id of a cluster is not secret, so an attacker can create an authority with the same id. The token pins
-/// the real one.
+/// The id of a cluster is not secret, so an attacker can create an authority with the same id. The
+/// token pins the real one.
 #[tokio::test]
 async fn the_token_pins_the_authority() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
@@ -176,16 +197,17 @@ async fn the_token_pins_the_authority() {
     let root = params.self_signed(&root_key).unwrap();
     let leaf = CertificateParams::new([cluster, node]).unwrap();
     let leaf = leaf.signed_by(&key, &Issuer::from_params(&params, &root_key)).unwrap();
-    let mut tls =
-        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(
-                vec![leaf.der().clone(), root.der().clone()],
-                rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap(),
-            )
-            .unwrap();
+    let mut tls = rustls::ServerConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ))
+    .with_protocol_versions(&[&rustls::version::TLS13])
+    .unwrap()
+    .with_no_client_auth()
+    .with_single_cert(
+        vec![leaf.der().clone(), root.der().clone()],
+        rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap(),
+    )
+    .unwrap();
     tls.alpn_protocols = vec![b"octopii-join/1".to_vec()];
     let config = quinn::ServerConfig::with_crypto(Arc::new(
         quinn::crypto::rustls::QuicServerConfig::try_from(tls).unwrap(),
@@ -220,12 +242,13 @@ async fn stranger_at(
     for certificate in CertificateDer::pem_slice_iter(authority.to_pem().as_bytes()) {
         roots.add(certificate.unwrap()).unwrap();
     }
-    let mut tls =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+    let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ))
+    .with_protocol_versions(&[&rustls::version::TLS13])
+    .unwrap()
+    .with_root_certificates(roots)
+    .with_no_client_auth();
     tls.alpn_protocols = vec![alpn.to_vec()];
     let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     if mark {
@@ -245,17 +268,24 @@ async fn stranger_at(
 async fn join_connections_allow_only_a_join_request() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
     let a = issuing(&desk, &desk.authority.issue(1).unwrap(), Limits::default());
-    let mut acceptors: Vec<_> = StreamKind::ALL.iter().map(|kind| a.acceptor(*kind).unwrap()).collect();
+    let mut acceptors: Vec<_> =
+        StreamKind::ALL.iter().map(|kind| a.acceptor(*kind).unwrap()).collect();
     // Each protocol accepts only its own kind of connection.
     stranger(&desk.authority, a.local_addr(), b"octopii/1", true).await.unwrap_err();
     stranger(&desk.authority, a.local_addr(), b"octopii-join/1", false).await.unwrap_err();
-    // A join connection allows no typed streams, no second stream, and no more bytes than a request has.
+    // A join connection allows no typed streams, no second stream, and no more bytes than a request
+    // has.
     let inside = stranger(&desk.authority, a.local_addr(), b"octopii-join/1", true).await.unwrap();
     let (mut send, _recv) = inside.open_bi().await.unwrap();
-    let flood =
-        tokio::time::timeout(Duration::from_millis(300), send.write_all(&[StreamKind::Rpc as u8; 1 << 20]));
+    let flood = tokio::time::timeout(
+        Duration::from_millis(300),
+        send.write_all(&[StreamKind::Rpc as u8; 1 << 20]),
+    );
     assert!(!matches!(flood.await, Ok(Ok(()))), "the node accepted 1 MiB of unread data");
-    assert!(!matches!(tokio::time::timeout(Duration::from_millis(100), inside.open_bi()).await, Ok(Ok(_))));
+    assert!(!matches!(
+        tokio::time::timeout(Duration::from_millis(100), inside.open_bi()).await,
+        Ok(Ok(_))
+    ));
     for acceptor in &mut acceptors {
         let nothing = tokio::time::timeout(Duration::from_millis(50), acceptor.accept()).await;
         assert!(nothing.is_err(), "the acceptor received a stream of an unverified peer");
@@ -271,18 +301,27 @@ async fn join_connections_allow_only_a_join_request() {
 #[tokio::test]
 async fn idle_join_connections_time_out() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
-    let limits =
-        Limits { joins: 2, handshakes: 2, handshake_timeout: Duration::from_secs(4), ..Limits::default() };
+    let limits = Limits {
+        joins: 2,
+        handshakes: 2,
+        handshake_timeout: Duration::from_secs(4),
+        ..Limits::default()
+    };
     let a = issuing(&desk, &desk.authority.issue(1).unwrap(), limits);
     let mut silent = Vec::new();
-    let from = async |host| stranger_at(host, &desk.authority, a.local_addr(), b"octopii-join/1", true).await;
+    let from = async |host| {
+        stranger_at(host, &desk.authority, a.local_addr(), b"octopii-join/1", true).await
+    };
     for host in 1..3 {
         silent.push(from(host).await.unwrap());
     }
     for host in 1..4 {
         from(host).await.unwrap_err();
     }
-    endpoint_with(&desk.authority, 5, EndpointOptions::default()).connect(a.local_addr()).await.unwrap();
+    endpoint_with(&desk.authority, 5, EndpointOptions::default())
+        .connect(a.local_addr())
+        .await
+        .unwrap();
     for connection in &silent {
         tokio::time::timeout(SOON, connection.closed()).await.expect("the idle connection closes");
     }
@@ -294,9 +333,12 @@ async fn idle_join_connections_time_out() {
 #[tokio::test]
 async fn one_address_cannot_take_all_join_permits() {
     let desk = Desk::new(ClusterAuthority::generate().unwrap());
-    let limits = Limits { joins: 8, handshake_timeout: Duration::from_secs(60), ..Limits::default() };
+    let limits =
+        Limits { joins: 8, handshake_timeout: Duration::from_secs(60), ..Limits::default() };
     let a = issuing(&desk, &desk.authority.issue(1).unwrap(), limits);
-    let from = async |host| stranger_at(host, &desk.authority, a.local_addr(), b"octopii-join/1", true).await;
+    let from = async |host| {
+        stranger_at(host, &desk.authority, a.local_addr(), b"octopii-join/1", true).await
+    };
     let mut silent = Vec::new();
     for _ in 0..4 {
         silent.push(from(2).await.unwrap());
@@ -317,7 +359,8 @@ async fn one_address_cannot_take_all_join_permits() {
 async fn only_members_open_raft_streams() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
-    let (mut raft, mut rpc) = (a.acceptor(StreamKind::Raft).unwrap(), a.acceptor(StreamKind::Rpc).unwrap());
+    let (mut raft, mut rpc) =
+        (a.acceptor(StreamKind::Raft).unwrap(), a.acceptor(StreamKind::Rpc).unwrap());
     for role in [PeerRole::Client, PeerRole::Operator] {
         let identity = authority.issue_as(2, role).unwrap();
         let b = Endpoint::bind(&here(), &identity, EndpointOptions::default()).unwrap();

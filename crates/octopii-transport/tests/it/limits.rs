@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Identity, Limits, StreamError, StreamKind,
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Identity, Limits, StreamError,
+    StreamKind,
 };
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::pki_types::pem::PemObject;
@@ -17,7 +18,9 @@ use crate::{endpoint, endpoint_with};
 const SOON: Duration = Duration::from_secs(60);
 
 /// Returns the certificate of a member, its trusted root and its key, as types of rustls.
-fn parts(identity: &Identity) -> (CertificateDer<'static>, rustls::RootCertStore, PrivateKeyDer<'static>) {
+fn parts(
+    identity: &Identity,
+) -> (CertificateDer<'static>, rustls::RootCertStore, PrivateKeyDer<'static>) {
     let pem = identity.to_pem();
     let mut found = CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::unwrap);
     let node = found.next().unwrap();
@@ -83,7 +86,8 @@ async fn an_unknown_welcome_is_a_version_error() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
     let (node, roots, key) = parts(&authority.issue(2).unwrap());
-    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+    let verifier =
+        rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -91,7 +95,8 @@ async fn an_unknown_welcome_is_a_version_error() {
         .with_single_cert(vec![node], key)
         .unwrap();
     tls.alpn_protocols = vec![b"octopii/1".to_vec()];
-    let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
+    let config =
+        quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
     let server = quinn::Endpoint::server(config, "127.0.0.1:0".parse().unwrap()).unwrap();
     let to = server.local_addr().unwrap();
     let answering = tokio::spawn(async move {
@@ -121,8 +126,10 @@ async fn streams_without_a_kind_time_out() {
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[StreamKind::Rpc as u8]).await.unwrap();
     assert!(acceptor.accept().await.is_some());
-    let error =
-        tokio::time::timeout(SOON, answer.read_to_end(10)).await.expect("the stream is refused").unwrap_err();
+    let error = tokio::time::timeout(SOON, answer.read_to_end(10))
+        .await
+        .expect("the stream is refused")
+        .unwrap_err();
     assert!(begun.elapsed() >= stream_header_timeout);
     assert!(
         matches!(&error, quinn::ReadToEndError::Read(quinn::ReadError::Reset(code)) if *code == 1u32.into())
@@ -132,8 +139,11 @@ async fn streams_without_a_kind_time_out() {
 #[tokio::test]
 async fn streams_beyond_the_accept_queue_are_refused() {
     let authority = ClusterAuthority::generate().unwrap();
-    let limits =
-        Limits { accept_queue: 2, stream_header_timeout: Duration::from_millis(200), ..Limits::default() };
+    let limits = Limits {
+        accept_queue: 2,
+        stream_header_timeout: Duration::from_millis(200),
+        ..Limits::default()
+    };
     let (a, b) = (limited(&authority, limits), endpoint(&authority, 2));
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     let connection = b.connect(a.local_addr()).await.unwrap();
@@ -143,7 +153,9 @@ async fn streams_beyond_the_accept_queue_are_refused() {
     }
     let mut refused = 0;
     for (_send, recv) in &mut streams {
-        if let Ok(result) = tokio::time::timeout(Duration::from_millis(600), recv.read_frame(10)).await {
+        if let Ok(result) =
+            tokio::time::timeout(Duration::from_millis(600), recv.read_frame(10)).await
+        {
             assert_eq!(result, Err(StreamError::Reset(1)));
             refused += 1;
         }
@@ -168,8 +180,8 @@ async fn connections_beyond_the_limit_are_refused() {
     while peers[2].connect(a.local_addr()).await.is_err() {}
 }
 
-/// Open until dropped. Without an answer, the clients keep dialling, and would take every place that becomes
-/// free.
+/// Open until dropped. Without an answer, the clients keep dialling, and would take every place
+/// that becomes free.
 struct Way(Arc<AtomicBool>);
 
 impl Way {
@@ -184,9 +196,11 @@ impl Drop for Way {
     }
 }
 
-/// Forwards datagrams to `to`, from 127.0.0.`host`. Of the responses, it forwards at most the retry packet.
+/// Forwards datagrams to `to`, from 127.0.0.`host`. Of the responses, it forwards at most the retry
+/// packet.
 ///
-/// Clients behind it never finish the handshake. They can prove their address only with `pass_retry`.
+/// Clients behind it never finish the handshake. They can prove their address only with
+/// `pass_retry`.
 fn one_way(to: SocketAddr, host: u8, pass_retry: bool, way: &Way) -> SocketAddr {
     let is_open = Arc::clone(&way.0);
     let front = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -218,7 +232,8 @@ fn one_way(to: SocketAddr, host: u8, pass_retry: bool, way: &Way) -> SocketAddr 
 async fn half_open_handshakes_are_capped_and_time_out() {
     let authority = ClusterAuthority::generate().unwrap();
     // Long enough to start all handshakes on a busy machine before the first one times out.
-    let limits = Limits { handshakes: 4, handshake_timeout: Duration::from_secs(4), ..Limits::default() };
+    let limits =
+        Limits { handshakes: 4, handshake_timeout: Duration::from_secs(4), ..Limits::default() };
     let a = limited(&authority, limits);
     let client = bare_client(&authority.issue(2).unwrap());
     let name = format!("{}.octopii.internal", authority.cluster());
@@ -247,8 +262,8 @@ async fn half_open_handshakes_are_capped_and_time_out() {
     drop(stalled);
 }
 
-/// Attackers can forge addresses. Unproven addresses get a quarter of the places, and the rest stays free for
-/// real peers.
+/// Attackers can forge addresses. Unproven addresses get a quarter of the places, and the rest
+/// stays free for real peers.
 #[tokio::test]
 async fn unproven_addresses_do_not_block_real_peers() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -256,8 +271,9 @@ async fn unproven_addresses_do_not_block_real_peers() {
     let client = bare_client(&authority.issue(2).unwrap());
     let name = format!("{}.octopii.internal", authority.cluster());
     let way = Way::open();
-    let stalled: Vec<_> =
-        (0..8).map(|_| client.connect(one_way(a.local_addr(), 1, false, &way), &name).unwrap()).collect();
+    let stalled: Vec<_> = (0..8)
+        .map(|_| client.connect(one_way(a.local_addr(), 1, false, &way), &name).unwrap())
+        .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(a.open_connections(), 1);
     endpoint(&authority, 3).connect(a.local_addr()).await.unwrap();
@@ -268,13 +284,15 @@ async fn unproven_addresses_do_not_block_real_peers() {
 #[tokio::test]
 async fn one_address_does_not_block_others() {
     let authority = ClusterAuthority::generate().unwrap();
-    let limits = Limits { handshakes: 8, handshake_timeout: Duration::from_secs(60), ..Limits::default() };
+    let limits =
+        Limits { handshakes: 8, handshake_timeout: Duration::from_secs(60), ..Limits::default() };
     let a = limited(&authority, limits);
     let client = bare_client(&authority.issue(2).unwrap());
     let name = format!("{}.octopii.internal", authority.cluster());
     let way = Way::open();
-    let stalled: Vec<_> =
-        (0..16).map(|_| client.connect(one_way(a.local_addr(), 2, true, &way), &name).unwrap()).collect();
+    let stalled: Vec<_> = (0..16)
+        .map(|_| client.connect(one_way(a.local_addr(), 2, true, &way), &name).unwrap())
+        .collect();
     // Two places before the address must be proven, then a quarter of all.
     tokio::time::timeout(SOON, async {
         while a.open_connections() < 4 {

@@ -13,9 +13,14 @@ use crate::{endpoint, endpoint_with};
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Options with a port that no other test takes, and an idle timeout that cannot end a wait of a test.
+/// Options with a port that no other test takes, and an idle timeout that cannot end a wait of a
+/// test.
 fn lasting() -> EndpointOptions {
-    EndpointOptions { bind: free_addresses(1)[0], idle_timeout: 10 * PATIENCE, ..EndpointOptions::default() }
+    EndpointOptions {
+        bind: free_addresses(1)[0],
+        idle_timeout: 10 * PATIENCE,
+        ..EndpointOptions::default()
+    }
 }
 
 #[tokio::test]
@@ -66,17 +71,20 @@ fn kill(threads: tokio::runtime::Runtime) {
     std::thread::spawn(move || drop(threads)).join().unwrap();
 }
 
-/// A killed peer cannot close its connections. After it restarts and dials, calls to it must use the new
-/// connection at once. The old one stays silent until its idle timeout.
+/// A killed peer cannot close its connections. After it restarts and dials, calls to it must use
+/// the new connection at once. The old one stays silent until its idle timeout.
 #[tokio::test]
 async fn a_crashed_peer_is_reached_on_its_next_connection() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint_with(&authority, 1, lasting());
     let old_threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let b =
-        Endpoint::bind(&Executor::new(old_threads.handle().clone()), &authority.issue(2).unwrap(), lasting())
-            .unwrap();
+    let b = Endpoint::bind(
+        &Executor::new(old_threads.handle().clone()),
+        &authority.issue(2).unwrap(),
+        lasting(),
+    )
+    .unwrap();
     let addr = b.local_addr();
     b.connect(a.local_addr()).await.unwrap();
     let old = a.connect(addr).await.unwrap();
@@ -97,9 +105,9 @@ async fn a_crashed_peer_is_reached_on_its_next_connection() {
     assert!(reached.expect("the new connection is used").is_some());
 }
 
-/// A restarted peer may have no reason to dial, for example a server. It answers packets on an old connection
-/// with a stateless reset. Callers on this connection then fail at once instead of waiting for the idle
-/// timeout.
+/// A restarted peer may have no reason to dial, for example a server. It answers packets on an old
+/// connection with a stateless reset. Callers on this connection then fail at once instead of
+/// waiting for the idle timeout.
 #[tokio::test]
 async fn a_restarted_peer_resets_the_old_connection() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -107,8 +115,11 @@ async fn a_restarted_peer_resets_the_old_connection() {
     let identity = authority.issue(2).unwrap();
     // Tests connections dialled by either side.
     for peer_dials in [false, true] {
-        let old_threads =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let old_threads = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let executor = Executor::new(old_threads.handle().clone());
         let b = Endpoint::bind(&executor, &identity, lasting()).unwrap();
         let addr = b.local_addr();
@@ -123,13 +134,18 @@ async fn a_restarted_peer_resets_the_old_connection() {
         while UdpSocket::bind(addr).is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert!(!old.is_closed(), "the old connection has already ended, so this test checks nothing");
+        assert!(
+            !old.is_closed(),
+            "the old connection has already ended, so this test checks nothing"
+        );
         let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
         let _again = Endpoint::bind(a.executor(), &identity, options).unwrap();
         // Fails if the restarted peer has already answered a retransmission.
         let _ = send.write_frame(b"are you there?").await;
         let answer = tokio::time::timeout(PATIENCE, recv.read_frame(100)).await;
-        answer.expect("the old connection is reset").expect_err("the peer no longer has this connection");
+        answer
+            .expect("the old connection is reset")
+            .expect_err("the peer no longer has this connection");
         assert!(!a.connect(addr).await.unwrap().is_closed());
     }
 }
@@ -137,8 +153,10 @@ async fn a_restarted_peer_resets_the_old_connection() {
 #[tokio::test]
 async fn an_unreachable_peer_is_an_error_within_the_timeout() {
     let authority = ClusterAuthority::generate().unwrap();
-    let options =
-        EndpointOptions { connect_timeout: Duration::from_millis(300), ..EndpointOptions::default() };
+    let options = EndpointOptions {
+        connect_timeout: Duration::from_millis(300),
+        ..EndpointOptions::default()
+    };
     let a = endpoint_with(&authority, 1, options);
     // A bound socket that never answers.
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -216,7 +234,8 @@ async fn the_last_handle_frees_the_port() {
 #[tokio::test]
 async fn an_ipv4_peer_has_one_address_at_a_dual_stack_endpoint() {
     let authority = ClusterAuthority::generate().unwrap();
-    let options = EndpointOptions { bind: SocketAddr::from(([0u16; 8], 0)), ..EndpointOptions::default() };
+    let options =
+        EndpointOptions { bind: SocketAddr::from(([0u16; 8], 0)), ..EndpointOptions::default() };
     let (a, b) = (endpoint_with(&authority, 1, options), endpoint(&authority, 2));
     b.connect(SocketAddr::from(([127, 0, 0, 1], a.local_addr().port()))).await.unwrap();
     while a.open_connections() == 0 {
@@ -228,8 +247,8 @@ async fn an_ipv4_peer_has_one_address_at_a_dual_stack_endpoint() {
     assert_eq!(back.remote_addr(), b.local_addr());
 }
 
-/// A peer can change its address, for example after a restart of its router. Its connection and streams
-/// continue.
+/// A peer can change its address, for example after a restart of its router. Its connection and
+/// streams continue.
 #[tokio::test]
 async fn a_connection_survives_an_address_change() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -254,12 +273,13 @@ async fn a_connection_survives_an_address_change() {
     assert_eq!(a.connections()[0].remote, incoming.connection.remote_addr());
 }
 
-/// A dial that starts before the peer does waits for its next retransmission. The peer's own dial succeeds
-/// earlier.
+/// A dial that starts before the peer does waits for its next retransmission. The peer's own dial
+/// succeeds earlier.
 #[tokio::test]
 async fn an_incoming_connection_ends_a_pending_dial() {
     let authority = ClusterAuthority::generate().unwrap();
-    let options = EndpointOptions { connect_timeout: Duration::from_secs(2), ..EndpointOptions::default() };
+    let options =
+        EndpointOptions { connect_timeout: Duration::from_secs(2), ..EndpointOptions::default() };
     let a = endpoint_with(&authority, 1, options);
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let addr = silent.local_addr().unwrap();
@@ -267,8 +287,8 @@ async fn an_incoming_connection_ends_a_pending_dial() {
         let a = a.clone();
         tokio::spawn(async move { a.connect(addr).await })
     };
-    // quinn sends first packets after 0, 0.3, 0.9 and 2.1 s. A socket that is bound now receives none for
-    // more than a second.
+    // quinn sends first packets after 0, 0.3, 0.9 and 2.1 s. A socket that is bound now receives
+    // none for more than a second.
     tokio::time::sleep(Duration::from_millis(1000)).await;
     drop(silent);
     let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
@@ -283,7 +303,8 @@ async fn an_incoming_connection_ends_a_pending_dial() {
 
 #[tokio::test]
 async fn an_incoming_connection_ends_the_backoff() {
-    let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+    let (ours, theirs) =
+        (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
     let (a, stranger) = (endpoint(&ours, 1), endpoint(&theirs, 2));
     let addr = stranger.local_addr();
     // These dials fail at once. After six failures, the next dial is at least 0.8 s away.
@@ -313,8 +334,8 @@ async fn an_incoming_connection_ends_the_backoff() {
     assert_eq!(a.connections().len(), 1, "dialled a second connection");
 }
 
-/// Regression test: on a new connection, an MTU probe filled the congestion window and blocked the close. The
-/// peer had to wait for its idle timeout.
+/// Regression test: on a new connection, an MTU probe filled the congestion window and blocked the
+/// close. The peer had to wait for its idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn close_reaches_peers_of_new_connections() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -331,6 +352,8 @@ async fn close_reaches_peers_of_new_connections() {
         tokio::time::sleep(Duration::from_micros(20 * pause)).await;
         incoming.send.write_frame(b"answer").await.unwrap();
         drop((incoming, acceptor, b));
-        tokio::time::timeout(PATIENCE, connection.closed()).await.expect("the peer receives the close");
+        tokio::time::timeout(PATIENCE, connection.closed())
+            .await
+            .expect("the peer receives the close");
     }
 }

@@ -36,10 +36,15 @@ fn endpoint(authority: &ClusterAuthority, node: u64) -> Endpoint {
     endpoint_with(authority, node, EndpointOptions::default())
 }
 
-fn endpoint_with(authority: &ClusterAuthority, node: u64, mut options: EndpointOptions) -> Endpoint {
+fn endpoint_with(
+    authority: &ClusterAuthority,
+    node: u64,
+    mut options: EndpointOptions,
+) -> Endpoint {
     // With port 0, a node of another test could answer in the place of one that has ended.
     if options.bind == EndpointOptions::default().bind {
         options.bind = ports::free_addresses(1)[0];
     }
-    Endpoint::bind(&Executor::new(Handle::current()), &authority.issue(node).unwrap(), options).unwrap()
+    Endpoint::bind(&Executor::new(Handle::current()), &authority.issue(node).unwrap(), options)
+        .unwrap()
 }

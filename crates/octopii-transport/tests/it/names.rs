@@ -1,4 +1,5 @@
-//! Connections by host name: repeated look-ups, their limits, and verification of the node behind a name.
+//! Connections by host name: repeated look-ups, their limits, and verification of the node behind a
+//! name.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,7 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use octopii_transport::{Address, ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Resolve};
+use octopii_transport::{
+    Address, ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Resolve,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{endpoint, endpoint_with};
@@ -50,9 +53,14 @@ impl Resolve for Hosts {
 }
 
 /// Binds an endpoint that uses `hosts`.
-fn with_names(authority: &ClusterAuthority, hosts: &Arc<Hosts>, connect_timeout: Duration) -> Endpoint {
+fn with_names(
+    authority: &ClusterAuthority,
+    hosts: &Arc<Hosts>,
+    connect_timeout: Duration,
+) -> Endpoint {
     let resolver: Arc<dyn Resolve> = Arc::<Hosts>::clone(hosts);
-    let options = EndpointOptions { resolver: Some(resolver), connect_timeout, ..EndpointOptions::default() };
+    let options =
+        EndpointOptions { resolver: Some(resolver), connect_timeout, ..EndpointOptions::default() };
     endpoint_with(authority, 1, options)
 }
 
@@ -100,8 +108,8 @@ async fn a_node_at_a_new_address_is_found_by_name() {
     reaches(&a, &name, moved.local_addr()).await;
 }
 
-/// The old connection is silent, but not timed out yet. The new run of the node dials, which reveals the new
-/// address.
+/// The old connection is silent, but not timed out yet. The new run of the node dials, which
+/// reveals the new address.
 #[tokio::test]
 async fn a_connection_from_a_new_address_causes_a_look_up() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
@@ -116,8 +124,8 @@ async fn a_connection_from_a_new_address_causes_a_look_up() {
     assert!(!old.is_closed());
 }
 
-/// A node with several addresses dials from one that its name did not lead to. At the same time, look-ups of
-/// the name fail.
+/// A node with several addresses dials from one that its name did not lead to. At the same time,
+/// look-ups of the name fail.
 #[tokio::test]
 async fn a_live_connection_is_used_while_look_ups_fail() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
@@ -150,7 +158,8 @@ async fn another_node_at_the_name_is_refused() {
     let (two, three) = (endpoint(&authority, 2), endpoint(&authority, 3));
     let name = named("node-2.test:4400");
     hosts.set("node-2.test", &[three.local_addr()]);
-    // `connect` accepts any node. Its connection does not prevent `connect_to` from finding the right one.
+    // `connect` accepts any node. Its connection does not prevent `connect_to` from finding the
+    // right one.
     assert_eq!(a.connect(&name).await.unwrap().peer().node_id, 3);
     let error = a.connect_to(2, &name).await.unwrap_err();
     assert!(matches!(error, ConnectError::WrongNode { expected: 2, found: 3, .. }), "{error}");
@@ -201,7 +210,8 @@ async fn concurrent_callers_share_one_look_up() {
 #[tokio::test]
 async fn a_blocked_resolver_does_not_delay_other_names() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
-    let (a, b) = (with_names(&authority, &hosts, Duration::from_millis(500)), endpoint(&authority, 2));
+    let (a, b) =
+        (with_names(&authority, &hosts, Duration::from_millis(500)), endpoint(&authority, 2));
     hosts.set("node-2.test", &[b.local_addr()]);
     let error = a.connect(named("slow:4400")).await.unwrap_err();
     assert!(

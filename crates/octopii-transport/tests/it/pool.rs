@@ -1,12 +1,13 @@
-//! The connection pool: simultaneous dials, unused connections, host names, and statistics of peers.
+//! The connection pool: simultaneous dials, unused connections, host names, and statistics of
+//! peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{
-    Address, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions, Health, Profile,
-    StreamKind,
+    Address, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions, Health,
+    Profile, StreamKind,
 };
 
 use crate::names::Hosts;
@@ -39,8 +40,8 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(tokio::time::timeout(SOON, waiting).await.is_ok(), "{what}: timed out");
 }
 
-/// Both endpoints dial each other at the same time, and use their connections while one of them is being
-/// replaced. Returns the maximum number of connections.
+/// Both endpoints dial each other at the same time, and use their connections while one of them is
+/// being replaced. Returns the maximum number of connections.
 async fn cross(a: &Endpoint, b: &Endpoint) -> usize {
     let (from_a, from_b) = tokio::join!(a.connect(b.local_addr()), b.connect(a.local_addr()));
     let connections: [Connection; 2] = [from_a.unwrap(), from_b.unwrap()];
@@ -52,7 +53,10 @@ async fn cross(a: &Endpoint, b: &Endpoint) -> usize {
     for round in 0..40u32 {
         for (send, recv) in &mut streams {
             send.write_frame(&round.to_le_bytes()).await.expect("open streams continue");
-            assert_eq!(recv.read_frame(10).await.unwrap().as_deref(), Some(&round.to_le_bytes()[..]));
+            assert_eq!(
+                recv.read_frame(10).await.unwrap().as_deref(),
+                Some(&round.to_le_bytes()[..])
+            );
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -73,7 +77,8 @@ async fn cross(a: &Endpoint, b: &Endpoint) -> usize {
 #[tokio::test]
 async fn simultaneous_dials_keep_one_connection() {
     let authority = ClusterAuthority::generate().unwrap();
-    let pairs: Vec<_> = (0..8).map(|_| (endpoint(&authority, 1), endpoint(&authority, 2))).collect();
+    let pairs: Vec<_> =
+        (0..8).map(|_| (endpoint(&authority, 1), endpoint(&authority, 2))).collect();
     let mut crossing = tokio::task::JoinSet::new();
     for (a, b) in pairs {
         echo(&a);
@@ -87,8 +92,10 @@ async fn simultaneous_dials_keep_one_connection() {
 #[tokio::test]
 async fn unused_connections_are_closed_and_redialled() {
     let authority = ClusterAuthority::generate().unwrap();
-    let options =
-        EndpointOptions { close_unused: Some(Duration::from_millis(300)), ..EndpointOptions::default() };
+    let options = EndpointOptions {
+        close_unused: Some(Duration::from_millis(300)),
+        ..EndpointOptions::default()
+    };
     let (a, b) = (endpoint_with(&authority, 1, options), endpoint(&authority, 2));
     echo(&b);
     let connection = a.connect(b.local_addr()).await.unwrap();
@@ -102,8 +109,8 @@ async fn unused_connections_are_closed_and_redialled() {
     assert!(!a.connect(b.local_addr()).await.unwrap().is_closed());
 }
 
-/// Discovery finds datagrams larger than those of an Ethernet, if both sides allow them. The kernel still
-/// accepts the batches.
+/// Discovery finds datagrams larger than those of an Ethernet, if both sides allow them. The kernel
+/// still accepts the batches.
 #[tokio::test]
 async fn profiles_with_different_datagram_sizes_are_compatible() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -173,7 +180,10 @@ async fn statistics_are_reported_for_each_peer() {
     let told = &a.connections()[0];
     assert_eq!((told.peer.node_id, told.remote, told.dialled), (2, b.local_addr(), true));
     assert_eq!(told.certificate, b.identity().hash());
-    assert!(told.rtt > Duration::ZERO && told.bytes_sent >= sent && told.bytes_received >= sent, "{told:?}");
+    assert!(
+        told.rtt > Duration::ZERO && told.bytes_sent >= sent && told.bytes_received >= sent,
+        "{told:?}"
+    );
     assert!(told.packets_sent > 0 && told.receive_rate > 0 && told.mtu >= 1200, "{told:?}");
     assert_eq!((told.streams_open, told.streams_total), (1, 1));
     assert!((0.0..=1.0).contains(&told.loss) && told.health != Health::Silent, "{told:?}");
@@ -221,7 +231,8 @@ async fn an_ipv6_peer_is_reached_by_address_and_by_name() {
         let connection = a.connect(to).await.unwrap();
         assert_eq!((connection.peer().node_id, connection.remote_addr()), (2, to), "{bind}");
     }
-    // An IPv4 socket reports this at once. For a host name, the endpoint would then dial the next address.
+    // An IPv4 socket reports this at once. For a host name, the endpoint would then dial the next
+    // address.
     let a = on(5, "127.0.0.1:0");
     assert!(matches!(a.connect(to).await, Err(ConnectError::InvalidAddress { .. })));
     // The name has addresses of both families, but nothing listens on the IPv4 address.
@@ -237,18 +248,20 @@ async fn an_ipv6_peer_is_reached_by_address_and_by_name() {
     assert_eq!(connection.remote_addr(), to);
 }
 
-/// Peers can name addresses to dial. These dials must have a limit, and must not prevent dials to other
-/// nodes.
+/// Peers can name addresses to dial. These dials must have a limit, and must not prevent dials to
+/// other nodes.
 #[tokio::test]
 async fn concurrent_dials_are_limited() {
     let authority = ClusterAuthority::generate().unwrap();
-    let patient = EndpointOptions { connect_timeout: Duration::from_secs(300), ..EndpointOptions::default() };
+    let patient =
+        EndpointOptions { connect_timeout: Duration::from_secs(300), ..EndpointOptions::default() };
     let a = endpoint_with(&authority, 1, patient);
     let (b, c) = (endpoint(&authority, 2), endpoint(&authority, 3));
     // No peer answers at any address of this socket.
     let silent = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
     let port = silent.local_addr().unwrap().port();
-    let address = move |n: u16| std::net::SocketAddr::from(([127, 1, (n >> 8) as u8, n as u8], port));
+    let address =
+        move |n: u16| std::net::SocketAddr::from(([127, 1, (n >> 8) as u8, n as u8], port));
     a.connect(b.local_addr()).await.unwrap();
     let mut waiting = tokio::task::JoinSet::new();
     for n in 0..1025 {
@@ -258,9 +271,13 @@ async fn concurrent_dials_are_limited() {
     let refused = tokio::time::timeout(SOON, waiting.join_next()).await;
     let error = refused.expect("one dial exceeds the limit").unwrap().unwrap();
     assert!(matches!(error, ConnectError::TooManyDials { limit: 1024, .. }), "{error}");
-    let error = a.connect(c.local_addr()).await.expect_err("none is given up that somebody waits for");
+    let error =
+        a.connect(c.local_addr()).await.expect_err("none is given up that somebody waits for");
     assert!(matches!(error, ConnectError::TooManyDials { .. }), "{error}");
-    assert!(!a.connect(b.local_addr()).await.unwrap().is_closed(), "an existing connection needs no dial");
+    assert!(
+        !a.connect(b.local_addr()).await.unwrap().is_closed(),
+        "an existing connection needs no dial"
+    );
     waiting.shutdown().await;
     let connecting = tokio::time::timeout(SOON, a.connect(c.local_addr())).await;
     connecting.expect("an answer").expect("the new dial replaces one without callers");
@@ -284,14 +301,16 @@ async fn errors_name_another_address_family() {
     }
 }
 
-/// quinn keeps the socket as long as a connection exists, and an unanswered dial exists for seconds.
+/// quinn keeps the socket as long as a connection exists, and an unanswered dial exists for
+/// seconds.
 #[tokio::test]
 async fn a_dropped_endpoint_frees_its_port_although_connections_exist() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
     let (addr, silent) = (a.local_addr(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
     let _kept = a.connect(b.local_addr()).await.unwrap();
-    let dialling = tokio::time::timeout(Duration::from_millis(50), a.connect(silent.local_addr().unwrap()));
+    let dialling =
+        tokio::time::timeout(Duration::from_millis(50), a.connect(silent.local_addr().unwrap()));
     assert!(dialling.await.is_err());
     drop(a);
     let freeing = async {

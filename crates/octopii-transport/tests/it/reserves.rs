@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use octopii_transport::{
-    Acceptor, ClusterAuthority, Connection, Endpoint, EndpointOptions, Limits, RecvStream, SendStream,
-    StreamError, StreamKind,
+    Acceptor, ClusterAuthority, Connection, Endpoint, EndpointOptions, Limits, RecvStream,
+    SendStream, StreamError, StreamKind,
 };
 use tokio::time::timeout;
 
@@ -39,7 +39,8 @@ async fn pass(connection: &Connection, kind: StreamKind, acceptor: &mut Acceptor
     let passing = async {
         let (mut send, _recv) = connection.open(kind).await.unwrap();
         let mut incoming = acceptor.accept().await.unwrap();
-        let (sent, received) = tokio::join!(send.write_frame(&content), incoming.recv.read_frame(len));
+        let (sent, received) =
+            tokio::join!(send.write_frame(&content), incoming.recv.read_frame(len));
         sent.unwrap();
         assert!(received.unwrap().unwrap() == content);
     };
@@ -49,7 +50,9 @@ async fn pass(connection: &Connection, kind: StreamKind, acceptor: &mut Acceptor
 /// Writes until the stream takes no more. Returns the number of bytes.
 async fn fill(send: &mut SendStream) -> usize {
     let mut written = 0;
-    while timeout(Duration::from_millis(30), send.write_all(&[7; 1024])).await.is_ok_and(|sent| sent.is_ok())
+    while timeout(Duration::from_millis(30), send.write_all(&[7; 1024]))
+        .await
+        .is_ok_and(|sent| sent.is_ok())
     {
         written += 1024;
     }
@@ -65,7 +68,8 @@ async fn unread_streams_stop_no_other_stream() {
     pass(&connection, StreamKind::Raft, &mut acceptors[0], 1).await;
     let mut stalled = Vec::new();
     for kind in [StreamKind::Message, StreamKind::Transfer].repeat(8) {
-        let (mut send, recv) = timeout(SOON, connection.open(kind)).await.expect("there is room").unwrap();
+        let (mut send, recv) =
+            timeout(SOON, connection.open(kind)).await.expect("there is room").unwrap();
         assert!(fill(&mut send).await <= 256 << 10);
         // The bytes of a finished stream stay unread too.
         send.finish().unwrap();
@@ -80,21 +84,27 @@ async fn unread_streams_stop_no_other_stream() {
 async fn unread_messages_leave_window_for_transfers_and_streams_for_calls() {
     let limits = small_windows();
     let (a, _b, connection) = connected(limits.clone()).await;
-    let _unread =
-        [StreamKind::Message, StreamKind::Transfer, StreamKind::Rpc].map(|kind| a.acceptor(kind).unwrap());
+    let _unread = [StreamKind::Message, StreamKind::Transfer, StreamKind::Rpc]
+        .map(|kind| a.acceptor(kind).unwrap());
     let mut stalled = Vec::new();
     for _ in 0..limits.streams_per_connection / 2 {
-        let (mut send, recv) = timeout(SOON, connection.open(StreamKind::Message)).await.unwrap().unwrap();
+        let (mut send, recv) =
+            timeout(SOON, connection.open(StreamKind::Message)).await.unwrap().unwrap();
         if stalled.len() < 8 {
             fill(&mut send).await;
         }
         stalled.push((send, recv));
     }
-    assert!(timeout(Duration::from_millis(50), connection.open(StreamKind::Message)).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(50), connection.open(StreamKind::Message)).await.is_err()
+    );
     connection.open_lasting(StreamKind::Rpc, b"").await.unwrap();
     let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
     let sixteenth = vec![7; limits.connection_window as usize / 16];
-    timeout(SOON, send.write_all(&sixteenth)).await.expect("the transfer has only its floor").unwrap();
+    timeout(SOON, send.write_all(&sixteenth))
+        .await
+        .expect("the transfer has only its floor")
+        .unwrap();
 }
 
 #[tokio::test]
@@ -119,7 +129,10 @@ async fn short_backlog_waits_for_the_reader_before_the_window_is_full() {
             send.limit_backlog();
         }
         let mut writing = Box::pin(send.write_chunk(content.clone())).shared();
-        assert_eq!(timeout(Duration::from_millis(200), &mut writing.clone()).await.is_err(), is_limited);
+        assert_eq!(
+            timeout(Duration::from_millis(200), &mut writing.clone()).await.is_err(),
+            is_limited
+        );
         let mut read = vec![0; content.len()];
         let both = async { tokio::try_join!(&mut writing, incoming.recv.read_exact(&mut read)) };
         timeout(SOON, both).await.unwrap().unwrap();
@@ -186,7 +199,10 @@ async fn each_class_leaves_streams_to_the_next() {
         for _ in 0..4 {
             open.push(timeout(SOON, connection.open(kind)).await.unwrap().unwrap());
         }
-        assert!(timeout(Duration::from_millis(50), connection.open(kind)).await.is_err(), "{kind:?}");
+        assert!(
+            timeout(Duration::from_millis(50), connection.open(kind)).await.is_err(),
+            "{kind:?}"
+        );
     }
     // The peer announces its free streams in batches, so one round would prove little.
     for _ in 0..50 {
@@ -209,7 +225,8 @@ async fn a_full_send_window_has_room_for_calls_and_consensus() {
     let connection = a.connect(b.local_addr()).await.unwrap();
     let mut open = Vec::new();
     for kind in [StreamKind::Transfer, StreamKind::Rpc, StreamKind::Raft] {
-        let (mut send, recv) = connection.open(kind).now_or_never().expect("there is room").unwrap();
+        let (mut send, recv) =
+            connection.open(kind).now_or_never().expect("there is room").unwrap();
         send.write_all(&[7; 4000]).now_or_never().expect("there is room").unwrap();
         assert!(send.write_all(&[7; 64 << 10]).now_or_never().is_none());
         open.push((send, recv));
@@ -220,7 +237,11 @@ async fn a_full_send_window_has_room_for_calls_and_consensus() {
 #[tokio::test]
 async fn a_peer_with_the_short_welcome_receives_bulk_streams() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint_with(&authority, 1, EndpointOptions { limits: small_windows(), ..Default::default() });
+    let a = endpoint_with(
+        &authority,
+        1,
+        EndpointOptions { limits: small_windows(), ..Default::default() },
+    );
     let mut acceptor = a.acceptor(StreamKind::Transfer).unwrap();
     let client = bare_client(&authority.issue(2).unwrap());
     let connection = dial(&client, a.local_addr(), &authority).await;

@@ -1,12 +1,13 @@
-//! Durability of revocations. A successful call means that the revocation is in force and stored, even with
-//! disk errors and concurrent calls.
+//! Durability of revocations. A successful call means that the revocation is in force and stored,
+//! even with disk errors and concurrent calls.
 
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, Revocation, RevocationStore, RevocationSubject, RevokeError,
+    ClusterAuthority, Endpoint, EndpointOptions, Revocation, RevocationStore, RevocationSubject,
+    RevokeError,
 };
 
 use crate::revoking::until;
@@ -191,8 +192,8 @@ async fn a_full_list_returns_an_error() {
     assert_eq!(node.revoke(&word(1 << 40, 7)).await, Err(RevokeError::Full));
 }
 
-/// Revocations that have ended with their authority are removed from the disk. The node would otherwise warn
-/// about them after a restart.
+/// Revocations that have ended with their authority are removed from the disk. The node would
+/// otherwise warn about them after a restart.
 #[tokio::test]
 async fn ended_revocations_are_removed_from_the_store() {
     let old = ClusterAuthority::generate().unwrap();

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use octopii_transport::{
-    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, PeerRole, Revocation, RevocationStore,
-    RevocationSubject, RevokeError, StreamKind,
+    ClusterAuthority, ConnectError, Endpoint, EndpointOptions, PeerRole, Revocation,
+    RevocationStore, RevocationSubject, RevokeError, StreamKind,
 };
 
 use crate::{endpoint, endpoint_with};
@@ -41,13 +41,14 @@ pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
     tokio::time::timeout(SOON, waiting).await.expect("the condition holds within 20 s");
 }
 
-/// Five nodes form a chain and are connected to their neighbours only. The victim is connected to all of
-/// them.
+/// Five nodes form a chain and are connected to their neighbours only. The victim is connected to
+/// all of them.
 #[tokio::test]
 async fn a_revoked_node_is_disconnected_everywhere() {
     let authority = ClusterAuthority::generate().unwrap();
     let keepers: Vec<_> = (0..5).map(|_| Arc::new(Keeper::default())).collect();
-    let nodes: Vec<_> = (1..).zip(&keepers).map(|(id, keeper)| kept_by(&authority, id, keeper)).collect();
+    let nodes: Vec<_> =
+        (1..).zip(&keepers).map(|(id, keeper)| kept_by(&authority, id, keeper)).collect();
     for pair in nodes.windows(2) {
         pair[0].connect(pair[1].local_addr()).await.unwrap();
     }
@@ -84,7 +85,9 @@ async fn a_revoked_node_is_disconnected_everywhere() {
     let late = endpoint(&authority, 50);
     let connection = victim.connect(late.local_addr()).await.unwrap();
     late.connect(nodes[3].local_addr()).await.unwrap();
-    tokio::time::timeout(SOON, connection.closed()).await.expect("the new node closes the connection");
+    tokio::time::timeout(SOON, connection.closed())
+        .await
+        .expect("the new node closes the connection");
 }
 
 async fn assert_refused(victim: &Endpoint, node: &Endpoint) {
@@ -107,7 +110,9 @@ async fn a_node_with_a_revoked_certificate_continues_with_another() {
     let old = b.connect(a.local_addr()).await.unwrap();
     let stolen = b.identity();
     b.set_identity(&authority.issue(2).unwrap()).unwrap();
-    a.revoke(&authority.revoke(RevocationSubject::Certificate(stolen.hash()), 1).unwrap()).await.unwrap();
+    a.revoke(&authority.revoke(RevocationSubject::Certificate(stolen.hash()), 1).unwrap())
+        .await
+        .unwrap();
     tokio::time::timeout(SOON, old.closed()).await.expect("the old connection closes");
     let again = b.connect(a.local_addr()).await.unwrap();
     let _acceptor = a.acceptor(StreamKind::Rpc).unwrap();
@@ -121,14 +126,18 @@ pub(crate) const REVOCATION_STREAM: u8 = 0xff;
 
 #[tokio::test]
 async fn only_the_authority_can_revoke() {
-    let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+    let (ours, theirs) =
+        (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
     let (a, b) = (endpoint(&ours, 1), endpoint(&ours, 2));
     let connection = b.connect(a.local_addr()).await.unwrap();
     let forged = theirs.revoke(RevocationSubject::Node(2), 1).unwrap();
     assert_eq!(a.revoke(&forged).await, Err(RevokeError::NotSigned));
     let mut bytes = ours.revoke(RevocationSubject::Node(3), 1).unwrap().to_bytes();
     bytes[1] = 2;
-    assert_eq!(a.revoke(&Revocation::from_bytes(&bytes).unwrap()).await, Err(RevokeError::NotSigned));
+    assert_eq!(
+        a.revoke(&Revocation::from_bytes(&bytes).unwrap()).await,
+        Err(RevokeError::NotSigned)
+    );
     assert!(!connection.is_closed() && a.revocations().is_empty());
     let options = EndpointOptions { revocations: vec![1; 104], ..EndpointOptions::default() };
     assert!(
@@ -140,7 +149,8 @@ async fn only_the_authority_can_revoke() {
 /// A member sends forged lists, and a client sends a genuine one.
 #[tokio::test]
 async fn unsigned_revocations_are_ignored() {
-    let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+    let (ours, theirs) =
+        (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
     let a = endpoint(&ours, 1);
     let honest = endpoint(&ours, 2);
     let kept = honest.connect(a.local_addr()).await.unwrap();
@@ -157,7 +167,8 @@ async fn unsigned_revocations_are_ignored() {
         let connection = crate::limits::dial(&client, a.local_addr(), &ours).await;
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let frame =
-            [&[REVOCATION_STREAM][..], &u32::try_from(list.len()).unwrap().to_le_bytes(), &list].concat();
+            [&[REVOCATION_STREAM][..], &u32::try_from(list.len()).unwrap().to_le_bytes(), &list]
+                .concat();
         // The endpoint may refuse the list before it is complete.
         let _ = send.write_all(&frame).await;
         let _ = send.finish();
@@ -169,11 +180,14 @@ async fn unsigned_revocations_are_ignored() {
     let client = crate::limits::bare_client(&ours.issue(9).unwrap());
     let connection = crate::limits::dial(&client, a.local_addr(), &ours).await;
     let (mut send, _recv) = connection.open_bi().await.unwrap();
-    send.write_all(&[&[REVOCATION_STREAM][..], &105u32.to_le_bytes(), &genuine].concat()).await.unwrap();
+    send.write_all(&[&[REVOCATION_STREAM][..], &105u32.to_le_bytes(), &genuine].concat())
+        .await
+        .unwrap();
     tokio::time::timeout(SOON, kept.closed()).await.expect("the connection closes");
 }
 
-/// Both sides replace their keys repeatedly, while calls continue and new peers connect. No call may fail.
+/// Both sides replace their keys repeatedly, while calls continue and new peers connect. No call
+/// may fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_rotate_under_load_without_a_failed_call() {
     let authority = ClusterAuthority::generate().unwrap();
@@ -251,8 +265,8 @@ async fn authorities_change_node_by_node_under_load() {
         }
     };
     talk(&a, &b, "before").await;
-    // First, all nodes trust the new authority. Then they use its certificates. Finally, they stop trusting
-    // the old one.
+    // First, all nodes trust the new authority. Then they use its certificates. Finally, they stop
+    // trusting the old one.
     for (step, authority, trusting) in [("trust", &old, true), ("carry", &new, false)] {
         for (node, endpoint) in [(1, &a), (2, &b)] {
             let identity = authority.issue(node).unwrap();

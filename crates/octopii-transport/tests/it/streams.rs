@@ -12,7 +12,8 @@ use crate::endpoint;
 async fn each_kind_reaches_its_own_acceptor() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
-    let mut acceptors: Vec<_> = StreamKind::ALL.iter().map(|k| (*k, b.acceptor(*k).unwrap())).collect();
+    let mut acceptors: Vec<_> =
+        StreamKind::ALL.iter().map(|k| (*k, b.acceptor(*k).unwrap())).collect();
     let connection = a.connect(b.local_addr()).await.unwrap();
     assert_eq!(connection.peer().node_id, 2);
 
@@ -43,7 +44,8 @@ fn stream_kinds_match_the_wire_format() {
 async fn a_kind_without_an_acceptor_is_refused() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
-    let (_send, mut recv) = a.connect(b.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
+    let (_send, mut recv) =
+        a.connect(b.local_addr()).await.unwrap().open(StreamKind::Rpc).await.unwrap();
     assert_eq!(recv.read_frame(100).await, Err(StreamError::Reset(1)));
 }
 
@@ -111,7 +113,9 @@ async fn frames_and_raw_bytes_share_a_stream() {
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &b"head"[..]);
     let mut got = Vec::new();
     while got.len() < bulk.len() {
-        got.extend_from_slice(&incoming.recv.read_chunk(bulk.len() - got.len()).await.unwrap().unwrap());
+        got.extend_from_slice(
+            &incoming.recv.read_chunk(bulk.len() - got.len()).await.unwrap().unwrap(),
+        );
     }
     assert_eq!(got, bulk);
     assert_eq!(incoming.recv.read_frame(10).await.unwrap().unwrap(), &b"tail"[..]);

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, PeerRole, Revocation, RevocationStore, RevocationSubject,
-    RevokeError,
+    ClusterAuthority, Endpoint, EndpointOptions, PeerRole, Revocation, RevocationStore,
+    RevocationSubject, RevokeError,
 };
 
 use crate::revoking::{REVOCATION_STREAM, until};
@@ -15,8 +15,9 @@ use crate::{endpoint, endpoint_with};
 /// More than the number of invalid signatures that a node checks in one list.
 const MANY: u64 = 40;
 
-/// Returns the authorities for the three steps of `octopii cluster replace-authority`. First, the old
-/// authority announces the new one. Then the new one still trusts the old one. Finally, it is alone.
+/// Returns the authorities for the three steps of `octopii cluster replace-authority`. First, the
+/// old authority announces the new one. Then the new one still trusts the old one. Finally, it is
+/// alone.
 fn steps() -> [ClusterAuthority; 3] {
     let old = ClusterAuthority::generate().unwrap();
     let new = old.successor().unwrap();
@@ -51,7 +52,8 @@ async fn a_node_starts_with_many_revocations_by_an_old_authority() {
     assert_eq!(revoked(&holding(&alone, 1, &kept)), BTreeSet::from([RevocationSubject::Node(7)]));
 }
 
-/// A node that still trusts both authorities sends its revocations to a node that trusts only the new one.
+/// A node that still trusts both authorities sends its revocations to a node that trusts only the
+/// new one.
 #[tokio::test]
 async fn a_new_node_receives_revocations_by_the_new_authority() {
     let [announcing, carrying, alone] = steps();
@@ -64,7 +66,8 @@ async fn a_new_node_receives_revocations_by_the_new_authority() {
     until(|| revoked(&newcomer) == BTreeSet::from([RevocationSubject::Certificate(hash)])).await;
 }
 
-/// A running node stops trusting the old authority. Its revocations end, so a full list has room again.
+/// A running node stops trusting the old authority. Its revocations end, so a full list has room
+/// again.
 #[tokio::test]
 async fn removing_an_authority_frees_a_full_list() {
     const FULL: u64 = 4096;
@@ -81,12 +84,15 @@ async fn removing_an_authority_frees_a_full_list() {
     assert_eq!(node.revocations().len(), 1);
     assert_eq!(revoked(&node), BTreeSet::from([RevocationSubject::Node(7)]));
     node.revoke(&another).await.unwrap();
-    assert_eq!(revoked(&node), BTreeSet::from([RevocationSubject::Node(7), RevocationSubject::Node(8)]));
+    assert_eq!(
+        revoked(&node),
+        BTreeSet::from([RevocationSubject::Node(7), RevocationSubject::Node(8)])
+    );
 }
 
-/// A revocation by the new authority stays in force after the old authority is gone. Neither the order of
-/// arrival nor the time in the old authority's revocation may change that. Otherwise, a stolen key of the old
-/// authority could undo revocations.
+/// A revocation by the new authority stays in force after the old authority is gone. Neither the
+/// order of arrival nor the time in the old authority's revocation may change that. Otherwise, a
+/// stolen key of the old authority could undo revocations.
 #[tokio::test]
 async fn a_revocation_by_an_old_authority_never_replaces_a_new_one() {
     let [announcing, carrying, alone] = steps();
@@ -112,11 +118,12 @@ async fn a_revocation_by_an_old_authority_never_replaces_a_new_one() {
     }
 }
 
-/// A member can send any list. The receiver accepts valid revocations until it has checked too many invalid
-/// signatures.
+/// A member can send any list. The receiver accepts valid revocations until it has checked too many
+/// invalid signatures.
 #[tokio::test]
 async fn only_a_few_invalid_signatures_are_checked() {
-    let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+    let (ours, theirs) =
+        (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
     let a = endpoint(&ours, 1);
     let (good, forged) = (|id: u64| nodes(&ours, [id]), |n: u64| nodes(&theirs, 1000..1000 + n));
     for (list, taken) in [
@@ -128,11 +135,13 @@ async fn only_a_few_invalid_signatures_are_checked() {
         let connection = crate::limits::dial(&client, a.local_addr(), &ours).await;
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let frame =
-            [&[REVOCATION_STREAM][..], &u32::try_from(list.len()).unwrap().to_le_bytes(), &list].concat();
+            [&[REVOCATION_STREAM][..], &u32::try_from(list.len()).unwrap().to_le_bytes(), &list]
+                .concat();
         send.write_all(&frame).await.unwrap();
         let answered = tokio::time::timeout(Duration::from_secs(20), recv.read_to_end(10)).await;
         answered.expect("answered").unwrap();
-        until(|| revoked(&a) == taken.iter().map(|id| RevocationSubject::Node(*id)).collect()).await;
+        until(|| revoked(&a) == taken.iter().map(|id| RevocationSubject::Node(*id)).collect())
+            .await;
     }
 }
 
@@ -164,7 +173,10 @@ async fn revocations_of_nodes_are_signed_again() {
     );
     node.set_identity(&alone.issue(1).unwrap()).unwrap();
     assert_eq!(revoked(&node), (100..100 + MANY).map(RevocationSubject::Node).collect());
-    assert!(node.revocations().iter().all(|entry| entry.signed_at() == 3), "signed by the new authority");
+    assert!(
+        node.revocations().iter().all(|entry| entry.signed_at() == 3),
+        "signed by the new authority"
+    );
 }
 
 /// The list that was stored last.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use octopii_transport::internal::pipe::{Kind, encode};
 use octopii_transport::{
-    Acceptor, BindError, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions, Limits,
-    StreamKind, Transport,
+    Acceptor, BindError, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions,
+    Limits, StreamKind, Transport,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -27,8 +27,11 @@ fn server(authority: &ClusterAuthority, limits: Limits) -> Endpoint {
 /// Returns a node that listens on TCP, and echoes the first frame of each call.
 pub(crate) fn listening(authority: &ClusterAuthority, id: u64, limits: Limits) -> Endpoint {
     loop {
-        let server =
-            endpoint_with(authority, id, EndpointOptions { limits: limits.clone(), ..Default::default() });
+        let server = endpoint_with(
+            authority,
+            id,
+            EndpointOptions { limits: limits.clone(), ..Default::default() },
+        );
         if server.listen_on_tcp().is_ok() {
             echo(server.acceptor(StreamKind::Rpc).unwrap());
             return server;
@@ -81,7 +84,8 @@ pub(crate) async fn both_ports() -> (UdpSocket, TcpListener) {
     }
 }
 
-/// Forwards TCP connections to `to`. Each task that it reports returns the sockets of one connection when it is told to stop.
+/// Forwards TCP connections to `to`. Each task that it reports returns the sockets of one
+/// connection when it is told to stop.
 fn forward(listener: TcpListener, to: SocketAddr) -> UnboundedReceiver<Forwarded> {
     let (report, forwarded) = unbounded_channel();
     tokio::spawn(async move {
@@ -141,10 +145,13 @@ async fn tcp_is_off_by_default_and_each_transport_uses_only_its_own_path() {
     let bind = udp.local_addr().unwrap();
     drop(udp);
     let server = endpoint_with(&authority, 1, EndpointOptions { bind, ..Default::default() });
-    assert!(matches!(server.listen_on_tcp(), Err(error @ BindError::Tcp { .. }) if error.is_in_use()));
+    assert!(
+        matches!(server.listen_on_tcp(), Err(error @ BindError::Tcp { .. }) if error.is_in_use())
+    );
     drop(tcp);
     let connect_timeout = Duration::from_secs(1);
-    let client = endpoint_with(&authority, 2, EndpointOptions { connect_timeout, ..Default::default() });
+    let client =
+        endpoint_with(&authority, 2, EndpointOptions { connect_timeout, ..Default::default() });
     client.set_transport(Transport::Tcp);
     assert!(matches!(client.reconnect(bind).await, Err(ConnectError::NoTcp { .. })));
 
@@ -160,7 +167,10 @@ async fn a_certificate_of_another_cluster_is_refused_over_tcp() {
     let server = server(&ClusterAuthority::generate().unwrap(), Limits::default());
     let client = endpoint(&ClusterAuthority::generate().unwrap(), 2);
     client.block(server.local_addr());
-    assert!(matches!(client.connect(server.local_addr()).await, Err(ConnectError::NotTrusted { .. })));
+    assert!(matches!(
+        client.connect(server.local_addr()).await,
+        Err(ConnectError::NotTrusted { .. })
+    ));
 }
 
 #[tokio::test]
@@ -237,7 +247,9 @@ async fn a_stuck_tcp_connection_delays_neither_consensus_nor_another_peer() {
     send.write_all(&[0; 16 << 10]).await.unwrap();
 
     assert!(echoes(&connection, StreamKind::Raft, 1).await);
-    assert!(echoes(&other.connect(server.local_addr()).await.unwrap(), StreamKind::Rpc, 1 << 20).await);
+    assert!(
+        echoes(&other.connect(server.local_addr()).await.unwrap(), StreamKind::Rpc, 1 << 20).await
+    );
     assert!(!connection.is_in_doubt());
     // The end of a TCP connection is evidence that the peer is gone.
     drop(frozen);
@@ -248,7 +260,8 @@ async fn a_stuck_tcp_connection_delays_neither_consensus_nor_another_peer() {
 #[tokio::test]
 async fn unverified_connections_have_limits_and_displace_nobody() {
     let authority = ClusterAuthority::generate().unwrap();
-    let limits = Limits { handshakes: 4, handshake_timeout: Duration::from_secs(3600), ..Limits::default() };
+    let limits =
+        Limits { handshakes: 4, handshake_timeout: Duration::from_secs(3600), ..Limits::default() };
     let (server, client) = (server(&authority, limits), endpoint(&authority, 2));
     let addr = server.local_addr();
     client.set_transport(Transport::Tcp);
@@ -269,10 +282,15 @@ async fn unverified_connections_have_limits_and_displace_nobody() {
         idle.push(TcpStream::connect(addr).await.unwrap());
         idle.last_mut().unwrap().write_all(&hello).await.unwrap();
     }
-    assert!(is_closed(&mut TcpStream::connect(addr).await.unwrap()).await, "one address has two places");
+    assert!(
+        is_closed(&mut TcpStream::connect(addr).await.unwrap()).await,
+        "one address has two places"
+    );
 
     assert!(echoes(&connection, StreamKind::Rpc, 1 << 20).await);
-    assert!(echoes(&endpoint(&authority, 3).connect(addr).await.unwrap(), StreamKind::Rpc, 1).await);
+    assert!(
+        echoes(&endpoint(&authority, 3).connect(addr).await.unwrap(), StreamKind::Rpc, 1).await
+    );
 }
 
 #[tokio::test]
@@ -303,11 +321,13 @@ async fn two_members_return_to_one_connection_over_udp() {
     }
 }
 
-/// Forwards one TCP connection to `to`. Returns the address to dial, and a socket that reserves the source port for UDP.
+/// Forwards one TCP connection to `to`. Returns the address to dial, and a socket that reserves the
+/// source port for UDP.
 async fn forward_from_a_free_port(to: SocketAddr) -> (SocketAddr, UdpSocket) {
     let (udp, tcp) = both_ports().await;
     drop(tcp);
-    let (source, listener) = (TcpSocket::new_v4().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let (source, listener) =
+        (TcpSocket::new_v4().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     source.bind(udp.local_addr().unwrap()).unwrap();
     let addr = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -341,7 +361,9 @@ async fn a_peer_over_tcp_yields_to_one_over_udp_with_the_same_port_number() {
             until(|| holder() == Some(3)).await;
             assert!(matches!(over_tcp.connect(forwarded).await, Err(ConnectError::NoTcp { .. })));
         }
-        assert!(echoes(&over_tcp.connect(server.local_addr()).await.unwrap(), StreamKind::Rpc, 1).await);
+        assert!(
+            echoes(&over_tcp.connect(server.local_addr()).await.unwrap(), StreamKind::Rpc, 1).await
+        );
         assert_eq!(holder(), Some(3));
     }
 }

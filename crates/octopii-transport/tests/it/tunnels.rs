@@ -32,7 +32,11 @@ impl DatagramSocket for End {
         self.to.send(payload.to_vec()).or(Ok(()))
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         let Poll::Ready(Some(datagram)) = self.from.lock().unwrap().poll_recv(cx) else {
             return Poll::Pending;
         };
@@ -41,9 +45,11 @@ impl DatagramSocket for End {
     }
 }
 
-/// Returns a client and a server with their tunnels, and the client's end of the server's open tunnel.
+/// Returns a client and a server with their tunnels, and the client's end of the server's open
+/// tunnel.
 fn pair() -> ([(Endpoint, Tunnels); 2], Arc<End>) {
-    let (authority, executor) = (ClusterAuthority::generate().unwrap(), Executor::new(Handle::current()));
+    let (authority, executor) =
+        (ClusterAuthority::generate().unwrap(), Executor::new(Handle::current()));
     let sides = [1, 2].map(|id| {
         let (identity, tunnels) = (authority.issue(id).unwrap(), Tunnels::default());
         let bound = Endpoint::bind_with_tunnels(

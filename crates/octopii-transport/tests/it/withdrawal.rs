@@ -1,10 +1,11 @@
-//! A connection ends when a handshake would refuse its peer, unless the peer has renewed its certificate.
+//! A connection ends when a handshake would refuse its peer, unless the peer has renewed its
+//! certificate.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_transport::{
-    ClusterAuthority, Connection, Endpoint, EndpointOptions, Identity, Limits, PeerRole, RevocationSubject,
-    Rights, StreamKind,
+    ClusterAuthority, Connection, Endpoint, EndpointOptions, Identity, Limits, PeerRole,
+    RevocationSubject, Rights, StreamKind,
 };
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +23,8 @@ pub(crate) async fn ends(connection: &Connection) {
     timeout(PATIENCE, connection.closed()).await.expect("the connection stays open");
 }
 
-/// Opens a call, runs `renew`, and checks that the call outlives `unrenewed`, which depends on the same old certificate.
+/// Opens a call, runs `renew`, and checks that the call outlives `unrenewed`, which depends on the
+/// same old certificate.
 pub(crate) async fn call_outlives(
     client: &Endpoint,
     server: &Endpoint,
@@ -44,7 +46,9 @@ pub(crate) async fn call_outlives(
 }
 
 fn client_until(authority: &ClusterAuthority, prefix: &str, end: u64) -> Identity {
-    authority.issue_with(7, PeerRole::Client, &Rights::default().with_prefix(prefix).until(end)).unwrap()
+    authority
+        .issue_with(7, PeerRole::Client, &Rights::default().with_prefix(prefix).until(end))
+        .unwrap()
 }
 
 #[tokio::test]
@@ -93,10 +97,15 @@ async fn older_connection_shows_the_end_of_the_renewed_certificate() {
 async fn proof_is_sent_again_when_the_connection_has_room() {
     let authority = ClusterAuthority::generate().unwrap();
     let limited = |id, limits| {
-        crate::endpoint_with(&authority, id, EndpointOptions { limits, ..EndpointOptions::default() })
+        crate::endpoint_with(
+            &authority,
+            id,
+            EndpointOptions { limits, ..EndpointOptions::default() },
+        )
     };
     let node = limited(1, Limits { streams_per_connection: 32, ..Limits::default() });
-    let peer = limited(2, Limits { handshake_timeout: Duration::from_secs(1), ..Limits::default() });
+    let peer =
+        limited(2, Limits { handshake_timeout: Duration::from_secs(1), ..Limits::default() });
     echo(node.acceptor(StreamKind::Raft).unwrap());
     let old = peer.connect(node.local_addr()).await.unwrap();
     let mut streams = Vec::new();
@@ -142,7 +151,9 @@ async fn revocation_of_the_renewed_certificate_ends_the_older_connection() {
     peer.set_identity(&renewed).unwrap();
     // The peer dials again after the node has read its proof.
     timeout(PATIENCE, old.doubted()).await.unwrap();
-    node.revoke(&authority.revoke(RevocationSubject::Certificate(renewed.hash()), 1).unwrap()).await.unwrap();
+    node.revoke(&authority.revoke(RevocationSubject::Certificate(renewed.hash()), 1).unwrap())
+        .await
+        .unwrap();
     ends(&old).await;
 }
 

@@ -1,5 +1,5 @@
-//! Open directories on the operating system's file system. The kernel resolves all paths relative to the open
-//! handle.
+//! Open directories on the operating system's file system. The kernel resolves all paths relative
+//! to the open handle.
 
 mod mounts;
 
@@ -24,8 +24,8 @@ use super::no_links::CAUTIOUS;
 use super::system::{Access, MountId, Scope, system};
 use crate::real::system::inodes;
 use crate::{
-    Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status, Timestamp,
-    VfsDir, VfsInode,
+    Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status,
+    Timestamp, VfsDir, VfsInode,
 };
 
 /// An open directory on the operating system's file system.
@@ -34,11 +34,11 @@ pub(crate) struct RealDir {
     fd: OwnedFd,
     /// Path at the time of opening. No access uses it.
     path: PathBuf,
-    /// Set once `openat2` fails as unsupported: on other systems, on old kernels and in some sandboxes. Lookups
-    /// then open every component by itself.
+    /// Set once `openat2` fails as unsupported: on other systems, on old kernels and in some
+    /// sandboxes. Lookups then open every component by itself.
     lacks_openat2: AtomicBool,
-    /// Cache of the two parent directories used last. Thousands of consecutive calls typically concern names
-    /// in one or two directories.
+    /// Cache of the two parent directories used last. Thousands of consecutive calls typically
+    /// concern names in one or two directories.
     cache: Mutex<[Option<CachedDir>; 2]>,
     mounts: Mounts,
 }
@@ -53,15 +53,15 @@ struct CachedDir {
 
 /// Number of uses after which a cached directory is looked up again.
 ///
-/// A name that is not found in it also triggers a new lookup. Both limit how long renames by other processes
-/// go unnoticed. Removals never use the cache.
+/// A name that is not found in it also triggers a new lookup. Both limit how long renames by other
+/// processes go unnoticed. Removals never use the cache.
 const MAX_USES: u32 = 256;
 
 /// Flags for opening any directory during a lookup.
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Number of attempts with `openat2`, which fails with `EAGAIN` if a rename interferes with the lookup. After
-/// these, the lookup opens every component by itself.
+/// Number of attempts with `openat2`, which fails with `EAGAIN` if a rename interferes with the
+/// lookup. After these, the lookup opens every component by itself.
 const MAX_ATTEMPTS: usize = 16;
 
 /// Maximum length of a path in one system call, in bytes.
@@ -116,16 +116,22 @@ impl RealDir {
                 Ok(fd) => return Ok(fd),
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(Errno::LOOP) => return Err(Errno::NOTDIR.into()),
-                Err(Errno::NOSYS | Errno::PERM) => self.lacks_openat2.store(true, Ordering::Relaxed),
+                Err(Errno::NOSYS | Errno::PERM) => {
+                    self.lacks_openat2.store(true, Ordering::Relaxed)
+                }
                 Err(e) => return Err(e.into()),
             }
         }
         Self::descend_by_component(from, path, access)
     }
 
-    /// Opens every component of `path` by itself. No component can lead out of the directory: `path` has
-    /// plain names only, and `O_NOFOLLOW` rejects links.
-    fn descend_by_component(from: BorrowedFd<'_>, path: &Path, access: Access) -> io::Result<OwnedFd> {
+    /// Opens every component of `path` by itself. No component can lead out of the directory:
+    /// `path` has plain names only, and `O_NOFOLLOW` rejects links.
+    fn descend_by_component(
+        from: BorrowedFd<'_>,
+        path: &Path,
+        access: Access,
+    ) -> io::Result<OwnedFd> {
         let mut at: Option<OwnedFd> = None;
         for name in path.iter() {
             let from = at.as_ref().map_or(from, AsFd::as_fd);
@@ -135,12 +141,14 @@ impl RealDir {
         let at = at.ok_or(io::ErrorKind::InvalidInput)?;
         match access {
             Access::Lookup => Ok(at),
-            Access::Read => Ok(rustix::fs::openat(&at, ".", DIRECTORY | OFlags::RDONLY, Mode::empty())?),
+            Access::Read => {
+                Ok(rustix::fs::openat(&at, ".", DIRECTORY | OFlags::RDONLY, Mode::empty())?)
+            }
         }
     }
 
-    /// Calls `work` with the parent directory of `path` and the last name. The parent may come from the
-    /// cache.
+    /// Calls `work` with the parent directory of `path` and the last name. The parent may come from
+    /// the cache.
     fn with_parent<T>(
         &self,
         path: &Path,
@@ -159,8 +167,9 @@ impl RealDir {
         Ok(work(fd.as_fd(), name)?)
     }
 
-    /// Like [`with_parent`](Self::with_parent), for operations that cannot be undone. Always looks up the parent directory
-    /// anew, and fails with `XDEV` if it lies on a mount that was not entered.
+    /// Like [`with_parent`](Self::with_parent), for operations that cannot be undone. Always looks
+    /// up the parent directory anew, and fails with `XDEV` if it lies on a mount that was not
+    /// entered.
     fn with_parent_uncached(
         &self,
         path: &Path,
@@ -229,11 +238,13 @@ impl RealDir {
         cache[1] = Some(CachedDir { path: path.to_owned(), fd: Arc::clone(fd), uses: 0 });
     }
 
-    /// Opens a file or directory for reading. If its mode forbids that, changes the mode, and returns the earlier
-    /// one too.
+    /// Opens a file or directory for reading. If its mode forbids that, changes the mode, and
+    /// returns the earlier one too.
     fn open_as_owner(&self, path: &Path) -> io::Result<(OwnedFd, Option<u32>)> {
         let flags = OFlags::RDONLY | CAUTIOUS;
-        let open = || self.with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::empty()));
+        let open = || {
+            self.with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::empty()))
+        };
         match open() {
             // The owner may change a file even if its mode forbids opening it.
             Err(e) if Errno::from_io_error(&e) == Some(Errno::ACCESS) => {
@@ -262,7 +273,12 @@ impl RealDir {
     fn readable(&self, path: &Path) -> io::Result<OwnedFd> {
         check_plain_names(path)?;
         if path.as_os_str().is_empty() {
-            return Ok(rustix::fs::openat(&self.fd, ".", DIRECTORY | OFlags::RDONLY, Mode::empty())?);
+            return Ok(rustix::fs::openat(
+                &self.fd,
+                ".",
+                DIRECTORY | OFlags::RDONLY,
+                Mode::empty(),
+            )?);
         }
         self.descend(path, Access::Read, Scope::Beneath)
     }
@@ -307,7 +323,13 @@ impl VfsDir for RealDir {
             Err(e @ (Errno::ACCESS | Errno::ROFS)) => Err(e),
             // The directory is immutable, unless a sandbox forbids the question itself.
             Err(e @ Errno::PERM)
-                if rustix::fs::accessat(dir, name, rustix::fs::Access::EXISTS, AtFlags::EACCESS).is_ok() =>
+                if rustix::fs::accessat(
+                    dir,
+                    name,
+                    rustix::fs::Access::EXISTS,
+                    AtFlags::EACCESS,
+                )
+                .is_ok() =>
             {
                 Err(e)
             }
@@ -339,7 +361,8 @@ impl VfsDir for RealDir {
 
     fn note(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let mut note = [0; 1024];
-        match rustix::fs::fgetxattr(self.readable(path)?, NOTE, &mut note[..]).map_err(common_code) {
+        match rustix::fs::fgetxattr(self.readable(path)?, NOTE, &mut note[..]).map_err(common_code)
+        {
             Ok(len) => Ok(Some(note[..len].to_vec())),
             Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
             Err(e) => Err(e.into()),
@@ -362,9 +385,12 @@ impl VfsDir for RealDir {
     fn list(&self, path: &Path) -> io::Result<Names> {
         let fd = self.readable(path)?;
         let names = system().list(fd.as_fd())?;
-        // A removed directory that is still open can be listed, and appears to be empty. The word of the system is not
-        // enough: some FUSE file systems report no links for any directory.
-        if names.is_empty() && system().is_removed(fd.as_fd())? != Some(false) && !self.is_named(path, &fd)? {
+        // A removed directory that is still open can be listed, and appears to be empty. The word
+        // of the system is not enough: some FUSE file systems report no links for any directory.
+        if names.is_empty()
+            && system().is_removed(fd.as_fd())? != Some(false)
+            && !self.is_named(path, &fd)?
+        {
             return Err(Errno::NOENT.into());
         }
         Ok(names.sorted())
@@ -372,8 +398,9 @@ impl VfsDir for RealDir {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         let flags = mode.flags() | CAUTIOUS;
-        let fd = self
-            .with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR))?;
+        let fd = self.with_parent(path, |dir, name| {
+            rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)
+        })?;
         if mode != OpenMode::CreateNew {
             let kind = FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode as RawMode);
             if kind != FileType::RegularFile {
@@ -388,7 +415,8 @@ impl VfsDir for RealDir {
     }
 
     fn read_link(&self, path: &Path) -> io::Result<OsString> {
-        let target = self.with_parent(path, |dir, name| rustix::fs::readlinkat(dir, name, Vec::new()))?;
+        let target =
+            self.with_parent(path, |dir, name| rustix::fs::readlinkat(dir, name, Vec::new()))?;
         Ok(OsString::from_vec(target.into_bytes()))
     }
 
@@ -415,22 +443,31 @@ impl VfsDir for RealDir {
             }
             super::fallback::rename_no_replace(from_dir, from, to_dir, to)
         };
-        // The inner result is wrapped in `Ok`, since a closure can fail only with an `Errno`. The `io::Error`
-        // of the inner call thus keeps its kind.
+        // The inner result is wrapped in `Ok`, since a closure can fail only with an `Errno`. The
+        // `io::Error` of the inner call thus keeps its kind.
         self.with_parent(from, |from_dir, from_name| {
             Ok(self.with_parent(to, |to_dir, to_name| moved(from_dir, from_name, to_dir, to_name)))
         })?
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.with_parent_uncached(path, |dir, name| rustix::fs::unlinkat(dir, name, AtFlags::empty()))
+        self.with_parent_uncached(path, |dir, name| {
+            rustix::fs::unlinkat(dir, name, AtFlags::empty())
+        })
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.with_parent_uncached(path, |dir, name| rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR))
+        self.with_parent_uncached(path, |dir, name| {
+            rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)
+        })
     }
 
-    fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
+    fn set_attributes(
+        &self,
+        path: &Path,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> io::Result<()> {
         if path.as_os_str().is_empty() {
             return match set_attributes_of(self.fd.as_fd(), mode, modified) {
                 // An unreadable directory is open only for lookups.
@@ -450,25 +487,36 @@ impl VfsDir for RealDir {
 
     fn sync_entry(&self, path: &Path) -> io::Result<()> {
         let file = match self.open_any_mode(path) {
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && path.as_os_str().is_empty() => {
+            Err(e)
+                if e.kind() == io::ErrorKind::PermissionDenied && path.as_os_str().is_empty() =>
+            {
                 return self.sync_dir(path);
             }
             opened => File::from(opened?),
         };
         match system().sync_all(&file) {
             // As in `sync_dir`: some file systems have no such call for directories.
-            Err(e) if Errno::from_io_error(&e) == Some(Errno::INVAL) && file.metadata()?.is_dir() => Ok(()),
+            Err(e)
+                if Errno::from_io_error(&e) == Some(Errno::INVAL) && file.metadata()?.is_dir() =>
+            {
+                Ok(())
+            }
             synced => synced,
         }
     }
 
     fn is_file_system_sync_reliable(&self) -> bool {
-        self.each_file_system(|fd| system().is_file_system_sync_reliable(fd).then_some(()).ok_or(())).is_ok()
+        self.each_file_system(|fd| {
+            system().is_file_system_sync_reliable(fd).then_some(()).ok_or(())
+        })
+        .is_ok()
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         match self.readable(path) {
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && path.as_os_str().is_empty() => {
+            Err(e)
+                if e.kind() == io::ErrorKind::PermissionDenied && path.as_os_str().is_empty() =>
+            {
                 super::fallback::sync_drop_box(self.fd.as_fd(), path)
             }
             opened => super::fallback::sync_dir(opened?),

@@ -26,13 +26,13 @@ pub(super) fn rename_no_replace(
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
         other => return other,
     }
-    // A hard link also fails atomically if the name exists. A crash between the two calls leaves the complete file
-    // under both names.
+    // A hard link also fails atomically if the name exists. A crash between the two calls leaves
+    // the complete file under both names.
     match linkat(from_dir, from, to_dir, to, AtFlags::empty()) {
         Ok(()) => unlinkat(from_dir, from, AtFlags::empty()),
         Err(Errno::EXIST) => Err(Errno::EXIST),
-        // File systems report the lack of hard links with many codes. If the cause is another one, the rename
-        // reports it too.
+        // File systems report the lack of hard links with many codes. If the cause is another one,
+        // the rename reports it too.
         Err(_) => rename_if_free(from_dir, from, to_dir, to),
     }
 }
@@ -53,7 +53,8 @@ fn rename_if_free(
     }
 }
 
-/// Syncs a directory. Succeeds on a file system that has no such call, such as SMB before Linux 4.17.
+/// Syncs a directory. Succeeds on a file system that has no such call, such as SMB before Linux
+/// 4.17.
 pub(super) fn sync_dir(dir: OwnedFd) -> io::Result<()> {
     match system().sync_all(&dir.into()) {
         Err(e) if Errno::from_io_error(&e) == Some(Errno::INVAL) => Ok(()),
@@ -63,8 +64,9 @@ pub(super) fn sync_dir(dir: OwnedFd) -> io::Result<()> {
 
 /// Syncs a drop box: a directory that this user may write to, but cannot open for reading.
 ///
-/// A new file in the directory gives the handle with which to sync the whole file system. Where that call is missing or
-/// hides errors, the sync of the file commits the journal, which has the earlier changes of the directory.
+/// A new file in the directory gives the handle with which to sync the whole file system. Where
+/// that call is missing or hides errors, the sync of the file commits the journal, which has the
+/// earlier changes of the directory.
 pub(super) fn sync_drop_box(from: BorrowedFd<'_>, dir: &Path) -> io::Result<()> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -76,7 +78,8 @@ pub(super) fn sync_drop_box(from: BorrowedFd<'_>, dir: &Path) -> io::Result<()> 
             // A process in another container can have the same id.
             Err(Errno::EXIST) if attempts.next().is_some() => {}
             opened => {
-                break opened.and_then(|file| unlinkat(from, &path, AtFlags::empty()).map(|()| file))?;
+                break opened
+                    .and_then(|file| unlinkat(from, &path, AtFlags::empty()).map(|()| file))?;
             }
         }
     };
@@ -102,7 +105,8 @@ mod tests {
         use crate::{RealVfs, Vfs};
 
         let dir = tempfile::tempdir().unwrap();
-        let set_mode = |mode| fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+        let set_mode =
+            |mode| fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
         let sync = || {
             // Without capabilities, modes apply to root too. They belong to this thread alone.
             let mut own = rustix::thread::capabilities(None).unwrap();
@@ -110,11 +114,15 @@ mod tests {
             rustix::thread::set_capabilities(None, own).unwrap();
             RealVfs.read_dir(dir.path()).unwrap_err();
             let opened = RealVfs.open_dir(dir.path()).unwrap();
-            [RealVfs.sync_dir(dir.path()), opened.sync_dir(Path::new(""))].map(|it| it.map_err(|e| e.kind()))
+            [RealVfs.sync_dir(dir.path()), opened.sync_dir(Path::new(""))]
+                .map(|it| it.map_err(|e| e.kind()))
         };
         for (mode, expected) in [(0o333, Ok(())), (0o111, Err(io::ErrorKind::PermissionDenied))] {
             set_mode(mode);
-            assert_eq!(std::thread::scope(|scope| scope.spawn(sync).join().unwrap()), [expected; 2]);
+            assert_eq!(
+                std::thread::scope(|scope| scope.spawn(sync).join().unwrap()),
+                [expected; 2]
+            );
         }
         set_mode(0o700);
         assert!(RealVfs.read_dir(dir.path()).unwrap().is_empty());
@@ -123,7 +131,8 @@ mod tests {
     #[test]
     fn rename_without_links_keeps_an_existing_name() {
         let dir = tempfile::tempdir().unwrap();
-        let [new, old, free] = ["new", "old", "free"].map(|name| dir.path().join(name).into_os_string());
+        let [new, old, free] =
+            ["new", "old", "free"].map(|name| dir.path().join(name).into_os_string());
         fs::write(&new, "new").unwrap();
         fs::write(&old, "old").unwrap();
         assert_eq!(rename_if_free(CWD, &new, CWD, &old), Err(Errno::EXIST));

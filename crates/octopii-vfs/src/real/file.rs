@@ -18,10 +18,11 @@ use crate::real::inode::fchmod;
 use crate::real::system::inodes;
 use crate::{FileVersion, Timestamp, VfsFile, VfsInode};
 
-/// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page cache.
+/// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page
+/// cache.
 ///
-/// One write of several megabytes to newly allocated space takes several times as long: the kernel then
-/// copies into cache pages as large as the write.
+/// One write of several megabytes to newly allocated space takes several times as long: the kernel
+/// then copies into cache pages as large as the write.
 const CACHED_WRITE_SIZE: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -63,8 +64,11 @@ impl VfsFile for RealFile {
 
     fn read_stream(&self, limit: u64) -> io::Result<Vec<u8>> {
         let mut content = Vec::new();
-        if (&self.0).take(limit).read_to_end(&mut content)? == 0 && self.0.metadata()?.file_type().is_fifo() {
-            let message = "the pipe has delivered nothing: its writer has failed, or it was read before";
+        if (&self.0).take(limit).read_to_end(&mut content)? == 0
+            && self.0.metadata()?.file_type().is_fifo()
+        {
+            let message =
+                "the pipe has delivered nothing: its writer has failed, or it was read before";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
         }
         Ok(content)
@@ -76,8 +80,9 @@ impl VfsFile for RealFile {
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
         // Opening costs microseconds. Keeping the file open would double the descriptors of a log.
-        let done =
-            system().open_uncached(&self.0).map_or(Ok(0), |file| write_uncached(&file, data, offset))?;
+        let done = system()
+            .open_uncached(&self.0)
+            .map_or(Ok(0), |file| write_uncached(&file, data, offset))?;
         self.write_cached(data, offset, done)
     }
 
@@ -121,7 +126,8 @@ impl VfsFile for RealFile {
         let owner = metadata.uid();
         let mode = metadata.mode() & 0o777;
         // macOS reports the mode 0660 for a pipe without a name, which no other user can open.
-        let is_pipe = cfg!(target_os = "macos") && metadata.file_type().is_fifo() && metadata.nlink() == 0;
+        let is_pipe =
+            cfg!(target_os = "macos") && metadata.file_type().is_fifo() && metadata.nlink() == 0;
         let mode = if is_pipe { mode & 0o700 } else { mode };
         let forbidden = if owner == 0 { 0o037 } else { 0o077 };
         let mistake = if owner != 0 && owner != geteuid().as_raw() {
@@ -177,12 +183,16 @@ impl VfsFile for RealFile {
     }
 }
 
-/// Lets the empty file `to` share all blocks of `from`, as XFS and btrfs can. Returns false if the content must be copied.
+/// Lets the empty file `to` share all blocks of `from`, as XFS and btrfs can. Returns false if the
+/// content must be copied.
 pub fn clone_content(from: &dyn VfsFile, to: &dyn VfsFile) -> bool {
-    from.descriptor().zip(to.descriptor()).is_some_and(|(from, to)| system().clone_content(from, to).is_ok())
+    from.descriptor()
+        .zip(to.descriptor())
+        .is_some_and(|(from, to)| system().clone_content(from, to).is_ok())
 }
 
-/// Writes to a file with the flag `O_DIRECT`, as far as the file system accepts that. Returns the number of bytes.
+/// Writes to a file with the flag `O_DIRECT`, as far as the file system accepts that. Returns the
+/// number of bytes.
 pub(super) fn write_uncached(file: &File, data: &[u8], offset: u64) -> io::Result<usize> {
     let mut done = 0;
     while done < data.len() {
@@ -190,7 +200,8 @@ pub(super) fn write_uncached(file: &File, data: &[u8], offset: u64) -> io::Resul
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(n) => done += n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            // The device requires another alignment, or the file system does not support `O_DIRECT`.
+            // The device requires another alignment, or the file system does not support
+            // `O_DIRECT`.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => break,
             Err(e) => return Err(e),
         }

@@ -38,7 +38,8 @@ pub(super) fn extended_attributes(
     Ok(all)
 }
 
-/// Reads a list of names or a value. Tries small buffers first, because the kernel allocates as much.
+/// Reads a list of names or a value. Tries small buffers first, because the kernel allocates as
+/// much.
 fn read(call: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
     for size in [256, USUAL_ATTRIBUTE + 1, MAX_ATTRIBUTE + 1] {
         let mut buffer = vec![0; size];
@@ -61,7 +62,8 @@ pub(super) fn owner_ids(user: u32, group: u32) -> Result<(Option<Uid>, Option<Gi
     Ok((Some(Uid::from_raw(user)), Some(Gid::from_raw(group))))
 }
 
-/// Calls the C library, where fakeroot sees it. rustix bypasses that for this call, even with `use-libc`.
+/// Calls the C library, where fakeroot sees it. rustix bypasses that for this call, even with
+/// `use-libc`.
 pub(super) fn fchmod(fd: impl AsFd, mode: Mode) -> Result<(), Errno> {
     let mode = nix::sys::stat::Mode::from_bits_truncate(mode.bits());
     nix::sys::stat::fchmod(fd, mode).map_err(|e| Errno::from_raw_os_error(e as i32))
@@ -71,7 +73,10 @@ pub(super) fn timestamps(modified: Timestamp) -> Timestamps {
     Timestamps {
         // Some FUSE file systems ignore a call that sets only one of the times.
         last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW as _ },
-        last_modification: Timespec { tv_sec: modified.seconds, tv_nsec: modified.nanoseconds as _ },
+        last_modification: Timespec {
+            tv_sec: modified.seconds,
+            tv_nsec: modified.nanoseconds as _,
+        },
     }
 }
 
@@ -84,7 +89,9 @@ pub(super) fn status_of(stat: &Stat) -> Status {
         FileType::Symlink => (EntryKind::Link, None),
         FileType::Fifo => (EntryKind::Special, Some(SpecialFile::Pipe)),
         FileType::Socket => (EntryKind::Special, Some(SpecialFile::Socket)),
-        FileType::CharacterDevice => (EntryKind::Special, Some(SpecialFile::CharacterDevice(major, minor))),
+        FileType::CharacterDevice => {
+            (EntryKind::Special, Some(SpecialFile::CharacterDevice(major, minor)))
+        }
         FileType::BlockDevice => (EntryKind::Special, Some(SpecialFile::BlockDevice(major, minor))),
         FileType::Unknown => (EntryKind::Special, None),
     };
@@ -95,7 +102,12 @@ pub(super) fn status_of(stat: &Stat) -> Status {
         modified: Timestamp { seconds: stat.st_mtime, nanoseconds: stat.st_mtime_nsec as u32 },
         id: (stat.st_dev as _, stat.st_ino),
     };
-    Status { attributes, owner: Some((stat.st_uid, stat.st_gid)), links: stat.st_nlink as _, special }
+    Status {
+        attributes,
+        owner: Some((stat.st_uid, stat.st_gid)),
+        links: stat.st_nlink as _,
+        special,
+    }
 }
 
 #[cfg(test)]

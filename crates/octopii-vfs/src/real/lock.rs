@@ -44,8 +44,8 @@ pub(super) fn open_locked(path: &Path) -> io::Result<(FileHandle, Box<dyn LockGu
     Ok((Arc::new(LockedFile { file, direct: Mutex::default() }), lock))
 }
 
-/// Makes a read-only file writable, unless it is locked. A received file gets its mode before its name, and its
-/// process can end in between.
+/// Makes a read-only file writable, unless it is locked. A received file gets its mode before its
+/// name, and its process can end in between.
 fn make_writable(path: &Path) -> io::Result<()> {
     let file = Arc::new(RealFile(match is_staged(path) {
         true => open_without_links(path, OFlags::RDONLY)?,
@@ -78,13 +78,21 @@ fn open(path: &Path) -> io::Result<Arc<RealFile>> {
     if is_staged(path) {
         return Ok(Arc::new(RealFile(open_without_links(path, OFlags::RDWR | OFlags::CREATE)?)));
     }
-    // Another user can put a link in the place of a partial file, and the open would create its target.
+    // Another user can put a link in the place of a partial file, and the open would create its
+    // target.
     if is_partial(path) {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        return Ok(Arc::new(RealFile(rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?.into())));
+        return Ok(Arc::new(RealFile(
+            rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?.into(),
+        )));
     }
-    let file =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
     Ok(Arc::new(RealFile(file)))
 }
 
@@ -105,8 +113,9 @@ impl RealLock {
 
 impl Drop for RealLock {
     fn drop(&mut self) {
-        // The kernel binds the lock to the open file description. A child process shares it from `fork` until
-        // `exec`, so closing the file may not release the lock. The child must not release it either.
+        // The kernel binds the lock to the open file description. A child process shares it from
+        // `fork` until `exec`, so closing the file may not release the lock. The child must not
+        // release it either.
         if self.owner == std::process::id() {
             // After an error, the lock ends with the last descriptor.
             let _ = flock(&self.file.0, FlockOperation::Unlock);
@@ -174,7 +183,11 @@ impl FileLayer for LockedFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        if system().is_reservation_costly(&self.file.0, len) { Ok(()) } else { self.file.allocate(len) }
+        if system().is_reservation_costly(&self.file.0, len) {
+            Ok(())
+        } else {
+            self.file.allocate(len)
+        }
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -187,12 +200,15 @@ impl FileLayer for LockedFile {
     }
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let Some(direct) = system().uncached_flag() else { return self.file.write_cached(data, offset, 0) };
+        let Some(direct) = system().uncached_flag() else {
+            return self.file.write_cached(data, offset, 0);
+        };
         let _direct = self.direct.lock();
         let file = &self.file.0;
         let flags = fcntl_getfl(file)?;
         // An error means that the file system does not support the flag.
-        let written = fcntl_setfl(file, flags | direct).map(|()| write_uncached(file, data, offset));
+        let written =
+            fcntl_setfl(file, flags | direct).map(|()| write_uncached(file, data, offset));
         fcntl_setfl(file, flags)?;
         self.file.write_cached(data, offset, written.unwrap_or(Ok(0))?)
     }
@@ -236,8 +252,9 @@ mod tests {
         let buffer = vec![7; 3 * 4096];
         let page = &buffer[buffer.as_ptr().align_offset(4096)..][..4096];
         std::thread::scope(|scope| {
-            let writing =
-                scope.spawn(|| (1..100).for_each(|n| file.write_all_at_uncached(page, n * 4096).unwrap()));
+            let writing = scope.spawn(|| {
+                (1..100).for_each(|n| file.write_all_at_uncached(page, n * 4096).unwrap())
+            });
             while !writing.is_finished() {
                 let mut read = [0; 3];
                 file.read_exact_at(&mut read, 1).unwrap();

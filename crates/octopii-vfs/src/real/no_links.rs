@@ -11,7 +11,8 @@ use rustix::io::Errno;
 use super::system::system;
 use crate::OpenMode;
 
-/// Flags for opening a file in a place where others can write. With `NONBLOCK`, a pipe does not wait for its other end.
+/// Flags for opening a file in a place where others can write. With `NONBLOCK`, a pipe does not
+/// wait for its other end.
 pub(super) const CAUTIOUS: OFlags =
     OFlags::NOFOLLOW.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
@@ -39,7 +40,8 @@ pub(super) fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File>
     let last = names.next_back().ok_or(io::ErrorKind::InvalidInput)?;
     let mut dir: Option<OwnedFd> = None;
     for name in names {
-        dir = Some(system().open_for_lookup(dir.as_ref().map_or(CWD, AsFd::as_fd), name, lookup)?);
+        dir =
+            Some(system().open_for_lookup(dir.as_ref().map_or(CWD, AsFd::as_fd), name, lookup)?);
     }
     Ok(openat(dir.as_ref().map_or(CWD, AsFd::as_fd), last, flags, mode)?.into())
 }

@@ -5,7 +5,8 @@ use rustix::io::Errno;
 
 use super::errno::common_code;
 
-/// Returns the bytes that this user can still write, or `u64::MAX` if the file system reports no size.
+/// Returns the bytes that this user can still write, or `u64::MAX` if the file system reports no
+/// size.
 ///
 /// Takes the answer of `statfs`, because the counts of `statvfs` wrap at 32 bits on macOS.
 pub(super) fn free_bytes(answer: Result<StatFs, Errno>) -> Result<u64, Errno> {

@@ -1,7 +1,8 @@
-//! The system calls that differ between Linux and other systems. All other code of the crate is shared.
+//! The system calls that differ between Linux and other systems. All other code of the crate is
+//! shared.
 //!
-//! If the POSIX back end lacks a call, the shared code takes the path that it has for old Linux kernels. A binary for Linux
-//! contains neither that back end nor notify.
+//! If the POSIX back end lacks a call, the shared code takes the path that it has for old Linux
+//! kernels. A binary for Linux contains neither that back end nor notify.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -47,8 +48,9 @@ pub(super) fn inodes() -> &'static dyn System {
 /// Returns whether a test has selected the POSIX back end.
 #[cfg(all(target_os = "linux", feature = "posix-switch"))]
 pub(crate) fn is_switched() -> bool {
-    static IS_SWITCHED: std::sync::LazyLock<bool> =
-        std::sync::LazyLock::new(|| std::env::var_os("OCTOPII_VFS").is_some_and(|name| name == "posix"));
+    static IS_SWITCHED: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        std::env::var_os("OCTOPII_VFS").is_some_and(|name| name == "posix")
+    });
     *IS_SWITCHED
 }
 
@@ -76,7 +78,8 @@ pub(super) type MountId = (u64, u64);
 
 /// A back end. A call that the system lacks fails with `NOSYS`, and the caller has a replacement.
 ///
-/// No method follows a symbolic link at `name`. The empty name is `dir` itself in `created` and `mount_of`.
+/// No method follows a symbolic link at `name`. The empty name is `dir` itself in `created` and
+/// `mount_of`.
 pub(super) trait System: Sync {
     /// Opens a directory below `from` in one call that follows no link.
     fn open_beneath(
@@ -91,7 +94,12 @@ pub(super) trait System: Sync {
     fn open_without_links(&self, path: &Path, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno>;
 
     /// Like `openat`, for [`Access::Lookup`].
-    fn open_for_lookup(&self, from: BorrowedFd<'_>, path: &OsStr, flags: OFlags) -> Result<OwnedFd, Errno>;
+    fn open_for_lookup(
+        &self,
+        from: BorrowedFd<'_>,
+        path: &OsStr,
+        flags: OFlags,
+    ) -> Result<OwnedFd, Errno>;
 
     /// Opens an entry of any kind and mode. Opens no device.
     fn open_inode(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Box<dyn VfsInode>, Errno>;
@@ -102,7 +110,8 @@ pub(super) trait System: Sync {
     /// Reads the unsorted names in a directory.
     fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno>;
 
-    /// Returns whether an open directory appears to be removed, or `None` if the system does not report that.
+    /// Returns whether an open directory appears to be removed, or `None` if the system does not
+    /// report that.
     fn is_removed(&self, dir: BorrowedFd<'_>) -> Result<Option<bool>, Errno>;
 
     /// Returns a creation time that no process can change.
@@ -110,7 +119,12 @@ pub(super) trait System: Sync {
 
     fn mount_of(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<MountId, Errno>;
 
-    fn create_special(&self, dir: BorrowedFd<'_>, name: &OsStr, kind: SpecialFile) -> Result<(), Errno>;
+    fn create_special(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &OsStr,
+        kind: SpecialFile,
+    ) -> Result<(), Errno>;
 
     /// Opens a file again for writes that bypass the page cache; `None` if that fails.
     fn open_uncached(&self, file: &File) -> Option<File>;
@@ -118,13 +132,15 @@ pub(super) trait System: Sync {
     /// Returns the flag that makes an open file bypass the page cache.
     fn uncached_flag(&self) -> Option<OFlags>;
 
-    /// Fails with `NOSPC` or `DQUOT` if the first `len` bytes do not fit the disk. Reserves them if it can.
+    /// Fails with `NOSPC` or `DQUOT` if the first `len` bytes do not fit the disk. Reserves them if
+    /// it can.
     fn allocate(&self, file: &File, len: u64) -> Result<(), Errno>;
 
     /// Returns whether a partial file of `len` bytes is better off without a reservation.
     fn is_reservation_costly(&self, file: &File, len: u64) -> bool;
 
-    /// Like [`VfsFile::next_data_range`](crate::VfsFile::next_data_range), for the part `rest` of the file.
+    /// Like [`VfsFile::next_data_range`](crate::VfsFile::next_data_range), for the part `rest` of
+    /// the file.
     fn next_data_range(&self, file: &File, rest: Range<u64>) -> Option<Range<u64>>;
 
     fn punch_hole(&self, file: &File, range: Range<u64>) -> Result<(), Errno>;

@@ -10,8 +10,8 @@ use super::unit::Unit;
 /// Sector size in bytes. The disk writes a sector completely or not at all.
 pub(super) const SECTOR: u64 = 512;
 
-/// Maximum number of unsynced changes to one file. Beyond it the oldest change becomes durable, as with the
-/// write-back of a kernel.
+/// Maximum number of unsynced changes to one file. Beyond it the oldest change becomes durable, as
+/// with the write-back of a kernel.
 const UNSYNCED_LIMIT: usize = 64 * 1024;
 
 /// Content of a sector. `None` is all zeroes, which fill most of a preallocated file.
@@ -24,8 +24,8 @@ struct Image {
     sectors: Arc<BTreeMap<u64, Sector>>,
 }
 
-/// One unsynced change. Changes of data and of the file size are separate: a crash can keep one and lose the
-/// other.
+/// One unsynced change. Changes of data and of the file size are separate: a crash can keep one and
+/// lose the other.
 #[derive(Debug, Clone)]
 enum ContentChange {
     Sector {
@@ -47,7 +47,8 @@ pub(super) struct Content {
     live: Image,
     durable: Image,
     unsynced: Arc<VecDeque<ContentChange>>,
-    /// Number of changes at the start of `unsynced` that a failed sync has covered. No later sync writes them.
+    /// Number of changes at the start of `unsynced` that a failed sync has covered. No later sync
+    /// writes them.
     failed: usize,
     allocated: u64,
     pub(super) stamp: Stamp,
@@ -58,8 +59,12 @@ impl Content {
     pub(super) fn replace(&mut self, bytes: &[u8]) {
         let mut content = Self::default();
         content.write(bytes, 0);
-        *self =
-            Self { durable: content.live.clone(), live: content.live, stamp: self.stamp, ..Self::default() };
+        *self = Self {
+            durable: content.live.clone(),
+            live: content.live,
+            stamp: self.stamp,
+            ..Self::default()
+        };
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
@@ -93,7 +98,8 @@ impl Content {
         }
         for (at, index, within, count) in split_by_sector(offset, data.len()) {
             let old = self.live.sectors.get(&index);
-            let mut sector = old.and_then(Option::as_deref).copied().unwrap_or([0; SECTOR as usize]);
+            let mut sector =
+                old.and_then(Option::as_deref).copied().unwrap_or([0; SECTOR as usize]);
             let (part, new) = (&mut sector[within..within + count], &data[at..at + count]);
             if part != new || self.failed > 0 {
                 part.copy_from_slice(new);
@@ -162,7 +168,8 @@ impl Content {
         let fresh = split_by_sector(offset, len)
             .filter(|(_, index, ..)| !self.live.sectors.contains_key(index))
             .count() as u64;
-        ((self.live.sectors.len() as u64 + fresh) * SECTOR).max(self.allocated.next_multiple_of(SECTOR))
+        ((self.live.sectors.len() as u64 + fresh) * SECTOR)
+            .max(self.allocated.next_multiple_of(SECTOR))
     }
 
     /// Returns the number of bytes in use after reserving `len` bytes.
@@ -180,7 +187,8 @@ impl Content {
         (self.failed, self.unsynced) = (failed.len(), Arc::new(failed));
     }
 
-    /// Fails a sync as Linux does: the pages count as clean afterwards, and may or may not be on the disk.
+    /// Fails a sync as Linux does: the pages count as clean afterwards, and may or may not be on
+    /// the disk.
     pub(super) fn sync_failed(&mut self) {
         self.failed = self.unsynced.len();
     }
@@ -267,12 +275,13 @@ impl ContentChange {
             Self::Cut(len) => len / SECTOR..u64::MAX,
         };
         let (a, b) = (sectors(self), sectors(other));
-        a.start.max(b.start) < a.end.min(b.end) || [self.unit(0), other.unit(0)] == [Unit::Length; 2]
+        a.start.max(b.start) < a.end.min(b.end)
+            || [self.unit(0), other.unit(0)] == [Unit::Length; 2]
     }
 }
 
-/// Splits `len` bytes at `offset` into sectors. Returns position in the buffer, sector number, offset in the
-/// sector and count.
+/// Splits `len` bytes at `offset` into sectors. Returns position in the buffer, sector number,
+/// offset in the sector and count.
 fn split_by_sector(offset: u64, len: usize) -> impl Iterator<Item = (usize, u64, usize, usize)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -311,7 +320,11 @@ mod tests {
             content.write(&[2; 3000], 3000);
             crash(&mut content, seed);
             let after = content.to_vec();
-            assert!(after.len() >= 3000 && after[..3000] == [1; 3000], "seed {seed}: {}", after.len());
+            assert!(
+                after.len() >= 3000 && after[..3000] == [1; 3000],
+                "seed {seed}: {}",
+                after.len()
+            );
         }
     }
 
@@ -322,7 +335,8 @@ mod tests {
             let mut content = Content::default();
             content.write(&[1; 2048], 0);
             crash(&mut content, seed);
-            let sectors: Vec<bool> = content.to_vec().chunks(512).map(|sector| sector[0] == 1).collect();
+            let sectors: Vec<bool> =
+                content.to_vec().chunks(512).map(|sector| sector[0] == 1).collect();
             seen.insert((content.len(), sectors));
         }
         assert!(seen.contains(&(0, vec![])));

@@ -1,5 +1,5 @@
-//! The possible states of the disk after a power cut. Each unsynced sector, length, name and mode survives or is
-//! lost independently.
+//! The possible states of the disk after a power cut. Each unsynced sector, length, name and mode
+//! survives or is lost independently.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +51,9 @@ impl Units {
         }
     }
 
-    /// Draws a separate [`random`](Self::random) selection for each directory, and for the data, the length and the
-    /// attributes of each file. A file system writes them separately, so even a large file often loses all its data.
+    /// Draws a separate [`random`](Self::random) selection for each directory, and for the data,
+    /// the length and the attributes of each file. A file system writes them separately, so even a
+    /// large file often loses all its data.
     pub(super) fn random_per_file(&self, rng: &mut Rng) -> Picks {
         let group = |((ino, unit), _): &((Ino, Unit), usize)| {
             (*ino, *unit == Unit::Length, *unit == Unit::Attributes)
@@ -80,11 +81,15 @@ impl Units {
     }
 
     fn of(&self, keep: impl Fn(usize) -> bool) -> Picks {
-        self.units.iter().enumerate().map(|(i, (_, versions))| if keep(i) { *versions } else { 0 }).collect()
+        self.units
+            .iter()
+            .enumerate()
+            .map(|(i, (_, versions))| if keep(i) { *versions } else { 0 })
+            .collect()
     }
 
-    /// Returns a random selection from one of several distributions: fair coins, biased coins, all but one,
-    /// only one, or a prefix.
+    /// Returns a random selection from one of several distributions: fair coins, biased coins, all
+    /// but one, only one, or a prefix.
     pub fn random(&self, rng: &mut Rng) -> Picks {
         let n = self.units.len().max(1) as u64;
         let one = rng.below(n) as usize;
@@ -100,10 +105,12 @@ impl Units {
         }
     }
 
-    /// Returns the states to test. If there are few, it returns all of them. Otherwise it returns the two
-    /// extremes, enough states to cover all four combinations of any two units, and `random` further ones.
+    /// Returns the states to test. If there are few, it returns all of them. Otherwise it returns
+    /// the two extremes, enough states to cover all four combinations of any two units, and
+    /// `random` further ones.
     pub fn states(&self, random: usize, rng: &mut Rng) -> Vec<Picks> {
-        let total = self.units.iter().fold(1usize, |n, (_, versions)| n.saturating_mul(versions + 1));
+        let total =
+            self.units.iter().fold(1usize, |n, (_, versions)| n.saturating_mul(versions + 1));
         if self.units.len() <= EXHAUSTIVE_UNITS && total <= EXHAUSTIVE_STATES {
             return (0..total).map(|n| self.nth(n)).collect();
         }
@@ -125,14 +132,15 @@ impl Units {
 
 /// Returns rows of `units` booleans, such that any two columns contain all four combinations.
 ///
-/// Each column is a word with one bit per row. Distinct words suffice if they begin with 0 and have the same
-/// number of ones, at least half (Kleitman and Spencer, 1973).
+/// Each column is a word with one bit per row. Distinct words suffice if they begin with 0 and have
+/// the same number of ones, at least half (Kleitman and Spencer, 1973).
 fn pairwise(units: usize) -> Vec<Vec<bool>> {
     let mut rows = 4;
     while binomial(rows - 1, rows.div_ceil(2)) < units {
         rows += 1;
     }
-    let words = (0u32..1 << (rows - 1)).filter(|w| w.count_ones() as usize == rows.div_ceil(2)).take(units);
+    let words =
+        (0u32..1 << (rows - 1)).filter(|w| w.count_ones() as usize == rows.div_ceil(2)).take(units);
     let words: Vec<_> = words.collect();
     (0..rows).map(|row| words.iter().map(|word| word >> row & 1 == 1).collect()).collect()
 }
@@ -148,7 +156,8 @@ fn two_unsynced_changes_are_tried_in_all_combinations() {
         assert!(rows.len() <= 13, "{}", rows.len());
         for a in 0..units {
             for b in 0..a {
-                let seen: std::collections::BTreeSet<_> = rows.iter().map(|row| (row[a], row[b])).collect();
+                let seen: std::collections::BTreeSet<_> =
+                    rows.iter().map(|row| (row[a], row[b])).collect();
                 assert_eq!(seen.len(), 4, "{a} and {b} of {units}");
             }
         }

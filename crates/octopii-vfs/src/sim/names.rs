@@ -17,10 +17,11 @@ pub(super) const ROOT: Ino = 1;
 struct NameChange {
     removes: Option<OsString>,
     adds: Option<(OsString, Ino)>,
-    /// Number of a rename between two directories. The rename is one change in each of them, both with this
-    /// number.
+    /// Number of a rename between two directories. The rename is one change in each of them, both
+    /// with this number.
     rename_id: Option<u64>,
-    /// Whether this is the departure of a directory. It survives with its arrival, because a directory has only one name.
+    /// Whether this is the departure of a directory. It survives with its arrival, because a
+    /// directory has only one name.
     follows_arrival: bool,
 }
 
@@ -51,7 +52,12 @@ impl Directory {
     }
 
     pub(super) fn remove(&mut self, name: &OsStr, rename_id: Option<u64>, follows_arrival: bool) {
-        self.change(NameChange { removes: Some(name.to_owned()), adds: None, rename_id, follows_arrival });
+        self.change(NameChange {
+            removes: Some(name.to_owned()),
+            adds: None,
+            rename_id,
+            follows_arrival,
+        });
     }
 
     pub(super) fn rename(&mut self, from: &OsStr, to: &OsStr, ino: Ino) {
@@ -78,7 +84,8 @@ impl Directory {
             .collect()
     }
 
-    /// Makes the arrival of a renamed file durable, if the change is still unsynced in this directory.
+    /// Makes the arrival of a renamed file durable, if the change is still unsynced in this
+    /// directory.
     pub(super) fn sync_arrival(&mut self, rename_id: u64) {
         let durable = &mut self.durable;
         self.unsynced.retain(|change| {
@@ -110,8 +117,8 @@ impl Directory {
         lost
     }
 
-    /// Second part of a power cut: applies the surviving changes. A file remains in this directory if its
-    /// arrival in the target directory was lost.
+    /// Second part of a power cut: applies the surviving changes. A file remains in this directory
+    /// if its arrival in the target directory was lost.
     pub(super) fn crash(&mut self, lost_arrivals: &BTreeSet<u64>) {
         for change in std::mem::take(&mut self.unsynced) {
             let stays = change.adds.is_none()
@@ -123,9 +130,11 @@ impl Directory {
         self.live = self.durable.clone();
     }
 
-    /// Returns all files and directories that a name in this directory refers to, now or after a crash.
+    /// Returns all files and directories that a name in this directory refers to, now or after a
+    /// crash.
     pub(super) fn references(&self) -> impl Iterator<Item = Ino> {
-        let pending = self.unsynced.iter().filter_map(|change| change.adds.as_ref().map(|(_, ino)| *ino));
+        let pending =
+            self.unsynced.iter().filter_map(|change| change.adds.as_ref().map(|(_, ino)| *ino));
         self.live.values().chain(self.durable.values()).copied().chain(pending)
     }
 

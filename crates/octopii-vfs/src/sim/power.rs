@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Power state of one boot of a simulated machine. All open files and sockets of the boot share it.
 ///
-/// The simulator cuts the power *before* it drops the tasks of the machine. From then on, nothing they do
-/// reaches the disk or the network. Otherwise a `Drop` that flushes a file or closes a connection would hide
-/// that the machine died without doing so.
+/// The simulator cuts the power *before* it drops the tasks of the machine. From then on, nothing
+/// they do reaches the disk or the network. Otherwise a `Drop` that flushes a file or closes a
+/// connection would hide that the machine died without doing so.
 #[derive(Debug, Clone, Default)]
 pub struct Power {
     off: Arc<AtomicBool>,

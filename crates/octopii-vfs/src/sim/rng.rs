@@ -1,7 +1,7 @@
 //! The random number generator behind every seeded choice.
 
-/// A small deterministic random number generator (SplitMix64). The same seed gives the same numbers on every
-/// machine and with every version of every dependency.
+/// A small deterministic random number generator (SplitMix64). The same seed gives the same numbers
+/// on every machine and with every version of every dependency.
 #[derive(Debug, Clone)]
 pub struct Rng {
     state: u64,
@@ -13,8 +13,8 @@ impl Rng {
         Self { state: seed }
     }
 
-    /// Creates a generator for the purpose `label`. Generators for different labels are independent: a new
-    /// label does not change the numbers of the others.
+    /// Creates a generator for the purpose `label`. Generators for different labels are
+    /// independent: a new label does not change the numbers of the others.
     pub fn labelled(seed: u64, label: &str) -> Self {
         // FNV-1a, since the result of std's hasher may change.
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
@@ -27,7 +27,10 @@ impl Rng {
     }
 
     /// Returns the next 64 random bits.
-    #[expect(clippy::should_implement_trait, reason = "an endless generator is not an iterator to loop over")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "an endless generator is not an iterator to loop over"
+    )]
     pub fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.state;

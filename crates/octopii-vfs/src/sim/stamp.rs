@@ -3,8 +3,8 @@
 use super::unit::Unit;
 use crate::Timestamp;
 
-/// Start of the disk's clock, in seconds since 1970. It lies in the future, so that a change counts as recent whenever a
-/// test runs.
+/// Start of the disk's clock, in seconds since 1970. It lies in the future, so that a change counts
+/// as recent whenever a test runs.
 const EPOCH: i64 = 4_000_000_000;
 
 #[derive(Debug, Clone, Copy, Default)]

@@ -33,14 +33,18 @@ pub(super) enum Node {
 impl Node {
     pub(super) fn stamp(&self) -> Option<&Stamp> {
         match self {
-            Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => Some(stamp),
+            Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => {
+                Some(stamp)
+            }
             Self::Link(_) => None,
         }
     }
 
     fn stamp_mut(&mut self) -> Option<&mut Stamp> {
         match self {
-            Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => Some(stamp),
+            Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => {
+                Some(stamp)
+            }
             Self::Link(_) => None,
         }
     }
@@ -88,7 +92,9 @@ impl Moment {
         for (ino, node) in &self.nodes {
             match node {
                 Node::File(content) => changes.extend(content.units().map(|unit| (*ino, unit))),
-                Node::Directory(directory) => changes.extend(directory.units().map(|unit| (*ino, unit))),
+                Node::Directory(directory) => {
+                    changes.extend(directory.units().map(|unit| (*ino, unit)))
+                }
                 Node::Link(_) => {}
             }
             changes.extend(node.stamp().and_then(Stamp::unit).map(|unit| (*ino, unit)));
@@ -144,8 +150,8 @@ impl State {
         }
     }
 
-    /// Counts a call, and applies its fault. The outer error prevents the call. The inner result is the one to
-    /// return after the call has taken effect.
+    /// Counts a call, and applies its fault. The outer error prevents the call. The inner result is
+    /// the one to return after the call has taken effect.
     pub(super) fn call(&mut self, operation: Operation) -> io::Result<io::Result<()>> {
         if operation != Operation::Read && self.moments.is_some() {
             let moment = self.moment(Some(operation));
@@ -153,7 +159,9 @@ impl State {
         }
         match self.faults.call(operation) {
             None => return Ok(Ok(())),
-            Some(Fault::FailLate(kind)) if operation != Operation::Read => return Ok(Err(kind.into())),
+            Some(Fault::FailLate(kind)) if operation != Operation::Read => {
+                return Ok(Err(kind.into()));
+            }
             Some(Fault::Fail(kind) | Fault::FailLate(kind)) => return Err(kind.into()),
             Some(Fault::Errno(errno)) => return Err(io::Error::from_raw_os_error(errno)),
             Some(Fault::Crash) => self.crash(),
@@ -186,7 +194,9 @@ impl State {
     /// Returns the number of names of an inode.
     pub(super) fn links(&self, ino: Ino) -> u64 {
         let names_in = |node: &Node| match node {
-            Node::Directory(directory) => directory.names().values().filter(|named| **named == ino).count(),
+            Node::Directory(directory) => {
+                directory.names().values().filter(|named| **named == ino).count()
+            }
             _ => 0,
         };
         self.nodes.values().map(names_in).sum::<usize>() as u64 + u64::from(ino == ROOT)
@@ -233,7 +243,9 @@ impl State {
         if let Some(target) = target {
             match self.node(target)? {
                 Node::Directory(_) if !moves_directory => return Err(Errno::ISDIR.into()),
-                Node::File(_) | Node::Link(_) if moves_directory => return Err(Errno::NOTDIR.into()),
+                Node::File(_) | Node::Link(_) if moves_directory => {
+                    return Err(Errno::NOTDIR.into());
+                }
                 Node::Directory(directory) if !directory.names().is_empty() => {
                     return Err(Errno::NOTEMPTY.into());
                 }
@@ -291,7 +303,8 @@ impl State {
         Ok(())
     }
 
-    /// Simulates a failed sync of the whole file system: it fails for every file. Names remain unsynced.
+    /// Simulates a failed sync of the whole file system: it fails for every file. Names remain
+    /// unsynced.
     pub(super) fn file_system_sync_failed(&mut self) {
         for node in self.nodes.values_mut() {
             if let Node::File(content) = node {
@@ -403,8 +416,9 @@ impl State {
 
     pub(super) fn used_except(&self, except: Option<Ino>) -> u64 {
         let visible = self.reachable(|directory| directory.names().values().copied().collect());
-        let in_use =
-            |ino: &Ino| Some(*ino) != except && (visible.contains(ino) || self.handles.contains_key(ino));
+        let in_use = |ino: &Ino| {
+            Some(*ino) != except && (visible.contains(ino) || self.handles.contains_key(ino))
+        };
         let used = |(ino, node): (&Ino, &Node)| match node {
             Node::File(content) if in_use(ino) => content.used(),
             _ => 0,
@@ -430,7 +444,9 @@ impl State {
             }
             match node {
                 Node::File(content) => content.crash(survives),
-                Node::Directory(directory) => lost_arrivals.extend(directory.choose_survivors(survives)),
+                Node::Directory(directory) => {
+                    lost_arrivals.extend(directory.choose_survivors(survives))
+                }
                 Node::Link(_) => {}
             }
         }
@@ -465,7 +481,8 @@ impl State {
     // --- Direct access for tests ---
 
     pub(super) fn create_dir_durable(&mut self, path: &Path) -> Ino {
-        let (Err(_), Some(parent), Some(name)) = (self.resolve(path.into()), path.parent(), path.file_name())
+        let (Err(_), Some(parent), Some(name)) =
+            (self.resolve(path.into()), path.parent(), path.file_name())
         else {
             return self.resolve(path.into()).expect("an absolute path");
         };
@@ -490,7 +507,8 @@ impl State {
     // --- Helpers ---
 
     pub(super) fn add_node(&mut self, mut node: Node) -> Ino {
-        let (ino, mode) = (self.next_ino, if matches!(node, Node::File(_)) { 0o600 } else { 0o700 });
+        let (ino, mode) =
+            (self.next_ino, if matches!(node, Node::File(_)) { 0o600 } else { 0o700 });
         if let Some(stamp) = node.stamp_mut() {
             *stamp = Stamp::new(mode, stamp::time(self.clock));
         }
@@ -516,7 +534,8 @@ impl State {
         }
     }
 
-    /// Deletes all files and directories without an open handle that no name refers to, now or after a crash.
+    /// Deletes all files and directories without an open handle that no name refers to, now or
+    /// after a crash.
     fn remove_unreferenced(&mut self) {
         let mut keep = self.reachable(|directory| directory.references().collect());
         keep.extend(self.handles.keys());

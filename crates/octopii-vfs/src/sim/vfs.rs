@@ -17,8 +17,8 @@ use super::names::{Ino, ROOT};
 use super::power::Power;
 use super::state::{At, Node, State};
 use crate::{
-    DirEntry, DirHandle, FileHandle, FileKind, FileVersion, LockGuard, Metadata, OpenMode, Timestamp, Vfs,
-    VfsFile,
+    DirEntry, DirHandle, FileHandle, FileKind, FileVersion, LockGuard, Metadata, OpenMode,
+    Timestamp, Vfs, VfsFile,
 };
 use dir::SimDir;
 
@@ -223,7 +223,8 @@ impl SimFile {
         self.vfs.disk.pass_gate();
         let mut state = self.vfs.state()?;
         let outcome = state.call(Operation::SyncData).inspect_err(|_| {
-            // If the boot ended at this call, the end of the boot has already decided which changes remain.
+            // If the boot ended at this call, the end of the boot has already decided which changes
+            // remain.
             if self.vfs.is_on() {
                 state.sync_failed(self.ino);
                 state.record(format_args!("sync of {} failed", self.ino), &[]);
@@ -310,8 +311,11 @@ impl VfsFile for SimFile {
     fn version(&self) -> io::Result<FileVersion> {
         let state = self.vfs.read()?;
         let content = state.file(self.ino)?;
-        let nanos = |time: Timestamp| i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds);
-        let (modified_ns, changed_ns) = (nanos(content.stamp.modified), nanos(content.stamp.changed));
+        let nanos = |time: Timestamp| {
+            i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds)
+        };
+        let (modified_ns, changed_ns) =
+            (nanos(content.stamp.modified), nanos(content.stamp.changed));
         Ok(FileVersion { device: 0, inode: self.ino, len: content.len(), modified_ns, changed_ns })
     }
 

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 /// Maximum number of directories in the set.
 const MAX_DIRS: usize = 4096;
 
-/// Changed directories below a common root. All paths begin below the root, which has the empty path.
+/// Changed directories below a common root. All paths begin below the root, which has the empty
+/// path.
 ///
 /// The set is limited. If more than 4,096 directories have changed, it contains all directories.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangedDirs {
-    /// For each changed directory, whether everything below it has changed too. Directories below such a
-    /// directory have no entry of their own.
+    /// For each changed directory, whether everything below it has changed too. Directories below
+    /// such a directory have no entry of their own.
     dirs: BTreeMap<PathBuf, bool>,
     /// Files and directories that can have other content with the same size and time.
     replaced: BTreeSet<PathBuf>,
@@ -55,8 +56,9 @@ impl ChangedDirs {
         }
     }
 
-    /// Records that a file, or every file below a directory, can have other content with the same size and
-    /// modification time. Beyond 4,096 paths, this applies to all files. Adds no directory to the set.
+    /// Records that a file, or every file below a directory, can have other content with the same
+    /// size and modification time. Beyond 4,096 paths, this applies to all files. Adds no directory
+    /// to the set.
     pub fn add_replaced(&mut self, path: &Path) {
         if !self.is_replaced(path) {
             self.replaced.insert(path.to_owned());

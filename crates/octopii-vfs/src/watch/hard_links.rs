@@ -1,5 +1,5 @@
-//! Finds the other names of changed files. An event names only one hard link, and a new link causes no event for the
-//! first name.
+//! Finds the other names of changed files. An event names only one hard link, and a new link causes
+//! no event for the first name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,10 +15,12 @@ type Id = (u64, u64);
 /// Number of removed files that can stay known, beyond one for each existing file.
 const SPARE_FILES: usize = 1 << 16;
 
-/// The files below a root, at about 40 bytes each. Only those with several names have their paths here.
+/// The files below a root, at about 40 bytes each. Only those with several names have their paths
+/// here.
 #[derive(Default)]
 pub(super) struct HardLinks {
-    /// The directory in which each file was last seen. Removed files stay until there are `max_homes` files.
+    /// The directory in which each file was last seen. Removed files stay until there are
+    /// `max_homes` files.
     homes: BTreeMap<Id, Arc<PathBuf>>,
     max_homes: usize,
     ids: BTreeMap<PathBuf, Id>,
@@ -28,7 +30,8 @@ pub(super) struct HardLinks {
 }
 
 impl HardLinks {
-    /// Adds the directories with other names of the noted files to `changed`. The first call reads all directories.
+    /// Adds the directories with other names of the noted files to `changed`. The first call reads
+    /// all directories.
     pub(super) fn update(
         &mut self,
         root: &Path,
@@ -40,7 +43,8 @@ impl HardLinks {
         let mut files = BTreeMap::new();
         // A name can be gone before the watcher reads the event of a write through it.
         for path in &noted {
-            let below = self.ids.range(path.clone()..).take_while(|(name, _)| name.starts_with(path));
+            let below =
+                self.ids.range(path.clone()..).take_while(|(name, _)| name.starts_with(path));
             for (name, id) in below.map(|(name, id)| (name.clone(), *id)).collect::<Vec<_>>() {
                 self.ids.remove(&name);
                 self.names.remove(&(id, name));
@@ -72,7 +76,10 @@ impl HardLinks {
             }
             let Some(parent) = path.parent().filter(|_| !is_directory) else {
                 todo.extend(
-                    (is_changed || is_renewed).then(|| entries(&path, is_changed)).into_iter().flatten(),
+                    (is_changed || is_renewed)
+                        .then(|| entries(&path, is_changed))
+                        .into_iter()
+                        .flatten(),
                 );
                 continue;
             };
@@ -81,8 +88,10 @@ impl HardLinks {
             }
             let earlier = self.homes.insert(id, Arc::clone(&home));
             if found.links > 1 {
-                // The file had only one name so far, and the directory of that name has had no event.
-                let is_new = is_changed && !files.contains_key(&id) && self.names_of(id).next().is_none();
+                // The file had only one name so far, and the directory of that name has had no
+                // event.
+                let is_new =
+                    is_changed && !files.contains_key(&id) && self.names_of(id).next().is_none();
                 let first = earlier.filter(|first| is_new && searched.insert(Arc::clone(first)));
                 todo.extend(first.iter().flat_map(|first| entries(first, false)));
                 if is_changed {

@@ -1,7 +1,7 @@
 //! The watcher for Linux.
 //!
-//! inotify watches single directories. The watcher therefore watches all directories below its root, and those
-//! that appear later.
+//! inotify watches single directories. The watcher therefore watches all directories below its
+//! root, and those that appear later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -30,20 +30,23 @@ pub(super) struct Inotify {
     dirs: WatchedDirs,
 }
 
-/// Directories with a watch. Each watch has an id from the kernel, which follows the directory when it moves.
+/// Directories with a watch. Each watch has an id from the kernel, which follows the directory when
+/// it moves.
 struct WatchedDirs {
     root: PathBuf,
     ids: BTreeMap<PathBuf, i32>,
     paths: BTreeMap<i32, PathBuf>,
     links: HardLinks,
-    /// Directories without a watch, because their mode or that of a directory above them forbids it.
+    /// Directories without a watch, because their mode or that of a directory above them forbids
+    /// it.
     forbidden: BTreeSet<PathBuf>,
     ignored: Ignored,
 }
 
 impl Inotify {
     pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
-        let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
+        let inotify =
+            inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
         let mut dirs = WatchedDirs {
             root: root.to_owned(),
             ids: BTreeMap::new(),
@@ -96,8 +99,10 @@ impl WatchedDirs {
         name: Option<&OsStr>,
         changed: &mut ChangedDirs,
     ) -> io::Result<bool> {
-        let unknown =
-            ReadFlags::QUEUE_OVERFLOW | ReadFlags::UNMOUNT | ReadFlags::MOVE_SELF | ReadFlags::DELETE_SELF;
+        let unknown = ReadFlags::QUEUE_OVERFLOW
+            | ReadFlags::UNMOUNT
+            | ReadFlags::MOVE_SELF
+            | ReadFlags::DELETE_SELF;
         if flags.intersects(unknown) {
             return Ok(false);
         }
@@ -133,7 +138,8 @@ impl WatchedDirs {
             }
         }
         // A new mode or owner can also allow watches far below the directory.
-        let mut new = if flags.contains(ReadFlags::ATTRIB) { self.take_forbidden(&path) } else { Vec::new() };
+        let mut new =
+            if flags.contains(ReadFlags::ATTRIB) { self.take_forbidden(&path) } else { Vec::new() };
         new.extend(flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO).then_some(path));
         for path in new {
             changed.add_all_below(&path);
@@ -144,8 +150,8 @@ impl WatchedDirs {
         Ok(true)
     }
 
-    /// Watches a directory and everything below it. Watches each directory before it reads the names, so that
-    /// no change is missed.
+    /// Watches a directory and everything below it. Watches each directory before it reads the
+    /// names, so that no change is missed.
     fn add(&mut self, inotify: &OwnedFd, path: PathBuf) -> io::Result<()> {
         let events = WatchFlags::CREATE
             | WatchFlags::DELETE
@@ -177,8 +183,8 @@ impl WatchedDirs {
                 Ok(id) => id,
                 Err(e @ (Errno::NOSPC | Errno::NOMEM)) => return Err(limit_reached(e)),
                 Err(e) if is_root => return Err(e.into()),
-                // Removed or replaced since, or unreadable. Reading the directory for a transfer reports the
-                // cause.
+                // Removed or replaced since, or unreadable. Reading the directory for a transfer
+                // reports the cause.
                 Err(e) => {
                     self.note_missing(path, &e.into());
                     continue;
@@ -203,7 +209,9 @@ impl WatchedDirs {
                     entry => entry?,
                 };
                 let below = path.join(entry.file_name());
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !(self.ignored)(&below, true) {
+                if entry.file_type().is_ok_and(|kind| kind.is_dir())
+                    && !(self.ignored)(&below, true)
+                {
                     todo.push(below);
                 }
             }
@@ -211,8 +219,9 @@ impl WatchedDirs {
         Ok(())
     }
 
-    /// Returns a path to the directory that the kernel takes. Below the root, a path can have the maximum length.
-    /// With the root, it is then too long, and leads through a handle of its parent instead.
+    /// Returns a path to the directory that the kernel takes. Below the root, a path can have the
+    /// maximum length. With the root, it is then too long, and leads through a handle of its parent
+    /// instead.
     fn reachable_path(&self, path: &Path) -> io::Result<(PathBuf, Option<OwnedFd>)> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok((self.root.clone(), None));
@@ -280,7 +289,8 @@ mod tests {
     use super::*;
 
     fn watch(root: &Path) -> Inotify {
-        Inotify::new(root, Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp"))).unwrap()
+        Inotify::new(root, Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp")))
+            .unwrap()
     }
 
     /// Returns the directories among these that the reported changes affect.
@@ -330,7 +340,8 @@ mod tests {
         rustix::thread::set_capabilities(None, rights).unwrap();
         for (dir, mode) in [("a", 0o600), ("a", 0), ("a/b", 0o300), ("", 0o600)] {
             let home = tempfile::tempdir().unwrap();
-            let chmod = |mode| fs::set_permissions(home.path().join(dir), fs::Permissions::from_mode(mode));
+            let chmod =
+                |mode| fs::set_permissions(home.path().join(dir), fs::Permissions::from_mode(mode));
             fs::create_dir_all(home.path().join("a/b/c")).unwrap();
             chmod(mode).unwrap();
             let mut watcher = watch(home.path());
@@ -355,7 +366,10 @@ mod tests {
         }
         let mut watcher = watch(home.path());
         root.open(&path.join("f"), OpenMode::CreateNew).unwrap();
-        assert!(path.as_os_str().len() == MAX_PATH && watcher.changes().unwrap().unwrap().affects(&path));
+        assert!(
+            path.as_os_str().len() == MAX_PATH
+                && watcher.changes().unwrap().unwrap().affects(&path)
+        );
     }
 
     #[test]
@@ -407,7 +421,8 @@ mod tests {
         let changed = watcher.changes().unwrap().unwrap();
         assert_eq!(dirs.map(|dir| changed.affects(Path::new(dir))), [true, true, false, false]);
         assert_eq!(changed.replaced().collect::<Vec<_>>(), ["a/f", "b/f"].map(Path::new));
-        // The directory of the first name has no event, whether the file is older than the watcher or not.
+        // The directory of the first name has no event, whether the file is older than the watcher
+        // or not.
         fs::hard_link(at("c/single"), at("b/second")).unwrap();
         assert_eq!(affected(&mut watcher, &dirs), ["b", "c"]);
         fs::hard_link(at("a/beside"), at("c/second")).unwrap();

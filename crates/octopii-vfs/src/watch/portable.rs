@@ -1,7 +1,7 @@
 //! The watcher on the crate notify, which uses FSEvents on macOS.
 //!
-//! FSEvents merges the events of a path, and loses their order. The watcher therefore keeps only the paths, and
-//! whether their names have changed. It reads all else from the file system.
+//! FSEvents merges the events of a path, and loses their order. The watcher therefore keeps only
+//! the paths, and whether their names have changed. It reads all else from the file system.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use notify::event::{CreateKind, ModifyKind, RemoveKind};
-use notify::{Config, Event, EventKind, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher as _};
+use notify::{
+    Config, Event, EventKind, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher as _,
+};
 use parking_lot::Mutex;
 
 use super::hard_links::HardLinks;
@@ -43,12 +45,14 @@ struct Waiting {
 
 impl Portable {
     pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
-        let queue = Arc::new(Queue { root: fs::canonicalize(root)?, ignored, waiting: Mutex::default() });
+        let queue =
+            Arc::new(Queue { root: fs::canonicalize(root)?, ignored, waiting: Mutex::default() });
         // The end of a write reports changes through mapped memory.
         let kinds = EventKindMask::CORE | EventKindMask::ACCESS_CLOSE;
         let config = Config::default().with_follow_symlinks(false).with_event_kinds(kinds);
         let shared = Arc::clone(&queue);
-        let mut events = RecommendedWatcher::new(move |event| shared.push(event), config).map_err(to_io)?;
+        let mut events =
+            RecommendedWatcher::new(move |event| shared.push(event), config).map_err(to_io)?;
         events.watch(&queue.root, RecursiveMode::Recursive).map_err(to_io)?;
         let mut links = HardLinks::default();
         links.update(&queue.root, &queue.ignored, &mut ChangedDirs::default())?;
@@ -86,15 +90,21 @@ impl Portable {
         }
     }
 
-    /// Returns a path as the directories list it. If the file system ignores case or Unicode normalization, an
-    /// event can have another spelling. `resolves_name` is false for a link and for a missing entry.
+    /// Returns a path as the directories list it. If the file system ignores case or Unicode
+    /// normalization, an event can have another spelling. `resolves_name` is false for a link and
+    /// for a missing entry.
     fn spelling(&self, path: &Path, resolves_name: bool) -> PathBuf {
         let root = &self.queue.root;
-        let listed =
-            |path: &Path| Some(fs::canonicalize(root.join(path)).ok()?.strip_prefix(root).ok()?.to_owned());
+        let listed = |path: &Path| {
+            Some(fs::canonicalize(root.join(path)).ok()?.strip_prefix(root).ok()?.to_owned())
+        };
         let found = match resolves_name {
             true => listed(path),
-            false => path.parent().and_then(listed).zip(path.file_name()).map(|(dir, name)| dir.join(name)),
+            false => path
+                .parent()
+                .and_then(listed)
+                .zip(path.file_name())
+                .map(|(dir, name)| dir.join(name)),
         };
         found.unwrap_or_else(|| path.to_owned())
     }
@@ -127,9 +137,12 @@ impl Queue {
             Err(e) if is_missing(&e) => return,
             Err(e) => return self.waiting.lock().error = Some(e),
         };
-        let is_mount =
-            matches!(event.kind, EventKind::Create(CreateKind::Other) | EventKind::Remove(RemoveKind::Other));
-        let is_gone = matches!(event.kind, EventKind::Remove(_) | EventKind::Modify(ModifyKind::Name(_)));
+        let is_mount = matches!(
+            event.kind,
+            EventKind::Create(CreateKind::Other) | EventKind::Remove(RemoveKind::Other)
+        );
+        let is_gone =
+            matches!(event.kind, EventKind::Remove(_) | EventKind::Modify(ModifyKind::Name(_)));
         let is_renamed = is_gone || event.kind.is_create();
         let mut is_lost = event.need_rescan() || is_mount;
         for path in &event.paths {
@@ -149,7 +162,8 @@ impl Queue {
         self.waiting.lock().is_lost |= is_lost;
     }
 
-    /// Returns whether a path is ignored as a file and as a directory. A merged event can concern both.
+    /// Returns whether a path is ignored as a file and as a directory. A merged event can concern
+    /// both.
     fn is_ignored(&self, path: &Path) -> bool {
         let mut dirs = path.ancestors().filter(|dir| !dir.as_os_str().is_empty());
         dirs.any(|dir| (self.ignored)(dir, true) && (dir != path || (self.ignored)(path, false)))

@@ -32,7 +32,10 @@ fn reading_a_file_is_limited() {
     write_file_durable(&RealVfs, &path, &[1; 10]).unwrap();
     assert_eq!(read_file(&RealVfs, &path, 10).unwrap(), [1; 10]);
     assert_eq!(read_file(&RealVfs, &path, 9).unwrap_err().kind(), ErrorKind::FileTooLarge);
-    assert_eq!(read_file(&RealVfs, &dir.path().join("none"), 9).unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(
+        read_file(&RealVfs, &dir.path().join("none"), 9).unwrap_err().kind(),
+        ErrorKind::NotFound
+    );
 }
 
 #[test]

@@ -51,8 +51,8 @@ fn secret_of_another_user_is_refused() {
     assert_eq!(read(), Err(ErrorKind::PermissionDenied));
 }
 
-/// Uncached writes of any alignment, over cached and uncached pages, change exactly the bytes that they
-/// cover.
+/// Uncached writes of any alignment, over cached and uncached pages, change exactly the bytes that
+/// they cover.
 #[test]
 fn uncached_writes_are_visible_to_reads() {
     const PAGE: usize = 4096;
@@ -76,12 +76,13 @@ fn uncached_writes_are_visible_to_reads() {
         file.read_exact_at(&mut read, 0).unwrap();
         assert!(read == expected, "{n} bytes from {memory} at {offset}");
     }
-    file.write_all_at_uncached(&buffer[aligned..aligned + 8 * PAGE], expected.len() as u64).unwrap();
+    file.write_all_at_uncached(&buffer[aligned..aligned + 8 * PAGE], expected.len() as u64)
+        .unwrap();
     assert_eq!(file.len().unwrap(), (expected.len() + 8 * PAGE) as u64);
 }
 
-/// An uncached write leaves nothing in the page cache: reading with `RWF_NOWAIT` fails instead of waiting for
-/// the disk.
+/// An uncached write leaves nothing in the page cache: reading with `RWF_NOWAIT` fails instead of
+/// waiting for the disk.
 #[test]
 #[ignore = "needs a disk: just system-tests"]
 fn uncached_writes_bypass_the_page_cache() {
@@ -138,7 +139,10 @@ fn opening_never_truncates() {
         assert_eq!(RealVfs.open(&path, mode).unwrap_err().kind(), ErrorKind::NotFound);
     }
     RealVfs.open(&path, OpenMode::CreateNew).unwrap().write_all_at(b"kept", 0).unwrap();
-    assert_eq!(RealVfs.open(&path, OpenMode::CreateNew).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert_eq!(
+        RealVfs.open(&path, OpenMode::CreateNew).unwrap_err().kind(),
+        ErrorKind::AlreadyExists
+    );
     assert_eq!(RealVfs.open(&path, OpenMode::ReadWrite).unwrap().len().unwrap(), 4);
     let read_only = RealVfs.open(&path, OpenMode::Read).unwrap();
     assert!(read_only.write_all_at(b"x", 0).is_err());
@@ -175,7 +179,11 @@ fn rename_replaces_only_on_request() {
 fn directories_are_listed_in_order() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["c", "a", "b"] {
-        RealVfs.open(&dir.path().join(name), OpenMode::CreateNew).unwrap().write_all_at(&[0; 7], 0).unwrap();
+        RealVfs
+            .open(&dir.path().join(name), OpenMode::CreateNew)
+            .unwrap()
+            .write_all_at(&[0; 7], 0)
+            .unwrap();
     }
     RealVfs.create_dir_all(&dir.path().join("d/e")).unwrap();
     let found = RealVfs.read_dir(dir.path()).unwrap();
@@ -241,7 +249,8 @@ fn reports_and_punches_holes() {
     };
     assert_eq!(stretches(), [(2, 4), (10, 11)]);
     assert_eq!(file.next_data_range(3 * MIB).unwrap(), Some(3 * MIB..4 * MIB), "from there on");
-    for (offset, nothing) in [(11 * MIB, "a hole to the end"), (16 * MIB, "the end"), (u64::MAX, "beyond it")]
+    for (offset, nothing) in
+        [(11 * MIB, "a hole to the end"), (16 * MIB, "the end"), (u64::MAX, "beyond it")]
     {
         assert_eq!(file.next_data_range(offset).unwrap(), None, "{nothing}");
     }
@@ -324,7 +333,11 @@ fn layer_forwards_methods_it_does_not_override() {
         fn inner(&self) -> &dyn Vfs {
             &RealVfs
         }
-        fn open(&self, path: &std::path::Path, mode: OpenMode) -> std::io::Result<octopii_vfs::FileHandle> {
+        fn open(
+            &self,
+            path: &std::path::Path,
+            mode: OpenMode,
+        ) -> std::io::Result<octopii_vfs::FileHandle> {
             Ok(std::sync::Arc::new(Read(RealVfs.open(path, mode)?, self.0)))
         }
     }
@@ -368,7 +381,8 @@ fn layer_forwards_methods_it_does_not_override() {
     assert!(vfs.read_dir(dir.path()).unwrap().is_empty());
 }
 
-/// `sync_data` alone leaves owner, mode and time in memory. A layer that knows only that call must still see the sync.
+/// `sync_data` alone leaves owner, mode and time in memory. A layer that knows only that call must
+/// still see the sync.
 #[test]
 fn layer_does_not_weaken_a_full_sync() {
     use octopii_vfs::{FileHandle, FileLayer, VfsFile};
@@ -412,7 +426,8 @@ fn dropped_lock_is_free_while_the_process_starts_programs() {
                 assert!(std::process::Command::new("true").status().unwrap().success());
             }
         });
-        let attempts = std::iter::from_fn(|| (!starting.is_finished()).then(|| RealVfs.lock(&path)));
+        let attempts =
+            std::iter::from_fn(|| (!starting.is_finished()).then(|| RealVfs.lock(&path)));
         attempts.filter(Result::is_err).count()
     });
     assert_eq!(failures, 0);

@@ -12,8 +12,8 @@ use crate::sync::MutexGuard;
 pub(crate) type QueuePosition = Option<u64>;
 
 impl Shared {
-    /// Admits a batch and returns the locked state, so that the caller can queue it. Otherwise registers
-    /// `waiter`, which is woken when the caller should try again.
+    /// Admits a batch and returns the locked state, so that the caller can queue it. Otherwise
+    /// registers `waiter`, which is woken when the caller should try again.
     pub(crate) fn admit(
         &self,
         request: &SpaceRequest,
@@ -56,14 +56,14 @@ impl Shared {
         Ok(None)
     }
 
-    /// Speeds up the release of space for a waiting writer. With [`Committer::Caller`] this commits. Returns
-    /// whether to try again immediately.
+    /// Speeds up the release of space for a waiting writer. With [`Committer::Caller`] this
+    /// commits. Returns whether to try again immediately.
     pub(crate) fn advance_waiting(&self) -> Result<bool, Error> {
         match self.options.committer {
             Committer::Thread => self.wake_committer(),
             Committer::Caller if self.has_queued() => return self.commit_once().map(|()| true),
-            // The bytes are either granted to another caller, which will commit them, or already being
-            // committed.
+            // The bytes are either granted to another caller, which will commit them, or already
+            // being committed.
             Committer::Caller => {}
         }
         Ok(false)

@@ -11,7 +11,8 @@ use crate::sync::thread::{self, JoinHandle};
 /// Starts the commit thread. It ends when the log closes, after all operations are durable.
 pub(crate) fn spawn(shared: &Arc<Shared>) -> io::Result<JoinHandle<()>> {
     let for_thread = Arc::clone(shared);
-    let handle = thread::Builder::new().name("octopii-wal".to_owned()).spawn(move || run(&for_thread))?;
+    let handle =
+        thread::Builder::new().name("octopii-wal".to_owned()).spawn(move || run(&for_thread))?;
     shared.thread.get_or_init(|| handle.thread().clone());
     Ok(handle)
 }

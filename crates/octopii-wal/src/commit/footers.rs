@@ -1,8 +1,8 @@
-//! Footers of sealed segments. The log writes a footer when the end of a segment is final, and reads it to
-//! locate entries.
+//! Footers of sealed segments. The log writes a footer when the end of a segment is final, and
+//! reads it to locate entries.
 //!
-//! A footer repeats information of the frames, so it is not synced. If a power cut destroys a footer, the log
-//! scans the segment and writes the footer again.
+//! A footer repeats information of the frames, so it is not synced. If a power cut destroys a
+//! footer, the log scans the segment and writes the footer again.
 
 use std::io;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ struct PendingFooter {
 }
 
 impl Shared {
-    /// Writes the missing footers of all segments that have a successor, and drops their entry locations from
-    /// memory.
+    /// Writes the missing footers of all segments that have a successor, and drops their entry
+    /// locations from memory.
     ///
     /// The caller must hold the writer, or have exclusive access to the log.
     pub(crate) fn write_footers(&self) -> Result<(), Failure> {
@@ -46,8 +46,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Scans a sealed segment for its entries, because its footer is damaged. The next [`Self::write_footers`] writes
-    /// the footer again.
+    /// Scans a sealed segment for its entries, because its footer is damaged. The next
+    /// [`Self::write_footers`] writes the footer again.
     pub(crate) fn rebuild_slots(&self, sequence: u64) -> Result<(), Error> {
         let found = {
             let state = self.state();
@@ -83,7 +83,8 @@ impl Shared {
                 })));
             }
         }
-        // Request a new footer only now: it is built from the locations in memory, which must be complete.
+        // Request a new footer only now: it is built from the locations in memory, which must be
+        // complete.
         if let Some(segment) = state.segments.get_mut(&sequence) {
             segment.has_footer = false;
         }
@@ -162,7 +163,11 @@ fn live_slots(run: &Run) -> &[Slot] {
 }
 
 /// Reads slots from a footer. Returns `None` if they do not match their checksum.
-pub(crate) fn read_slots(file: &FileHandle, range: &FooterSlots, salt: u64) -> io::Result<Option<Vec<Slot>>> {
+pub(crate) fn read_slots(
+    file: &FileHandle,
+    range: &FooterSlots,
+    salt: u64,
+) -> io::Result<Option<Vec<Slot>>> {
     let bytes_range = footer::slots_range(range);
     let mut bytes = vec![0; (bytes_range.end - bytes_range.start) as usize];
     match file.read_exact_at(&mut bytes, bytes_range.start) {

@@ -64,14 +64,20 @@ pub(crate) fn range(
     max_bytes: usize,
 ) -> Result<Vec<(u64, Bytes)>, Error> {
     let first = shared.state().topic(topic).first();
-    let mut read =
-        RangeRead { shared, topic, next: range.start.max(first), budget: max_bytes, out: Vec::new() };
+    let mut read = RangeRead {
+        shared,
+        topic,
+        next: range.start.max(first),
+        budget: max_bytes,
+        out: Vec::new(),
+    };
     while read.next < range.end && read.step(range.end)?.is_continue() {}
     Ok(read.out)
 }
 
 impl RangeRead<'_> {
-    /// Reads further entries before `end`. Breaks if there are none, or if the next one exceeds the budget.
+    /// Reads further entries before `end`. Breaks if there are none, or if the next one exceeds the
+    /// budget.
     fn step(&mut self, end: u64) -> Result<ControlFlow<()>, Error> {
         let located = {
             let state = self.shared.state();
@@ -83,21 +89,26 @@ impl RangeRead<'_> {
                 }
                 Some(Source::Disk(found)) => {
                     let segment = state.segments.get(&found.segment);
-                    let segment = segment.map(|s: &Segment| (FileHandle::clone(&s.file), s.header.salt));
+                    let segment =
+                        segment.map(|s: &Segment| (FileHandle::clone(&s.file), s.header.salt));
                     DiskEntries { sequence: found.segment, segment, slots: found.slots }
                 }
             }
         };
-        // Holding the file handle prevents reuse of the segment's file. The content therefore stays the same,
-        // even if the entries are purged or moved meanwhile.
+        // Holding the file handle prevents reuse of the segment's file. The content therefore stays
+        // the same, even if the entries are purged or moved meanwhile.
         match self.fetch(&located) {
             Ok(flow) => Ok(flow),
             Err(ReadFailure::Footer) => {
                 self.shared.rebuild_slots(located.sequence)?;
                 Ok(ControlFlow::Continue(()))
             }
-            Err(ReadFailure::Entry { offset, detail }) => Err(self.damaged(located.sequence, offset, detail)),
-            Err(ReadFailure::Io(e)) => Err(Error::Io { operation: "read entries", reason: Arc::new(e) }),
+            Err(ReadFailure::Entry { offset, detail }) => {
+                Err(self.damaged(located.sequence, offset, detail))
+            }
+            Err(ReadFailure::Io(e)) => {
+                Err(Error::Io { operation: "read entries", reason: Arc::new(e) })
+            }
         }
     }
 
@@ -133,7 +144,8 @@ impl RangeRead<'_> {
         while !slots.is_empty() {
             let (count, end) = adjacent_slots(slots, self.budget);
             let start = slots[0].offset as usize;
-            // The length in a damaged footer may be wrong. Check it against the file before allocating.
+            // The length in a damaged footer may be wrong. Check it against the file before
+            // allocating.
             if end - start > MAX_READ && end as u64 > file.len().map_err(ReadFailure::Io)? {
                 return Err(ReadFailure::entry(start, "the segment is too short"));
             }
@@ -145,19 +157,25 @@ impl RangeRead<'_> {
                 return Err(ReadFailure::entry(start, "the segment is too short"));
             }
             let bytes = Bytes::from(bytes);
-            // Share the buffer only if the entries are at least half of it. Otherwise a few small entries
-            // would keep all of it in memory.
+            // Share the buffer only if the entries are at least half of it. Otherwise a few small
+            // entries would keep all of it in memory.
             let wanted: usize = slots[..count].iter().map(|slot| slot.len as usize).sum();
             let is_shared = wanted >= bytes.len() / 2;
             for slot in &slots[..count] {
                 let at = slot.offset as usize - start;
                 let record = &bytes[at..at + HEADER_LEN + slot.len as usize];
                 if !self.is_next(record, *salt) {
-                    return Err(ReadFailure::entry(slot.offset as usize, "it does not match its checksum"));
+                    return Err(ReadFailure::entry(
+                        slot.offset as usize,
+                        "it does not match its checksum",
+                    ));
                 }
                 let entry = at + HEADER_LEN..at + record.len();
-                let entry =
-                    if is_shared { bytes.slice(entry) } else { Bytes::copy_from_slice(&bytes[entry]) };
+                let entry = if is_shared {
+                    bytes.slice(entry)
+                } else {
+                    Bytes::copy_from_slice(&bytes[entry])
+                };
                 if self.add(entry).is_break() {
                     return Ok(ControlFlow::Break(()));
                 }

@@ -1,14 +1,14 @@
-//! Limits the disk space of the log. Without it, a topic with a few old entries would keep every later
-//! segment.
+//! Limits the disk space of the log. Without it, a topic with a few old entries would keep every
+//! later segment.
 //!
-//! The log can only remove its oldest segments. It starts to empty the oldest one if the segments take more
-//! than twice the size of their live entries. Commits then copy its live entries to the end of the log, some
-//! with each commit, until the log can remove it.
+//! The log can only remove its oldest segments. It starts to empty the oldest one if the segments
+//! take more than twice the size of their live entries. Commits then copy its live entries to the
+//! end of the log, some with each commit, until the log can remove it.
 //!
-//! A commit moves at least as many bytes as the previous commit wrote, so users cannot fill segments faster
-//! than they are emptied. At least half of the log is dead at that time. In the long run this therefore
-//! writes no more bytes than the users do. The method comes from log-structured file systems (Rosenblum and
-//! Ousterhout, 1992).
+//! A commit moves at least as many bytes as the previous commit wrote, so users cannot fill
+//! segments faster than they are emptied. At least half of the log is dead at that time. In the
+//! long run this therefore writes no more bytes than the users do. The method comes from
+//! log-structured file systems (Rosenblum and Ousterhout, 1992).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,10 +25,12 @@ use crate::state::index::Location;
 use crate::state::{Operation, Queued, ReclaimState, Source, State, Written};
 use crate::sync::atomic::Ordering;
 
-/// Reclaiming starts when the segments exceed `MAX_WASTE_FACTOR` times the live bytes plus `EXTRA_SEGMENTS` segments.
+/// Reclaiming starts when the segments exceed `MAX_WASTE_FACTOR` times the live bytes plus
+/// `EXTRA_SEGMENTS` segments.
 const MAX_WASTE_FACTOR: u64 = 2;
 const EXTRA_SEGMENTS: u64 = 4;
-/// Bounds in bytes on the entries moved with one commit. Within them it is the size of the previous commit.
+/// Bounds in bytes on the entries moved with one commit. Within them it is the size of the previous
+/// commit.
 const MOVE_LIMITS: std::ops::RangeInclusive<usize> = (1 << 20)..=FRAME_TARGET;
 /// Bytes added to the cost of each contiguous range of entries, because each range needs two reads.
 const RANGE_COST: usize = 1 << 10;
@@ -41,10 +43,11 @@ pub struct LaggingTopic {
     pub topic: String,
     /// Index of its first entry.
     pub first_index: u64,
-    /// Stored bytes of its entries in sealed segments. An estimate if the entries of a segment were purged
-    /// partially.
+    /// Stored bytes of its entries in sealed segments. An estimate if the entries of a segment were
+    /// purged partially.
     pub live_bytes: u64,
-    /// Bytes in sealed segments from its oldest entry on. Purging the topic frees at most this much.
+    /// Bytes in sealed segments from its oldest entry on. Purging the topic frees at most this
+    /// much.
     pub held_bytes: u64,
 }
 
@@ -63,8 +66,8 @@ impl State {
         pairs.map(|((sequence, _), next)| (*sequence, next.header.predecessor_end)).collect()
     }
 
-    /// Decides whether to move the live entries of the oldest segment. Called after a segment was started or
-    /// removed.
+    /// Decides whether to move the live entries of the oldest segment. Called after a segment was
+    /// started or removed.
     pub(crate) fn plan_reclaim(&mut self, segment_size: u64) {
         if matches!(self.reclaim, ReclaimState::Waiting(_)) {
             return;
@@ -90,9 +93,12 @@ impl State {
     pub(crate) fn frees_segment(&self, operations: &[Queued]) -> bool {
         let mut segments = self.segments.keys();
         let (Some(oldest), Some(_)) = (segments.next(), segments.next()) else { return false };
-        let holding = self.topics.iter().filter(|(_, t)| t.written.entries.oldest_segment() == Some(*oldest));
+        let holding =
+            self.topics.iter().filter(|(_, t)| t.written.entries.oldest_segment() == Some(*oldest));
         let mut holding: BTreeMap<u32, Written> = holding
-            .map(|(id, t)| (*id, Written { entries: t.written.entries.clone(), ..Written::default() }))
+            .map(|(id, t)| {
+                (*id, Written { entries: t.written.entries.clone(), ..Written::default() })
+            })
             .collect();
         let slot = Slot { offset: 0, len: 0 };
         for Queued { operation, .. } in operations {
@@ -117,8 +123,8 @@ impl State {
         }
     }
 
-    /// Returns the live entries in segment `sequence`, for all topics. Excludes entries that a queued
-    /// operation removes.
+    /// Returns the live entries in segment `sequence`, for all topics. Excludes entries that a
+    /// queued operation removes.
     fn live_entries(&self, sequence: u64) -> impl Iterator<Item = LiveEntries> {
         self.topics.iter().flat_map(move |(id, topic)| {
             let runs = topic.written.entries.runs().filter(move |run| run.segment == sequence);
@@ -137,7 +143,8 @@ impl State {
             .values()
             .filter_map(|topic| {
                 let entries = &topic.written.entries;
-                let oldest = entries.oldest_segment().filter(|oldest| sealed.contains_key(oldest))?;
+                let oldest =
+                    entries.oldest_segment().filter(|oldest| sealed.contains_key(oldest))?;
                 let mut live = BTreeMap::new();
                 entries.add_bytes(&mut live);
                 let live_bytes = sealed.keys().filter_map(|sequence| live.get(sequence)).sum();
@@ -153,19 +160,22 @@ impl State {
 }
 
 impl Shared {
-    /// After a commit of `written` bytes, queues the next entries to move. Returns whether there were any.
+    /// After a commit of `written` bytes, queues the next entries to move. Returns whether there
+    /// were any.
     pub(crate) fn reclaim(&self, written: usize) -> bool {
         let is_full = self.state().full;
         !is_full && self.queue_live_entries(written.clamp(*MOVE_LIMITS.start(), *MOVE_LIMITS.end()))
     }
 
-    /// Frees the oldest segment on a full disk. Queues its live entries if they fit into the `prepared_left`
-    /// bytes of the active segment. Returns whether it queued any.
+    /// Frees the oldest segment on a full disk. Queues its live entries if they fit into the
+    /// `prepared_left` bytes of the active segment. Returns whether it queued any.
     pub(crate) fn free_oldest_segment(&self, prepared_left: u64) -> bool {
         {
             let mut state = self.state();
             let mut segments = state.segments.keys();
-            let (Some(oldest), Some(_)) = (segments.next().copied(), segments.next()) else { return false };
+            let (Some(oldest), Some(_)) = (segments.next().copied(), segments.next()) else {
+                return false;
+            };
             if matches!(state.reclaim, ReclaimState::Waiting(_))
                 || state.reclaim == ReclaimState::Unreadable(oldest)
             {
@@ -180,7 +190,8 @@ impl Shared {
         self.queue_live_entries(*MOVE_LIMITS.end())
     }
 
-    /// Queues live entries of the selected segment, up to `budget` bytes. Returns whether there were any.
+    /// Queues live entries of the selected segment, up to `budget` bytes. Returns whether there
+    /// were any.
     fn queue_live_entries(&self, budget: usize) -> bool {
         if self.closing.load(Ordering::Acquire) {
             return false;

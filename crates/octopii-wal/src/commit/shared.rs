@@ -33,7 +33,8 @@ pub(crate) struct Shared {
     /// The commit thread, once it runs.
     pub(crate) thread: OnceLock<Thread>,
     pub(crate) closing: AtomicBool,
-    /// Number of waiters that the last commit woke. It predicts whether the next commit will serve several.
+    /// Number of waiters that the last commit woke. It predicts whether the next commit will serve
+    /// several.
     last_woken: AtomicUsize,
     lock: Mutex<Option<Box<dyn LockGuard>>>,
 }
@@ -105,8 +106,8 @@ impl Shared {
         state.stopped.clone().or(closing.then_some(Error::Closed))
     }
 
-    /// Waits for space, then queues a batch with `call`. Returns the result of `call` and the number of the
-    /// batch.
+    /// Waits for space, then queues a batch with `call`. Returns the result of `call` and the
+    /// number of the batch.
     pub(crate) fn submit<T>(
         &self,
         request: &SpaceRequest,
@@ -114,7 +115,9 @@ impl Shared {
     ) -> Result<(T, Lsn, Arc<Epoch>), Error> {
         let mut place = None;
         loop {
-            if let Some(state) = self.admit(request, &mut place, || Waiter::Thread(thread::current()))? {
+            if let Some(state) =
+                self.admit(request, &mut place, || Waiter::Thread(thread::current()))?
+            {
                 return self.submit_admitted(state, call);
             }
             match self.advance_waiting() {
@@ -147,7 +150,8 @@ impl Shared {
         state.admit_waiting(&mut to_wake);
         let has_waiting = state.backpressure.has_waiting();
         let needs_commit = std::mem::take(&mut state.needs_commit) || has_waiting;
-        let gathered = state.pending_bytes >= WRITE_THRESHOLD.min(self.options.max_pending_bytes / 2);
+        let gathered =
+            state.pending_bytes >= WRITE_THRESHOLD.min(self.options.max_pending_bytes / 2);
         drop(state);
         to_wake.into_iter().for_each(Waiter::wake);
         if needs_commit {
@@ -160,7 +164,9 @@ impl Shared {
         }
         match self.options.durability {
             Durability::Interval(_) if was_empty && in_thread => self.wake_committer(),
-            Durability::Interval(_) | Durability::None if gathered && in_thread => self.wake_committer(),
+            Durability::Interval(_) | Durability::None if gathered && in_thread => {
+                self.wake_committer()
+            }
             Durability::Interval(_) | Durability::None if gathered => self.commit_once()?,
             _ => {}
         }
@@ -183,14 +189,16 @@ impl Shared {
                     && (self.options.durability == Durability::Synced
                         || state.backpressure.has_waiting()
                         || self.closing.load(Ordering::Acquire)
-                        || state.pending_bytes >= WRITE_THRESHOLD.min(self.options.max_pending_bytes / 2))))
+                        || state.pending_bytes
+                            >= WRITE_THRESHOLD.min(self.options.max_pending_bytes / 2))))
     }
 
     pub(crate) fn has_queued(&self) -> bool {
         !self.state().queue.is_empty()
     }
 
-    /// Commits on the thread of the waiter, if no other waiters are likely and no commit is in progress.
+    /// Commits on the thread of the waiter, if no other waiters are likely and no commit is in
+    /// progress.
     pub(crate) fn try_commit_inline(&self) {
         if self.last_woken.load(Ordering::Relaxed) > 1 {
             return;
@@ -220,8 +228,8 @@ impl Shared {
         self.commit_with(self.writer(), true, false)
     }
 
-    /// Commits everything, then writes an empty frame that marks all earlier frames as synced. Recovery can
-    /// then distinguish damage to the last entries from an interrupted write.
+    /// Commits everything, then writes an empty frame that marks all earlier frames as synced.
+    /// Recovery can then distinguish damage to the last entries from an interrupted write.
     pub(crate) fn write_closing_frame(&self) -> Result<(), Error> {
         self.commit_everything()?;
         match self.commit_with(self.writer(), true, true) {
@@ -252,7 +260,12 @@ impl Shared {
     }
 
     /// Makes space for a frame. Returns whether it started a new segment.
-    fn ensure_space(&self, writer: &mut Writer, body: u64, purpose: FramePurpose) -> Result<bool, Failure> {
+    fn ensure_space(
+        &self,
+        writer: &mut Writer,
+        body: u64,
+        purpose: FramePurpose,
+    ) -> Result<bool, Failure> {
         let begun = writer.prepare_space(body, purpose, || self.checkpoint())?;
         let Some((header, file)) = begun else { return Ok(false) };
         self.state().segments.insert(header.sequence, Segment { file, header, has_footer: false });
@@ -272,7 +285,12 @@ impl Shared {
             out.push(Operation::new(RecordKind::Define, *id, 0, name));
             let next = topic.written.entries.next().to_le_bytes();
             let bounds = bytes::Bytes::copy_from_slice(&next);
-            out.push(Operation::new(RecordKind::Bounds, *id, topic.written.entries.first(), bounds));
+            out.push(Operation::new(
+                RecordKind::Bounds,
+                *id,
+                topic.written.entries.first(),
+                bounds,
+            ));
             for (key, value) in &topic.written.metadata {
                 let payload = bytes::Bytes::from([key.as_ref(), value.as_ref()].concat());
                 out.push(Operation::new(RecordKind::Metadata, *id, key.len() as u64, payload));
@@ -291,7 +309,8 @@ impl Shared {
         is_closing: bool,
     ) -> Result<(), Error> {
         let mut outcome = self.try_commit(&mut commit, force_sync, is_closing);
-        if matches!(outcome, Err(Failure::Full(_))) && self.free_oldest_segment(commit.writer.prepared_left())
+        if matches!(outcome, Err(Failure::Full(_)))
+            && self.free_oldest_segment(commit.writer.prepared_left())
         {
             outcome = self.try_commit(&mut commit, force_sync, is_closing);
         }
@@ -302,8 +321,8 @@ impl Shared {
                 self.last_woken.store(waiters.len(), Ordering::Relaxed);
                 drop(commit);
                 waiters.drain(..).chain(entry_waiters.drain(..)).for_each(Waiter::wake);
-                // The committing thread also reclaims space. Writers therefore cannot use space faster than
-                // it is reclaimed.
+                // The committing thread also reclaims space. Writers therefore cannot use space
+                // faster than it is reclaimed.
                 if self.reclaim(written) {
                     self.wake_committer();
                 }
@@ -314,7 +333,12 @@ impl Shared {
     }
 
     /// Returns the written bytes of user operations, without moved entries.
-    fn try_commit(&self, commit: &mut Commit, force_sync: bool, is_closing: bool) -> Result<usize, Failure> {
+    fn try_commit(
+        &self,
+        commit: &mut Commit,
+        force_sync: bool,
+        is_closing: bool,
+    ) -> Result<usize, Failure> {
         let Commit { writer, taken, offsets, waiters, entry_waiters, synced } = commit;
         let mut state = self.state();
         if state.stopped.is_some() {
@@ -328,11 +352,13 @@ impl Shared {
         let is_moved = |q: &&Queued| q.operation.kind == RecordKind::Relocate;
         let moved: usize = taken.iter().filter(is_moved).map(|q| q.operation.len()).sum();
         let relocates = moved > 0;
-        let frees = |q: &Queued| matches!(q.operation.kind, RecordKind::Purge | RecordKind::Truncate);
+        let frees =
+            |q: &Queued| matches!(q.operation.kind, RecordKind::Purge | RecordKind::Truncate);
         let mut may_free = relocates || taken.iter().any(frees);
         let mut has_begun_segment = false;
         if !taken.is_empty() || (is_closing && writer.work.commits > 0) {
-            let has_entries = relocates || taken.iter().any(|q| q.operation.kind == RecordKind::Append);
+            let has_entries =
+                relocates || taken.iter().any(|q| q.operation.kind == RecordKind::Append);
             let purpose = if has_entries { FramePurpose::Entries } else { FramePurpose::Upkeep };
             let mut begun = self.ensure_space(writer, bytes as u64, purpose);
             if matches!(begun, Err(Failure::Full(_))) && self.state().frees_segment(taken) {
@@ -382,7 +408,8 @@ impl Shared {
         if sync {
             state.mark_durable(upto, waiters);
         }
-        let obsolete = if may_free { self.obsolete_segments(&mut state, segment) } else { Vec::new() };
+        let obsolete =
+            if may_free { self.obsolete_segments(&mut state, segment) } else { Vec::new() };
         if relocates {
             state.relocated();
         }

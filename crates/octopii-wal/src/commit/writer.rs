@@ -1,5 +1,5 @@
-//! Writes frames to segments, extends segments and syncs them. A lock ensures that only one thread uses it at
-//! a time.
+//! Writes frames to segments, extends segments and syncs them. A lock ensures that only one thread
+//! uses it at a time.
 
 use std::hash::{BuildHasher, Hasher};
 use std::io;
@@ -18,13 +18,14 @@ use crate::recovery::{LogPosition, RecoveredSegment};
 use crate::state::Operation;
 use crate::state::spares::Spares;
 
-/// Bounds of the step by which a segment grows. Each step doubles the prepared space within these bounds.
+/// Bounds of the step by which a segment grows. Each step doubles the prepared space within these
+/// bounds.
 const GROWTH: std::ops::RangeInclusive<u64> = (256 << 10)..=(4 << 20);
-/// Minimum size of a large frame. The writer does not zero the space for large frames, and bypasses the page
-/// cache.
+/// Minimum size of a large frame. The writer does not zero the space for large frames, and bypasses
+/// the page cache.
 ///
-/// For such frames, syncing metadata costs less than writing the bytes twice. Copying them into new cache
-/// pages costs more than the disk write.
+/// For such frames, syncing metadata costs less than writing the bytes twice. Copying them into new
+/// cache pages costs more than the disk write.
 const DIRECT_WRITE_SIZE: u64 = 256 << 10;
 static ZEROES: [u8; 128 << 10] = [0; 128 << 10];
 
@@ -35,8 +36,8 @@ struct ActiveSegment {
     header: SegmentHeader,
     /// Offset of the next frame, a multiple of [`PAGE`].
     end: u64,
-    /// End of the prepared space. From `end` to here the file contains zeroes or old bytes, so a write
-    /// allocates nothing.
+    /// End of the prepared space. From `end` to here the file contains zeroes or old bytes, so a
+    /// write allocates nothing.
     prepared: u64,
     /// Maximum end of the frames.
     limit: u64,
@@ -68,7 +69,8 @@ pub(crate) struct Writer {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     segment_size: u64,
-    /// Bytes reserved at the end of each segment, so that purging works on a full disk. See [`FramePurpose`].
+    /// Bytes reserved at the end of each segment, so that purging works on a full disk. See
+    /// [`FramePurpose`].
     reserve: u64,
     seed: Option<u64>,
     active: Option<ActiveSegment>,
@@ -81,8 +83,8 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Creates a writer that starts a new segment with the first frame, unless [`resume`](Self::resume) is
-    /// called. All frames before `position` must be synced.
+    /// Creates a writer that starts a new segment with the first frame, unless
+    /// [`resume`](Self::resume) is called. All frames before `position` must be synced.
     pub(crate) fn new(
         vfs: Arc<dyn Vfs>,
         dir: PathBuf,
@@ -106,8 +108,8 @@ impl Writer {
         }
     }
 
-    /// Continues in the last recovered segment, after its last frame. A new segment would need space, which a
-    /// full disk has only after a purge.
+    /// Continues in the last recovered segment, after its last frame. A new segment would need
+    /// space, which a full disk has only after a purge.
     pub(crate) fn resume(mut self, last: Option<&RecoveredSegment>) -> Self {
         self.active = last.map(|RecoveredSegment { file, header, end, .. }| {
             let prepared = (file.len / PAGE * PAGE).max(*end);
@@ -130,11 +132,11 @@ impl Writer {
         self.active.as_ref().map(|a| a.header.sequence)
     }
 
-    /// Ensures that a frame of `body` bytes fits into the active segment, and starts a new segment if
-    /// necessary.
+    /// Ensures that a frame of `body` bytes fits into the active segment, and starts a new segment
+    /// if necessary.
     ///
-    /// A new segment begins with the operations of `checkpoint`, which recreate all topics. Returns the
-    /// header and the file of a new segment.
+    /// A new segment begins with the operations of `checkpoint`, which recreate all topics. Returns
+    /// the header and the file of a new segment.
     pub(crate) fn prepare_space(
         &mut self,
         body: u64,
@@ -169,8 +171,8 @@ impl Writer {
             let head = PAGE + checkpoint_len;
             let extent = Extent::of_frame(head, needed, reserve);
             let least = head + needed + self.reserve;
-            // Checkpoints use at most half of the log. Otherwise, moving live entries would free no space, and
-            // would never end.
+            // Checkpoints use at most half of the log. Otherwise, moving live entries would free no
+            // space, and would never end.
             let limit = least.max((least + 2 * checkpoint_len).min(u64::from(u32::MAX)));
             self.begin_segment(self.segment_size.max(limit), &extent)?;
             self.write_frame(FrameKind::Checkpoint, checkpoint.iter(), |_| {})?;
@@ -181,8 +183,8 @@ impl Writer {
         Ok(begun)
     }
 
-    /// Writes a frame into the space that [`Self::prepare_space`] prepared. Passes the offset of each record in
-    /// the segment to `placed`, in order.
+    /// Writes a frame into the space that [`Self::prepare_space`] prepared. Passes the offset of
+    /// each record in the segment to `placed`, in order.
     pub(crate) fn write_frame<'a>(
         &mut self,
         kind: FrameKind,
@@ -195,8 +197,8 @@ impl Writer {
         let buffer = &mut self.buffer;
         buffer.clear();
         buffer.reserve(frame_len + PAGE as usize);
-        // Direct I/O needs a page-aligned buffer. The reserved capacity is sufficient, so the buffer does not
-        // move below.
+        // Direct I/O needs a page-aligned buffer. The reserved capacity is sufficient, so the
+        // buffer does not move below.
         let start = buffer.as_ptr().align_offset(PAGE as usize);
         buffer.resize(start + frame::HEADER_LEN, 0);
         let mut records_crc = 0;
@@ -243,7 +245,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the prepared bytes that remain in the active segment. Using them needs no more disk space.
+    /// Returns the prepared bytes that remain in the active segment. Using them needs no more disk
+    /// space.
     pub(crate) fn prepared_left(&self) -> u64 {
         self.active.as_ref().map_or(0, |a| a.limit.min(a.prepared).saturating_sub(a.end))
     }
@@ -275,7 +278,10 @@ impl Writer {
 
     fn begin_segment(&mut self, limit: u64, first_extent: &Extent) -> Result<(), Failure> {
         if limit > u64::from(u32::MAX) {
-            return Err(Failure::Fatal("write a segment over 4 GiB", io::ErrorKind::FileTooLarge.into()));
+            return Err(Failure::Fatal(
+                "write a segment over 4 GiB",
+                io::ErrorKind::FileTooLarge.into(),
+            ));
         }
         // The new header states the end of the predecessor's frames, so they must be durable first.
         self.sync()?;
@@ -310,8 +316,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Creates a segment file. The header is durable before the first frame is written, so a file without a
-    /// valid header never contained a frame.
+    /// Creates a segment file. The header is durable before the first frame is written, so a file
+    /// without a valid header never contained a frame.
     fn open_segment(
         &mut self,
         path: &Path,
@@ -340,7 +346,8 @@ impl Writer {
     fn salt(&self, sequence: u64) -> u64 {
         match self.seed {
             Some(seed) => {
-                let mut mix = seed ^ sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ self.position.next_frame;
+                let mut mix =
+                    seed ^ sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ self.position.next_frame;
                 mix = (mix ^ (mix >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
                 mix = (mix ^ (mix >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
                 mix ^ (mix >> 31)
@@ -362,12 +369,15 @@ impl Extent {
     /// Returns the extent of a frame of `needed` bytes at `at`, followed by `reserve` bytes.
     fn of_frame(at: u64, needed: u64, reserve: u64) -> Self {
         let end = at + needed;
-        Self { untouched: if needed >= DIRECT_WRITE_SIZE { at..end } else { at..at }, end: end + reserve }
+        Self {
+            untouched: if needed >= DIRECT_WRITE_SIZE { at..end } else { at..at },
+            end: end + reserve,
+        }
     }
 }
 
-/// Allocates space up to at least the end of `extent` and fills it with zeroes. Later syncs then write no
-/// metadata.
+/// Allocates space up to at least the end of `extent` and fills it with zeroes. Later syncs then
+/// write no metadata.
 fn extend(active: &mut ActiveSegment, extent: &Extent) -> Result<(), Failure> {
     if extent.end <= active.prepared {
         return Ok(());

@@ -57,8 +57,8 @@ impl Summary {
         out
     }
 
-    /// Decodes the summary at offset `at` of a file of `file_len` bytes. Returns `None` if it is invalid or
-    /// belongs to another segment.
+    /// Decodes the summary at offset `at` of a file of `file_len` bytes. Returns `None` if it is
+    /// invalid or belongs to another segment.
     pub(crate) fn decode(bytes: &[u8], salt: u64, at: u64, file_len: u64) -> Option<Self> {
         let len = Self::stated_len(bytes.first_chunk()?)?;
         let bytes = bytes.get(..len)?;
@@ -79,7 +79,10 @@ impl Summary {
             let stretch = FooterSlots { pages: pages_at, number, count, bytes, summary: checksum };
             let slots = Slots::Footer(stretch);
             let relocated = u32_at(run, 4) & RELOCATED != 0;
-            runs.push((u32_at(run, 0), Run { segment: sequence, relocated, base: first, first, end, slots }));
+            runs.push((
+                u32_at(run, 0),
+                Run { segment: sequence, relocated, base: first, first, end, slots },
+            ));
         }
         Some(Self { sequence, first_frame: u64_at(bytes, 24), frames: u64_at(bytes, 32), runs })
     }
@@ -87,13 +90,14 @@ impl Summary {
 
 /// Returns the checksum in an encoded summary.
 ///
-/// The checksums of the slots include it. The log may write a footer twice with different runs, and a crash
-/// can leave parts of both.
+/// The checksums of the slots include it. The log may write a footer twice with different runs, and
+/// a crash can leave parts of both.
 pub(crate) fn summary_checksum(summary: &[u8]) -> u32 {
     u32_at(summary, 8)
 }
 
-/// Encodes slots as pages for offset `at` of the segment. `summary` is the checksum of their summary.
+/// Encodes slots as pages for offset `at` of the segment. `summary` is the checksum of their
+/// summary.
 pub(crate) fn encode_slots(slots: &[Slot], at: u64, salt: u64, summary: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(slots.len().div_ceil(SLOTS) * PAGE as usize);
     for (i, slots) in slots.chunks(SLOTS).enumerate() {
@@ -183,7 +187,8 @@ mod tests {
         for (from, count) in [(0, 1200), (0, 1), (508, 2), (509, 1), (1199, 1), (600, 100)] {
             let part = FooterSlots { number: stretch.number + from, count, ..stretch };
             let range = slots_range(&part);
-            let bytes = &pages[(range.start - stretch.pages) as usize..(range.end - stretch.pages) as usize];
+            let bytes = &pages
+                [(range.start - stretch.pages) as usize..(range.end - stretch.pages) as usize];
             let expected = &all[(part.number as usize)..(part.number + count) as usize];
             assert_eq!(decode_slots(bytes, &part, 1).as_deref(), Some(expected), "{from} {count}");
             assert_eq!(decode_slots(bytes, &part, 2), None, "another salt");
@@ -222,15 +227,22 @@ mod tests {
 
     #[test]
     fn bytes_of_version_1_are_stable() {
-        let one =
-            Summary { sequence: 7, first_frame: 40, frames: 8, runs: vec![(3, run(100, slots(2), true))] };
+        let one = Summary {
+            sequence: 7,
+            first_frame: 40,
+            frames: 8,
+            runs: vec![(3, run(100, slots(2), true))],
+        };
         let bytes = one.encode(1);
         assert_eq!(bytes[..8], *b"OCTOPIDX");
         assert_eq!(
             bytes[12..40],
             [80, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 40, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]
         );
-        assert_eq!(bytes[40..64], [3, 0, 0, 0, 1, 0, 0, 0, 100, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(
+            bytes[40..64],
+            [3, 0, 0, 0, 1, 0, 0, 0, 100, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]
+        );
         assert_eq!(bytes[64..80], [49, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(
             bytes[8..12],

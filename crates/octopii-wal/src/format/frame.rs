@@ -8,7 +8,8 @@ pub(crate) const HEADER_LEN: usize = 32;
 /// Content of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// The first frame of each segment. It contains the state of all topics at the start of the segment.
+    /// The first frame of each segment. It contains the state of all topics at the start of the
+    /// segment.
     Checkpoint = 1,
     /// Records of one or more complete batches.
     Batches = 2,
@@ -20,8 +21,8 @@ pub(crate) struct FrameHeader {
     pub(crate) kind: FrameKind,
     /// Length of the body in bytes.
     pub(crate) body_len: u32,
-    /// Checksum of the record headers in the body, concatenated. Each record header has a checksum of its
-    /// payload, so payloads are hashed only once.
+    /// Checksum of the record headers in the body, concatenated. Each record header has a checksum
+    /// of its payload, so payloads are hashed only once.
     pub(crate) records_crc: u32,
     /// Position of the frame in the log. Frames are numbered consecutively.
     pub(crate) number: u64,
@@ -74,8 +75,13 @@ fn checksum(header: &[u8], salt: u64, offset: u64) -> u32 {
 mod tests {
     use super::*;
 
-    const HEADER: FrameHeader =
-        FrameHeader { kind: FrameKind::Batches, body_len: 7, records_crc: 0xdead_beef, number: 5, synced: 4 };
+    const HEADER: FrameHeader = FrameHeader {
+        kind: FrameKind::Batches,
+        body_len: 7,
+        records_crc: 0xdead_beef,
+        number: 5,
+        synced: 4,
+    };
 
     #[test]
     fn header_is_valid_only_at_its_offset_in_its_segment() {
@@ -98,7 +104,8 @@ mod tests {
 
     #[test]
     fn bytes_of_version_1_are_stable() {
-        let mut expected = vec![0x50, 0x5a, 0xf6, 0xca, 2, 0, 0, 0, 7, 0, 0, 0, 0xef, 0xbe, 0xad, 0xde];
+        let mut expected =
+            vec![0x50, 0x5a, 0xf6, 0xca, 2, 0, 0, 0, 7, 0, 0, 0, 0xef, 0xbe, 0xad, 0xde];
         expected.extend([5, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(HEADER.encode(99, 4096)[..], expected);
     }

@@ -1,4 +1,5 @@
-//! Encoding of the files on disk, as specified in `docs/formats/wal.md`. All numbers are little-endian.
+//! Encoding of the files on disk, as specified in `docs/formats/wal.md`. All numbers are
+//! little-endian.
 
 pub(crate) mod footer;
 pub(crate) mod frame;
@@ -6,7 +7,8 @@ pub(crate) mod record;
 pub(crate) mod run;
 pub(crate) mod segment;
 
-/// Alignment of frames in bytes. It ensures that a page with acknowledged bytes is never written again.
+/// Alignment of frames in bytes. It ensures that a page with acknowledged bytes is never written
+/// again.
 pub(crate) const PAGE: u64 = 4096;
 
 /// Rounds `n` up to whole pages.

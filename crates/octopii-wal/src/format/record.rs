@@ -14,15 +14,16 @@ pub(crate) enum RecordKind {
     Truncate = 2,
     /// Removes the entries before `index`. No payload.
     Purge = 3,
-    /// Sets a metadata value. `index` is the length of the key; the payload is the key and the value.
+    /// Sets a metadata value. `index` is the length of the key; the payload is the key and the
+    /// value.
     Metadata = 4,
     /// Creates a topic. The payload is its name.
     Define = 5,
-    /// States the bounds of a topic; only in checkpoints. `index` is the first entry. The payload is the next
-    /// index, 8 bytes.
+    /// States the bounds of a topic; only in checkpoints. `index` is the first entry. The payload
+    /// is the next index, 8 bytes.
     Bounds = 6,
-    /// Moves a cursor to `index`: the entries before it are acknowledged. The payload is the cursor's name.
-    /// [`CURSOR_REMOVED`] removes the cursor.
+    /// Moves a cursor to `index`: the entries before it are acknowledged. The payload is the
+    /// cursor's name. [`CURSOR_REMOVED`] removes the cursor.
     Cursor = 7,
     /// Copies the entry at `index` from an older segment, so that the older segment can be removed.
     Relocate = 8,
@@ -68,7 +69,12 @@ impl RecordHeader {
             8 => RecordKind::Relocate,
             _ => return None,
         };
-        Some(Self { kind, topic: u32_at(bytes, 4), index: u64_at(bytes, 8), len: u32_at(bytes, 16) })
+        Some(Self {
+            kind,
+            topic: u32_at(bytes, 4),
+            index: u64_at(bytes, 8),
+            len: u32_at(bytes, 16),
+        })
     }
 }
 
@@ -101,7 +107,8 @@ pub(crate) fn split(body: &[u8]) -> Split<'_> {
     Split { body, at: 0 }
 }
 
-/// Iterator over the records of a frame body. A `None` item means that the rest of the body is malformed.
+/// Iterator over the records of a frame body. A `None` item means that the rest of the body is
+/// malformed.
 pub(crate) struct Split<'a> {
     body: &'a [u8],
     at: usize,
@@ -132,7 +139,8 @@ impl<'a> Iterator for Split<'a> {
 mod tests {
     use super::*;
 
-    const HEADER: RecordHeader = RecordHeader { kind: RecordKind::Append, topic: 3, index: 9, len: 5 };
+    const HEADER: RecordHeader =
+        RecordHeader { kind: RecordKind::Append, topic: 3, index: 9, len: 5 };
 
     fn record(salt: u64) -> Vec<u8> {
         let mut record = HEADER.encode(crc32c::crc32c(b"entry"), salt).to_vec();

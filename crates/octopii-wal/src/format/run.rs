@@ -1,4 +1,5 @@
-//! Runs: consecutive entries of a topic in one segment. Footers store them, and the index holds them in memory.
+//! Runs: consecutive entries of a topic in one segment. Footers store them, and the index holds
+//! them in memory.
 
 use std::ops::Range;
 
@@ -70,7 +71,8 @@ impl Run {
         Self { segment, relocated, base: index, first: index, end: index + 1, slots }
     }
 
-    /// Returns the size of the records in bytes. An estimate if the run was cut after it was sealed.
+    /// Returns the size of the records in bytes. An estimate if the run was cut after it was
+    /// sealed.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes_of(&(self.first..self.end))
     }
@@ -84,7 +86,9 @@ impl Run {
                 slots.iter().map(|slot| slot.bytes()).sum()
             }
             Slots::Memory(_) => 0,
-            Slots::Footer(f) => (u128::from(f.bytes) * u128::from(count) / u128::from(f.count)) as u64,
+            Slots::Footer(f) => {
+                (u128::from(f.bytes) * u128::from(count) / u128::from(f.count)) as u64
+            }
         }
     }
 

@@ -14,8 +14,8 @@ const SPARE: &str = ".spare";
 const MAX_SEQUENCE: u64 = u64::MAX >> 1;
 /// Length of the used part of the header in bytes.
 const HEADER_LEN: usize = 52;
-/// Offset of a second copy of the header in the page, in another sector. Without the salt in the header, no
-/// other checksum of the segment can be verified.
+/// Offset of a second copy of the header in the page, in another sector. Without the salt in the
+/// header, no other checksum of the segment can be verified.
 const COPY_OFFSET: usize = 2048;
 
 /// Header of a segment, stored in its first page.
@@ -27,10 +27,11 @@ pub(crate) struct SegmentHeader {
     pub(crate) salt: u64,
     /// Number of the first frame in the segment.
     pub(crate) first_frame: u64,
-    /// End of the frames in segment `sequence - 1`, in bytes. All of them were synced before this header was
-    /// written.
+    /// End of the frames in segment `sequence - 1`, in bytes. All of them were synced before this
+    /// header was written.
     pub(crate) predecessor_end: u64,
-    /// Whether the file was another segment before. If so, old bytes follow the last frame instead of zeroes.
+    /// Whether the file was another segment before. If so, old bytes follow the last frame instead
+    /// of zeroes.
     pub(crate) reused: bool,
 }
 
@@ -63,7 +64,8 @@ impl SegmentHeader {
 
     /// Decodes the header from the first page of a file, which may be incomplete.
     pub(crate) fn decode(page: &[u8]) -> ReadHeader {
-        let one = |at: usize| page.get(at..at + HEADER_LEN).map_or(ReadHeader::Invalid, Self::decode_one);
+        let one =
+            |at: usize| page.get(at..at + HEADER_LEN).map_or(ReadHeader::Invalid, Self::decode_one);
         match one(0) {
             ReadHeader::Invalid => one(COPY_OFFSET),
             header => header,
@@ -98,14 +100,14 @@ pub(crate) fn unused_page() -> Vec<u8> {
     page
 }
 
-/// Returns the name of a segment file, such as `0000000000000001.wal`. The sequence is hexadecimal, so that
-/// names sort in order.
+/// Returns the name of a segment file, such as `0000000000000001.wal`. The sequence is hexadecimal,
+/// so that names sort in order.
 pub(crate) fn file_name(sequence: u64) -> String {
     format!("{sequence:016x}.wal")
 }
 
-/// Returns the name of a spare file, such as `0000000000000001.spare`. A spare is an obsolete segment file
-/// kept for reuse.
+/// Returns the name of a spare file, such as `0000000000000001.spare`. A spare is an obsolete
+/// segment file kept for reuse.
 pub(crate) fn spare_name(sequence: u64) -> String {
     format!("{sequence:016x}{SPARE}")
 }
@@ -148,7 +150,11 @@ mod tests {
         for bit in 0..HEADER_LEN * 8 {
             let mut flipped = page.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::decode(&flipped[..COPY_OFFSET]), ReadHeader::Invalid, "bit {bit}");
+            assert_eq!(
+                SegmentHeader::decode(&flipped[..COPY_OFFSET]),
+                ReadHeader::Invalid,
+                "bit {bit}"
+            );
             assert_eq!(SegmentHeader::decode(&flipped), ReadHeader::Valid(HEADER), "bit {bit}");
             flipped[COPY_OFFSET + bit / 8] ^= 1 << (bit % 8);
             assert_eq!(SegmentHeader::decode(&flipped), ReadHeader::Invalid, "bit {bit}, twice");
@@ -164,7 +170,11 @@ mod tests {
         for bit in 0..HEADER_LEN * 8 {
             let mut flipped = page.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::decode(&flipped[..COPY_OFFSET]), ReadHeader::Invalid, "bit {bit}");
+            assert_eq!(
+                SegmentHeader::decode(&flipped[..COPY_OFFSET]),
+                ReadHeader::Invalid,
+                "bit {bit}"
+            );
             assert_eq!(SegmentHeader::decode(&flipped), ReadHeader::Unused, "bit {bit}");
         }
         let reused = SegmentHeader { reused: true, ..HEADER };
@@ -179,7 +189,10 @@ mod tests {
         let page = HEADER.encode();
         assert_eq!(page.len() as u64, PAGE);
         assert_eq!(&page[..16], b"OCTOPWAL\x01\0\0\0\0\0\0\0");
-        assert_eq!(page[16..32], [2, 0, 0, 0, 0, 0, 0, 0, 0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11]);
+        assert_eq!(
+            page[16..32],
+            [2, 0, 0, 0, 0, 0, 0, 0, 0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11]
+        );
         assert_eq!(page[32..48], [10, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0, 0, 0, 0, 0]);
         assert_eq!(page[48..52], [0xdd, 0x2f, 0x22, 0xf0]);
         assert!(page[52..2048].iter().chain(&page[2100..]).all(|b| *b == 0));

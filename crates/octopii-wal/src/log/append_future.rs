@@ -19,11 +19,12 @@ use crate::state::waiter::Waiter;
 use crate::state::{Operation, State};
 
 /// Future of [`Topic::append_async`](crate::Topic::append_async) and
-/// [`WriteAheadLog::commit_async`](crate::WriteAheadLog::commit_async). It waits for the limit on pending
-/// bytes and returns a ticket.
+/// [`WriteAheadLog::commit_async`](crate::WriteAheadLog::commit_async). It waits for the limit on
+/// pending bytes and returns a ticket.
 ///
-/// Cancel safe: if the future is dropped before it completes, nothing was appended. The first poll assigns
-/// its place in the queue. A future that is neither polled again nor dropped blocks the writers behind it.
+/// Cancel safe: if the future is dropped before it completes, nothing was appended. The first poll
+/// assigns its place in the queue. A future that is neither polled again nor dropped blocks the
+/// writers behind it.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless polled"]
 pub struct AppendFuture {
@@ -43,7 +44,9 @@ enum PendingWork {
 impl PendingWork {
     fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
         match self {
-            Self::Operation(operation) => Ok(operation.take().map(|operation| state.enqueue(operation))),
+            Self::Operation(operation) => {
+                Ok(operation.take().map(|operation| state.enqueue(operation)))
+            }
             Self::Batch(batch) => batch.run(state),
         }
     }
@@ -55,12 +58,17 @@ impl Topic {
     ///
     /// Cancel safe: if the future is dropped before it completes, nothing was appended.
     ///
-    /// Polling still blocks for a write in two cases: if the disk was full at the last commit, and with
-    /// [`Committer::Caller`](crate::Committer::Caller), which commits to make space.
+    /// Polling still blocks for a write in two cases: if the disk was full at the last commit, and
+    /// with [`Committer::Caller`](crate::Committer::Caller), which commits to make space.
     pub fn append_async(&self, entry: impl Into<Bytes>) -> AppendFuture {
         let entry = self.check_unprotected().and_then(|()| self.entry(entry.into()));
-        let request = SpaceRequest::of_topic(self.id(), entry.as_ref().map_or(0, Operation::len), true);
-        AppendFuture::new(self.handle(), request, entry.map(|entry| PendingWork::Operation(Some(entry))))
+        let request =
+            SpaceRequest::of_topic(self.id(), entry.as_ref().map_or(0, Operation::len), true);
+        AppendFuture::new(
+            self.handle(),
+            request,
+            entry.map(|entry| PendingWork::Operation(Some(entry))),
+        )
     }
 }
 

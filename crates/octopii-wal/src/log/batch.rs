@@ -16,10 +16,11 @@ use crate::state::{Operation, State};
 /// Largest stored size of a batch, in bytes.
 const MAX_BATCH: usize = 1 << 30;
 
-/// Changes to topics of one log that take effect together. After a crash either all of them survive or none.
+/// Changes to topics of one log that take effect together. After a crash either all of them survive
+/// or none.
 ///
-/// Filling a batch does not access the log; [`WriteAheadLog::commit`](crate::WriteAheadLog::commit) applies
-/// it. Changes take effect in the order in which they were added.
+/// Filling a batch does not access the log; [`WriteAheadLog::commit`](crate::WriteAheadLog::commit)
+/// applies it. Changes take effect in the order in which they were added.
 #[derive(Debug, Default)]
 pub struct Batch {
     pub(crate) operations: Vec<(Topic, Operation)>,
@@ -67,10 +68,11 @@ impl Batch {
         self.push(topic, RecordKind::Metadata, key.len() as u64, payload)
     }
 
-    /// Acknowledges the entries before index `upto` that `cursor` has returned, like [`Cursor::ack`].
+    /// Acknowledges the entries before index `upto` that `cursor` has returned, like
+    /// [`Cursor::ack`].
     ///
-    /// The acknowledgement is atomic with the other changes of the batch. A consumer that stores its results
-    /// in the same log therefore processes each entry exactly once.
+    /// The acknowledgement is atomic with the other changes of the batch. A consumer that stores
+    /// its results in the same log therefore processes each entry exactly once.
     pub fn ack(&mut self, cursor: &Cursor, upto: u64) -> &mut Self {
         let reader = Arc::clone(cursor.reader());
         self.push(cursor.topic(), RecordKind::Cursor, upto, cursor.name_bytes().clone());
@@ -104,14 +106,19 @@ impl Batch {
 
     pub(crate) fn space_request(&self) -> SpaceRequest {
         let has_entries = self.operations.iter().any(|(_, o)| o.kind == RecordKind::Append);
-        SpaceRequest::of_topics(self.operations.iter().map(|(topic, o)| (topic.id(), o.len())), has_entries)
+        SpaceRequest::of_topics(
+            self.operations.iter().map(|(topic, o)| (topic.id(), o.len())),
+            has_entries,
+        )
     }
 
     /// Queues the changes and returns the index of the last entry. Must be called only once.
     ///
-    /// Keeps the readers in `self`: dropping one locks the state, which the caller has already locked.
+    /// Keeps the readers in `self`: dropping one locks the state, which the caller has already
+    /// locked.
     pub(crate) fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
-        let records = self.operations.iter().filter(|(_, operation)| operation.kind == RecordKind::Cursor);
+        let records =
+            self.operations.iter().filter(|(_, operation)| operation.kind == RecordKind::Cursor);
         for (reader, (_, record)) in self.acknowledging.iter().zip(records) {
             reader.check_acknowledge(state, record.index)?;
         }

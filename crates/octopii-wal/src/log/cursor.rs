@@ -16,23 +16,24 @@ use crate::options::Durability;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::{Operation, State};
 
-/// Position of a consumer in a topic. It returns entries in order and records in the log which entries are
-/// processed.
+/// Position of a consumer in a topic. It returns entries in order and records in the log which
+/// entries are processed.
 ///
 /// A cursor has two positions:
 ///
 /// - The *read position* is in memory. [`Self::next_batch`] advances it.
-/// - The *acknowledged position* is in the log. [`Self::ack`] and [`Batch::ack`](crate::Batch::ack) advance
-///   it. Only a truncation moves it back. A newly opened cursor starts reading there.
+/// - The *acknowledged position* is in the log. [`Self::ack`] and [`Batch::ack`](crate::Batch::ack)
+///   advance it. Only a truncation moves it back. A newly opened cursor starts reading there.
 ///
 /// The order of processing and acknowledging determines the effect of a crash:
 ///
-/// - **At least once**: process the entries, make the results durable, then acknowledge. After a crash the
-///   cursor returns all unacknowledged entries again, even if they were processed.
-/// - **Exactly once**: put the results and the acknowledgement into one [`Batch`](crate::Batch). The results
-///   can be entries or metadata of any topic in the same log. After a crash either both exist or neither.
-/// - **At most once**: acknowledge, wait for the ticket, then process. After a crash the cursor does not
-///   return acknowledged entries again, even if they were not processed.
+/// - **At least once**: process the entries, make the results durable, then acknowledge. After a
+///   crash the cursor returns all unacknowledged entries again, even if they were processed.
+/// - **Exactly once**: put the results and the acknowledgement into one [`Batch`](crate::Batch).
+///   The results can be entries or metadata of any topic in the same log. After a crash either both
+///   exist or neither.
+/// - **At most once**: acknowledge, wait for the ticket, then process. After a crash the cursor
+///   does not return acknowledged entries again, even if they were not processed.
 ///
 /// ```
 /// # use octopii_wal::{Options, WriteAheadLog};
@@ -55,22 +56,22 @@ use crate::state::{Operation, State};
 /// # }
 /// ```
 ///
-/// With [`Durability::Synced`] a cursor returns only synced entries. With the other levels it returns all
-/// appended entries.
+/// With [`Durability::Synced`] a cursor returns only synced entries. With the other levels it
+/// returns all appended entries.
 ///
 /// Changes to the topic affect a cursor as follows:
 ///
-/// - **Purge**: the cursor skips purged entries and counts them in [`Self::skipped`]. If the acknowledged
-///   position was among them, it moves to the first entry.
-/// - **Truncation**: positions beyond the new end move back to it. The cursor returns new entries with the
-///   same indexes.
-/// - **Full disk** ([`Error::StorageFull`]): the acknowledged position reverts with the failed operations.
-///   The read position stays; [`Self::seek`] can move it back. Without `Synced`, the cursor may have returned
-///   entries that then failed. It also returns their replacements.
+/// - **Purge**: the cursor skips purged entries and counts them in [`Self::skipped`]. If the
+///   acknowledged position was among them, it moves to the first entry.
+/// - **Truncation**: positions beyond the new end move back to it. The cursor returns new entries
+///   with the same indexes.
+/// - **Full disk** ([`Error::StorageFull`]): the acknowledged position reverts with the failed
+///   operations. The read position stays; [`Self::seek`] can move it back. Without `Synced`, the
+///   cursor may have returned entries that then failed. It also returns their replacements.
 ///
-/// Cursors with the same name share the acknowledged position, but each has its own read position. Only one
-/// of them can acknowledge an entry: the other gets [`Error::CursorOvertaken`], and its batch has no effect. A cursor
-/// keeps its log open.
+/// Cursors with the same name share the acknowledged position, but each has its own read position.
+/// Only one of them can acknowledge an entry: the other gets [`Error::CursorOvertaken`], and its
+/// batch has no effect. A cursor keeps its log open.
 #[derive(Debug)]
 pub struct Cursor {
     reader: Arc<Reader>,
@@ -120,14 +121,19 @@ impl Cursor {
                 // Another thread may have created the cursor meanwhile.
                 if state.topic(topic.id()).cursor(&name).is_none() {
                     let first = state.topic(topic.id()).first();
-                    state.enqueue(Operation::new(RecordKind::Cursor, topic.id(), first, name.clone()));
+                    state.enqueue(Operation::new(
+                        RecordKind::Cursor,
+                        topic.id(),
+                        first,
+                        name.clone(),
+                    ));
                 }
                 id = Some(state.topic_mut(topic.id()).open_reader(name.clone()));
                 Ok(None)
             },
         );
-        // Create the reader before checking for errors: an error can follow the registration, and dropping
-        // the reader removes it.
+        // Create the reader before checking for errors: an error can follow the registration, and
+        // dropping the reader removes it.
         let reader = id.map(|id| Arc::new(Reader { topic, name, id }));
         // Later acknowledgements are durable only after the creation, so no wait is necessary.
         drop(ticket?);
@@ -153,15 +159,15 @@ impl Cursor {
         &self.reader.topic
     }
 
-    /// Returns the next entries with their indexes, in order, up to a total of `max_bytes`. The first entry
-    /// is returned even if it is larger.
+    /// Returns the next entries with their indexes, in order, up to a total of `max_bytes`. The
+    /// first entry is returned even if it is larger.
     ///
-    /// Returns an empty list if there are no entries yet; [`Self::wait`] and [`Self::ready`] wait for them.
-    /// Blocks only for disk reads.
+    /// Returns an empty list if there are no entries yet; [`Self::wait`] and [`Self::ready`] wait
+    /// for them. Blocks only for disk reads.
     ///
     /// # Errors
-    /// [`Error::Damaged`] and [`Error::Io`] do not move the read position. A stopped log returns its
-    /// remaining entries first, then the reason for the stop.
+    /// [`Error::Damaged`] and [`Error::Io`] do not move the read position. A stopped log returns
+    /// its remaining entries first, then the reason for the stop.
     pub fn next_batch(&mut self, max_bytes: usize) -> Result<Vec<(u64, Bytes)>, Error> {
         let shared = &self.topic().handle().shared;
         let id = self.topic().id();
@@ -178,7 +184,8 @@ impl Cursor {
             let entries = read::range(shared, id, from..to, max_bytes)?;
             let mut state = shared.state();
             let topic = state.topic_mut(id);
-            if topic.removal_count != removal_count || (entries.is_empty() && topic.first() > from) {
+            if topic.removal_count != removal_count || (entries.is_empty() && topic.first() > from)
+            {
                 continue;
             }
             if let Some((last, _)) = entries.last() {
@@ -201,14 +208,16 @@ impl Cursor {
 
     /// Acknowledges the entries before index `upto`. A cursor opened later does not return them.
     ///
-    /// Only returned entries can be acknowledged, so `u64::MAX` acknowledges all of them. An `upto` below the
-    /// acknowledged position changes nothing.
+    /// Only returned entries can be acknowledged, so `u64::MAX` acknowledges all of them. An `upto`
+    /// below the acknowledged position changes nothing.
     ///
     /// # Errors
-    /// [`Error::CursorRemoved`] if the cursor was removed, and [`Error::CursorOvertaken`] if another cursor with this
-    /// name has acknowledged the entries. The other errors are those of [`Topic::append`].
+    /// [`Error::CursorRemoved`] if the cursor was removed, and [`Error::CursorOvertaken`] if
+    /// another cursor with this name has acknowledged the entries. The other errors are those of
+    /// [`Topic::append`].
     pub fn ack(&self, upto: u64) -> Result<Ticket, Error> {
-        let operation = Operation::new(RecordKind::Cursor, self.topic().id(), upto, self.reader.name.clone());
+        let operation =
+            Operation::new(RecordKind::Cursor, self.topic().id(), upto, self.reader.name.clone());
         let request = SpaceRequest::of_topic(self.topic().id(), operation.len(), false);
         self.topic().handle().submit(&request, |state| {
             self.reader.check_acknowledge(state, upto)?;
@@ -223,28 +232,30 @@ impl Cursor {
         self.available(&state).0
     }
 
-    /// Returns the index of the first unacknowledged entry. If the cursor was removed, this is the first
-    /// entry of the topic.
+    /// Returns the index of the first unacknowledged entry. If the cursor was removed, this is the
+    /// first entry of the topic.
     pub fn acknowledged(&self) -> u64 {
         let state = self.topic().handle().shared.state();
         let topic = state.topic(self.topic().id());
         topic.cursor(&self.reader.name).unwrap_or(topic.first())
     }
 
-    /// Returns the number of unacknowledged entries in the topic, including those that are not durable yet.
+    /// Returns the number of unacknowledged entries in the topic, including those that are not
+    /// durable yet.
     pub fn lag(&self) -> u64 {
         let state = self.topic().handle().shared.state();
         let topic = state.topic(self.topic().id());
         topic.next() - topic.cursor(&self.reader.name).unwrap_or(topic.first())
     }
 
-    /// Returns the number of indexes that the cursor skipped since it was opened, because they were purged.
+    /// Returns the number of indexes that the cursor skipped since it was opened, because they were
+    /// purged.
     pub fn skipped(&self) -> u64 {
         self.topic().handle().shared.state().topic(self.topic().id()).reader(self.reader.id).skipped
     }
 
-    /// Moves the read position to index `to`, or to the nearest index in the topic. The acknowledged position
-    /// does not change.
+    /// Moves the read position to index `to`, or to the nearest index in the topic. The
+    /// acknowledged position does not change.
     ///
     /// `cursor.seek(cursor.acknowledged())` returns to the position of a newly opened cursor.
     pub fn seek(&mut self, to: u64) {
@@ -254,7 +265,8 @@ impl Cursor {
 }
 
 impl Topic {
-    /// Opens the cursor `name`, 1 to 255 bytes long. Creates it at the first entry if it does not exist.
+    /// Opens the cursor `name`, 1 to 255 bytes long. Creates it at the first entry if it does not
+    /// exist.
     ///
     /// A cursor limits [`Self::purge_acknowledged`] from its creation on.
     ///
@@ -265,12 +277,14 @@ impl Topic {
         Cursor::open(self.clone(), name)
     }
 
-    /// Returns the cursors of the topic, sorted by name. The number is the index of the first entry that the
-    /// cursor has not acknowledged.
+    /// Returns the cursors of the topic, sorted by name. The number is the index of the first entry
+    /// that the cursor has not acknowledged.
     pub fn cursors(&self) -> Vec<(String, u64)> {
         let state = self.handle().shared.state();
         let cursors = state.topic(self.id()).cursors().iter();
-        cursors.map(|(name, position)| (String::from_utf8_lossy(name).into_owned(), *position)).collect()
+        cursors
+            .map(|(name, position)| (String::from_utf8_lossy(name).into_owned(), *position))
+            .collect()
     }
 
     /// Removes a cursor. Does nothing if it does not exist.
@@ -279,15 +293,24 @@ impl Topic {
     /// [`Error::CursorRemoved`].
     pub fn remove_cursor(&self, name: &str) -> Result<Ticket, Error> {
         let name = Bytes::copy_from_slice(name.as_bytes());
-        self.handle().submit(&SpaceRequest::of_topic(self.id(), HEADER_LEN + name.len(), false), |state| {
-            if state.topic(self.id()).cursor(&name).is_some() {
-                state.enqueue(Operation::new(RecordKind::Cursor, self.id(), CURSOR_REMOVED, name));
-            }
-            Ok(None)
-        })
+        self.handle().submit(
+            &SpaceRequest::of_topic(self.id(), HEADER_LEN + name.len(), false),
+            |state| {
+                if state.topic(self.id()).cursor(&name).is_some() {
+                    state.enqueue(Operation::new(
+                        RecordKind::Cursor,
+                        self.id(),
+                        CURSOR_REMOVED,
+                        name,
+                    ));
+                }
+                Ok(None)
+            },
+        )
     }
 
-    /// Purges the entries that all cursors have acknowledged. Purges nothing if the topic has no cursors.
+    /// Purges the entries that all cursors have acknowledged. Purges nothing if the topic has no
+    /// cursors.
     pub fn purge_acknowledged(&self) -> Result<Ticket, Error> {
         self.check_unprotected()?;
         self.handle().submit(&SpaceRequest::of_topic(self.id(), HEADER_LEN, false), |state| {

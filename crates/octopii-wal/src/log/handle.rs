@@ -13,8 +13,8 @@ use crate::sync::lock;
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Mutex, MutexGuard};
 
-/// State shared by the handles of users. The commit thread holds only [`Shared`], so that dropping the last
-/// handle can close the log.
+/// State shared by the handles of users. The commit thread holds only [`Shared`], so that dropping
+/// the last handle can close the log.
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub(crate) shared: Arc<Shared>,
@@ -27,8 +27,8 @@ impl Handle {
         Arc::new(Self { shared, thread: Mutex::new(thread) })
     }
 
-    /// Waits for space and queues the operations of `call`. `call` returns the index for the ticket. If it
-    /// returns an error, it must not have changed the state.
+    /// Waits for space and queues the operations of `call`. `call` returns the index for the
+    /// ticket. If it returns an error, it must not have changed the state.
     pub(crate) fn submit(
         &self,
         request: &SpaceRequest,
@@ -46,7 +46,10 @@ impl Handle {
         self.ticket(self.shared.submit_admitted(state, call)?)
     }
 
-    fn ticket(&self, queued: (Result<Option<u64>, Error>, Lsn, Arc<Epoch>)) -> Result<Ticket, Error> {
+    fn ticket(
+        &self,
+        queued: (Result<Option<u64>, Error>, Lsn, Arc<Epoch>),
+    ) -> Result<Ticket, Error> {
         let (index, lsn, epoch) = queued;
         let accepted = self.shared.options.durability != Durability::Synced;
         Ok(Ticket::new(Arc::clone(&self.shared), epoch, lsn, index?, accepted))

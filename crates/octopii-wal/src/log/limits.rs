@@ -17,6 +17,10 @@ pub(crate) fn check_metadata(key: &str, value: &[u8]) -> Result<(), Error> {
     check_length("the metadata value", value.len(), VALUE_LENGTHS)
 }
 
-pub(crate) fn check_length(what: &'static str, len: usize, allowed: Range<usize>) -> Result<(), Error> {
+pub(crate) fn check_length(
+    what: &'static str,
+    len: usize,
+    allowed: Range<usize>,
+) -> Result<(), Error> {
     if allowed.contains(&len) { Ok(()) } else { Err(Error::InvalidLength { what, len, allowed }) }
 }

@@ -17,10 +17,10 @@ use crate::sync::thread;
 /// A handle for a pending operation. Tickets complete in call order, at the time that the log's
 /// [`Durability`](crate::Durability) determines.
 ///
-/// The log commits when a caller waits for a ticket or for the entry. Dropping a ticket without waiting
-/// starts a commit soon. With [`Committer::Caller`] the next commit or closing the log includes the
-/// operation. If a ticket is kept but not awaited, its operation may stay uncommitted until a caller waits
-/// for it or for a later one.
+/// The log commits when a caller waits for a ticket or for the entry. Dropping a ticket without
+/// waiting starts a commit soon. With [`Committer::Caller`] the next commit or closing the log
+/// includes the operation. If a ticket is kept but not awaited, its operation may stay uncommitted
+/// until a caller waits for it or for a later one.
 #[derive(Debug)]
 #[must_use = "the operation is durable only when its ticket completes"]
 pub struct Ticket {
@@ -43,8 +43,8 @@ impl Ticket {
         Self { shared, epoch, lsn, index, accepted }
     }
 
-    /// Returns the index of the appended entry. For a batch it is the index of the last one. `None` if
-    /// nothing was appended.
+    /// Returns the index of the appended entry. For a batch it is the index of the last one. `None`
+    /// if nothing was appended.
     pub fn index(&self) -> Option<u64> {
         self.index
     }
@@ -90,7 +90,8 @@ impl Ticket {
         if self.accepted { Some(Ok(())) } else { self.epoch.outcome(self.lsn) }
     }
 
-    /// Registers `waiter` to be woken with the outcome. Returns `None` if the outcome is already known.
+    /// Registers `waiter` to be woken with the outcome. Returns `None` if the outcome is already
+    /// known.
     fn register(&self, id: Option<u64>, waiter: Waiter) -> Option<u64> {
         let mut state = self.shared.state();
         if self.outcome().is_some() {
@@ -149,7 +150,8 @@ impl Future for DurableFuture {
                 continue;
             }
             let first = self.registered.is_none();
-            self.registered = self.ticket.register(self.registered, Waiter::Task(cx.waker().clone()));
+            self.registered =
+                self.ticket.register(self.registered, Waiter::Task(cx.waker().clone()));
             if self.registered.is_some() {
                 if first {
                     self.ticket.shared.wake_committer();

@@ -30,9 +30,14 @@ impl Topic {
         Self { handle, id, name, is_protected }
     }
 
-    /// Checks that this handle may change the entries and the metadata. Cursors affect neither, so they need no check.
+    /// Checks that this handle may change the entries and the metadata. Cursors affect neither, so
+    /// they need no check.
     pub(crate) fn check_unprotected(&self) -> Result<(), Error> {
-        if self.is_protected { Err(Error::ProtectedTopic { topic: self.name.to_string() }) } else { Ok(()) }
+        if self.is_protected {
+            Err(Error::ProtectedTopic { topic: self.name.to_string() })
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -52,7 +57,8 @@ impl Topic {
         &self.name
     }
 
-    /// Appends an entry. Readers can read it when this returns. It is durable when the ticket completes.
+    /// Appends an entry. Readers can read it when this returns. It is durable when the ticket
+    /// completes.
     ///
     /// Blocks only while the pending entries of this topic use up its share of
     /// [`Options::max_pending_bytes`](crate::Options::max_pending_bytes).
@@ -71,14 +77,14 @@ impl Topic {
 
     /// Removes the entries from index `from` on. The next entry gets that index.
     ///
-    /// Does nothing if `from` is beyond the end. If `from` is before the first entry, the topic becomes
-    /// empty.
+    /// Does nothing if `from` is beyond the end. If `from` is before the first entry, the topic
+    /// becomes empty.
     pub fn truncate(&self, from: u64) -> Result<Ticket, Error> {
         self.submit(Operation::new(RecordKind::Truncate, self.id, from, Bytes::new()))
     }
 
-    /// Removes the entries before index `to`. If `to` is beyond the end, the topic becomes empty and
-    /// continues at `to`.
+    /// Removes the entries before index `to`. If `to` is beyond the end, the topic becomes empty
+    /// and continues at `to`.
     ///
     /// Once the purge is durable, the log removes segments without remaining entries.
     ///
@@ -104,8 +110,8 @@ impl Topic {
         self.handle.shared.state().topic(self.id).metadata(key)
     }
 
-    /// Returns the index of the first entry, or [`Self::next_index`] if the topic is empty. A new topic
-    /// starts at 0.
+    /// Returns the index of the first entry, or [`Self::next_index`] if the topic is empty. A new
+    /// topic starts at 0.
     pub fn first_index(&self) -> u64 {
         self.handle.shared.state().topic(self.id).first()
     }
@@ -115,18 +121,23 @@ impl Topic {
         self.handle.shared.state().topic(self.id).next()
     }
 
-    /// Returns the entry at `index`, or `None` if it does not exist. Blocks for a disk read, except for
-    /// entries that are not written yet.
+    /// Returns the entry at `index`, or `None` if it does not exist. Blocks for a disk read, except
+    /// for entries that are not written yet.
     pub fn read(&self, index: u64) -> Result<Option<Bytes>, Error> {
         let entries = self.read_range(index..index.saturating_add(1), usize::MAX)?;
         Ok(entries.into_iter().next().map(|(_, entry)| entry))
     }
 
-    /// Returns the entries in `range` with their indexes, in order, up to a total of `max_bytes`. The first
-    /// entry is returned even if it is larger. Indexes outside the topic are skipped.
+    /// Returns the entries in `range` with their indexes, in order, up to a total of `max_bytes`.
+    /// The first entry is returned even if it is larger. Indexes outside the topic are skipped.
     ///
-    /// Adjacent entries may share an allocation of up to 256 KiB. Copy small entries that you keep for long.
-    pub fn read_range(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<(u64, Bytes)>, Error> {
+    /// Adjacent entries may share an allocation of up to 256 KiB. Copy small entries that you keep
+    /// for long.
+    pub fn read_range(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<(u64, Bytes)>, Error> {
         read::range(&self.handle.shared, self.id, range, max_bytes)
     }
 

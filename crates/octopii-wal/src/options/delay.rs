@@ -8,8 +8,8 @@ use std::sync::Arc;
 /// Delay before [`Ticket::durable`](crate::Ticket::durable) commits, with
 /// [`Committer::Caller`](crate::Committer::Caller).
 ///
-/// Syncs on a simulated disk take no time. A test would therefore miss code that acknowledges an operation
-/// before its sync. A delay on the simulator's clock makes such code fail.
+/// Syncs on a simulated disk take no time. A test would therefore miss code that acknowledges an
+/// operation before its sync. A delay on the simulator's clock makes such code fail.
 #[derive(Clone)]
 pub struct CommitDelay {
     begin: Arc<dyn Fn() -> DelayFuture + Send + Sync>,

@@ -25,16 +25,18 @@ pub(crate) struct Replayed {
     pub(crate) frames: u64,
     /// Offset of the first frame that no later frame in the segment marks as synced.
     pub(crate) unsynced_from: u64,
-    /// End of the last page with a valid frame header. It is beyond `end` if a write was interrupted.
+    /// End of the last page with a valid frame header. It is beyond `end` if a write was
+    /// interrupted.
     pub(crate) incomplete_end: u64,
-    /// State of all topics at the end of the segment. Locations are known only for entries in this segment.
+    /// State of all topics at the end of the segment. Locations are known only for entries in this
+    /// segment.
     pub(crate) topics: BTreeMap<u32, TopicState>,
 }
 
 /// Reads and verifies all frames of `file`.
 ///
-/// For a sealed segment, `limit` is the known end of the frames. In the last segment the frames end at the
-/// first invalid one.
+/// For a sealed segment, `limit` is the known end of the frames. In the last segment the frames end
+/// at the first invalid one.
 pub(crate) fn replay(
     file: &SegmentFile,
     header: &SegmentHeader,
@@ -53,7 +55,8 @@ pub(crate) fn replay(
             FrameProbe::Frame(frame) if frame.number == number => {
                 let expected = if frames == 0 { FrameKind::Checkpoint } else { FrameKind::Batches };
                 let body = scanner.body(offset, &frame)?;
-                if frame.kind != expected || replay.apply_frame(file.sequence, offset, &frame, body).is_none()
+                if frame.kind != expected
+                    || replay.apply_frame(file.sequence, offset, &frame, body).is_none()
                 {
                     let detail = "the frame contradicts earlier frames";
                     return Err(damaged(file, offset, detail, Vec::new()));
@@ -70,16 +73,19 @@ pub(crate) fn replay(
             FrameProbe::BadBody => "the frame's body does not match its checksum",
             FrameProbe::Nothing => "the frame is missing",
         };
-        // A missing frame is damage if it was synced. That is certain for all frames before the end that a
-        // successor states, and for frames that a later frame marks as synced.
+        // A missing frame is damage if it was synced. That is certain for all frames before the end
+        // that a successor states, and for frames that a later frame marks as synced.
         let later = scanner.find_later_frames(offset, number)?;
         if limit.is_none() && !later.is_marked_synced {
             incomplete_end = later.end;
             break;
         }
         // A damaged limit can be far beyond the end of the file.
-        let lost =
-            replay.find_lost(&mut scanner, offset, limit.map_or(file.len, |limit| limit.min(file.len)))?;
+        let lost = replay.find_lost(
+            &mut scanner,
+            offset,
+            limit.map_or(file.len, |limit| limit.min(file.len)),
+        )?;
         return Err(damaged(file, offset, bad, lost));
     }
     if limit.is_some_and(|limit| offset != limit) {
@@ -104,8 +110,15 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// Applies the records of the frame at offset `at` of a segment. Returns `None` if they are invalid.
-    fn apply_frame(&mut self, segment: u64, at: u64, header: &FrameHeader, body: &[u8]) -> Option<()> {
+    /// Applies the records of the frame at offset `at` of a segment. Returns `None` if they are
+    /// invalid.
+    fn apply_frame(
+        &mut self,
+        segment: u64,
+        at: u64,
+        header: &FrameHeader,
+        body: &[u8],
+    ) -> Option<()> {
         for item in record::split(body) {
             let (record, offset, payload) = item?;
             let offset = u32::try_from(at + frame::HEADER_LEN as u64 + offset as u64).ok()?;
@@ -115,7 +128,8 @@ impl Replay {
         Some(())
     }
 
-    /// Applies the record at `at` from a frame of the given kind. Returns `None` if the record is invalid.
+    /// Applies the record at `at` from a frame of the given kind. Returns `None` if the record is
+    /// invalid.
     pub(crate) fn apply_record(
         &mut self,
         at: Location,
@@ -133,9 +147,13 @@ impl Replay {
         let topic = self.topics.get_mut(&header.topic)?;
         match header.kind {
             RecordKind::Append if header.index != topic.written.entries.next() => return None,
-            RecordKind::Relocate => return topic.written.entries.relocate(header.index, at).then_some(()),
+            RecordKind::Relocate => {
+                return topic.written.entries.relocate(header.index, at).then_some(());
+            }
             RecordKind::Purge if header.index > MAX_INDEX => return None,
-            RecordKind::Cursor if !topic.written.accepts_cursor(header.index, payload) => return None,
+            RecordKind::Cursor if !topic.written.accepts_cursor(header.index, payload) => {
+                return None;
+            }
             RecordKind::Metadata if header.index > payload.len() as u64 => return None,
             RecordKind::Bounds => {
                 let next = u64::from_le_bytes(payload.try_into().ok()?);
@@ -217,14 +235,19 @@ mod tests {
 
     use super::*;
 
-    /// Found by fuzzing: the search for lost entries continued page by page to the end that the successor's
-    /// header stated.
+    /// Found by fuzzing: the search for lost entries continued page by page to the end that the
+    /// successor's header stated.
     #[test]
     fn end_beyond_the_file_is_damage() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
-        let header =
-            SegmentHeader { sequence: 1, salt: 9, first_frame: 1, predecessor_end: 0, reused: false };
+        let header = SegmentHeader {
+            sequence: 1,
+            salt: 9,
+            first_frame: 1,
+            predecessor_end: 0,
+            reused: false,
+        };
         let file = RealVfs.open(&path, OpenMode::CreateNew).unwrap();
         file.write_all_at(&header.encode(), 0).unwrap();
         file.set_len(3 * PAGE).unwrap();

@@ -66,7 +66,11 @@ impl SegmentFile {
         }
     }
 
-    pub(crate) fn from_handle(file: FileHandle, path: PathBuf, sequence: u64) -> Result<Self, OpenError> {
+    pub(crate) fn from_handle(
+        file: FileHandle,
+        path: PathBuf,
+        sequence: u64,
+    ) -> Result<Self, OpenError> {
         let len = file.len().map_err(OpenError::io("get the length of", &path))?;
         let mut head = vec![0; PAGE.min(len) as usize];
         file.read_exact_at(&mut head, 0).map_err(OpenError::io("read", &path))?;
@@ -75,7 +79,11 @@ impl SegmentFile {
             ReadHeader::Valid(header) => Some(header),
             ReadHeader::Invalid | ReadHeader::Unused => None,
             ReadHeader::Unsupported(found) => {
-                return Err(OpenError::UnsupportedVersion { path, found, supported: segment::VERSION });
+                return Err(OpenError::UnsupportedVersion {
+                    path,
+                    found,
+                    supported: segment::VERSION,
+                });
             }
         };
         Ok(Self { sequence, path, file, len, header, unused: decoded == ReadHeader::Unused })
@@ -86,8 +94,8 @@ impl SegmentFile {
         Self::from_handle(FileHandle::clone(&self.file), self.path.clone(), self.sequence)
     }
 
-    /// Writes the bytes of `range` again in place and sets the length of the file again, so that the next
-    /// sync covers both. The content behind `range` must be zeroes or obsolete.
+    /// Writes the bytes of `range` again in place and sets the length of the file again, so that
+    /// the next sync covers both. The content behind `range` must be zeroes or obsolete.
     pub(crate) fn rewrite(&self, range: Range<u64>) -> io::Result<()> {
         // Part of the last frame's padding may be missing.
         let mut at = range.start;
@@ -109,7 +117,8 @@ impl SegmentFile {
         }
     }
 
-    /// Fills `range` with zeroes. Skips pages that are already zero: writing to a hole would need disk space.
+    /// Fills `range` with zeroes. Skips pages that are already zero: writing to a hole would need
+    /// disk space.
     pub(crate) fn zero(&self, range: Range<u64>) -> io::Result<()> {
         let mut at = range.start;
         let end = range.end.min(self.len);
@@ -167,7 +176,10 @@ impl<'a> Scanner<'a> {
     }
 
     /// Finds the first valid frame header at or after `from`.
-    pub(crate) fn find_header(&mut self, from: u64) -> Result<Option<(u64, FrameHeader)>, OpenError> {
+    pub(crate) fn find_header(
+        &mut self,
+        from: u64,
+    ) -> Result<Option<(u64, FrameHeader)>, OpenError> {
         let mut at = from;
         while at < self.segment.len {
             if let Some(header) = self.header_at(at)? {
@@ -179,7 +191,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// Searches for frames from `from` on, where frame `number` is missing.
-    pub(crate) fn find_later_frames(&mut self, from: u64, number: u64) -> Result<LaterFrames, OpenError> {
+    pub(crate) fn find_later_frames(
+        &mut self,
+        from: u64,
+        number: u64,
+    ) -> Result<LaterFrames, OpenError> {
         let mut found = LaterFrames { is_marked_synced: false, end: from };
         while let Some((at, later)) = self.find_header(found.end)? {
             found.is_marked_synced |= later.synced > number && later.number > number;
@@ -201,14 +217,14 @@ impl<'a> Scanner<'a> {
         Ok(true)
     }
 
-    /// Returns `len` bytes at `offset`, or `None` if the file is shorter. Never allocates more than the
-    /// length of the file.
+    /// Returns `len` bytes at `offset`, or `None` if the file is shorter. Never allocates more than
+    /// the length of the file.
     pub(crate) fn bytes(&mut self, offset: u64, len: usize) -> Result<Option<&[u8]>, OpenError> {
         if offset.checked_add(len as u64).is_none_or(|end| end > self.segment.len) {
             return Ok(None);
         }
-        let in_window =
-            offset >= self.window_at && offset + len as u64 <= self.window_at + self.window.len() as u64;
+        let in_window = offset >= self.window_at
+            && offset + len as u64 <= self.window_at + self.window.len() as u64;
         if !in_window {
             let want = (len.max(WINDOW) as u64).min(self.segment.len - offset) as usize;
             self.window.resize(want, 0);
@@ -220,7 +236,11 @@ impl<'a> Scanner<'a> {
                 if reason.kind() == io::ErrorKind::UnexpectedEof {
                     return Ok(None);
                 }
-                return Err(OpenError::Io { operation: "read", path: self.segment.path.clone(), reason });
+                return Err(OpenError::Io {
+                    operation: "read",
+                    path: self.segment.path.clone(),
+                    reason,
+                });
             }
         }
         let start = (offset - self.window_at) as usize;

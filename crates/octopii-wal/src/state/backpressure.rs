@@ -1,16 +1,20 @@
 //! Backpressure: limits the operations that wait for the disk and admits writers fairly.
 //!
-//! The limit is a budget in bytes, [`Options::max_pending_bytes`](crate::Options::max_pending_bytes). Topics
-//! share it by the dynamic-threshold rule of Choudhury and Hahne ("Dynamic queue length thresholds for
-//! shared-memory packet switches", 1998): a topic never has more pending bytes than remain free. A single
-//! topic gets half of the budget, `n` busy topics get `1/(n + 1)` each, and a new topic finds the rest free.
+//! The limit is a budget in bytes,
+//! [`Options::max_pending_bytes`](crate::Options::max_pending_bytes). Topics share it by the
+//! dynamic-threshold rule of Choudhury and Hahne ("Dynamic queue length thresholds for
+//! shared-memory packet switches", 1998): a topic never has more pending bytes than remain free. A
+//! single topic gets half of the budget, `n` busy topics get `1/(n + 1)` each, and a new topic
+//! finds the rest free.
 //!
 //! Three rules extend this:
 //!
-//! - Writers without space wait in a queue. Writers of the same topic are admitted in order of arrival.
-//! - A batch larger than half of the budget counts as half. It is admitted when nothing else is pending.
-//! - A batch overtaken by a whole budget of other operations is admitted beyond the budget, one at a time.
-//!   This prevents many small batches from starving a large one.
+//! - Writers without space wait in a queue. Writers of the same topic are admitted in order of
+//!   arrival.
+//! - A batch larger than half of the budget counts as half. It is admitted when nothing else is
+//!   pending.
+//! - A batch overtaken by a whole budget of other operations is admitted beyond the budget, one at
+//!   a time. This prevents many small batches from starving a large one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +26,8 @@ use crate::state::waiter::Waiter;
 pub(crate) struct SpaceRequest {
     topics: Topics,
     pub(crate) bytes: usize,
-    /// Whether the batch has entries. On a full disk only batches without entries may use the reserved space.
+    /// Whether the batch has entries. On a full disk only batches without entries may use the
+    /// reserved space.
     pub(crate) has_entries: bool,
 }
 
@@ -117,7 +122,8 @@ impl Backpressure {
         !self.waiting.is_empty()
     }
 
-    /// Charges a queued operation of `bytes`. Returns the charge, and whether it is beyond the budget.
+    /// Charges a queued operation of `bytes`. Returns the charge, and whether it is beyond the
+    /// budget.
     pub(crate) fn charge(&mut self, bytes: usize) -> (usize, bool) {
         self.admitted += bytes as u64;
         match &mut self.grant {
@@ -143,8 +149,8 @@ impl Backpressure {
 }
 
 impl State {
-    /// Admits a batch if no other batch waits for its topics and there is space. The next queued operations
-    /// are charged as this batch.
+    /// Admits a batch if no other batch waits for its topics and there is space. The next queued
+    /// operations are charged as this batch.
     pub(crate) fn try_admit(&mut self, request: &SpaceRequest) -> bool {
         let is_first = request.topics().iter().all(|(id, _)| self.topic(*id).waiting == 0);
         let is_admitted = is_first && self.has_space(request);
@@ -178,8 +184,8 @@ impl State {
         }
     }
 
-    /// Uses the space that was granted to batch `id`, if any. The next queued operations are charged as this
-    /// batch.
+    /// Uses the space that was granted to batch `id`, if any. The next queued operations are
+    /// charged as this batch.
     pub(crate) fn use_grant(&mut self, id: u64) -> bool {
         let Some((request, grant)) = self.backpressure.granted.remove(&id) else { return false };
         // Queuing charges the operations themselves. A batch beyond the budget keeps its grant.
@@ -190,8 +196,8 @@ impl State {
         true
     }
 
-    /// Removes a batch that waits or was granted space. Returns its waiter, and adds those of batches that
-    /// now have space to `to_wake`.
+    /// Removes a batch that waits or was granted space. Returns its waiter, and adds those of
+    /// batches that now have space to `to_wake`.
     pub(crate) fn cancel_batch(&mut self, id: u64, to_wake: &mut Vec<Waiter>) -> Option<Waiter> {
         let batch = self.remove_waiting(id);
         if let Some((request, grant)) = self.backpressure.granted.remove(&id) {
@@ -206,7 +212,10 @@ impl State {
         let limit = self.backpressure.topic_limit();
         let free = self.backpressure.budget.saturating_sub(self.backpressure.used);
         let Some(left) = free.checked_sub(request.bytes.min(limit)) else { return false };
-        request.topics().iter().all(|(id, bytes)| self.topic(*id).pending + bytes.min(&limit) <= left)
+        request
+            .topics()
+            .iter()
+            .all(|(id, bytes)| self.topic(*id).pending + bytes.min(&limit) <= left)
     }
 
     /// Reserves space for a batch. If `sign` is false, releases the reserved space.
@@ -241,7 +250,8 @@ impl State {
             from = id + 1;
             let request = &batch.request;
             let is_first = request.topics().iter().all(|(topic, _)| !blocked.contains(topic));
-            let is_overtaken = self.backpressure.admitted - batch.since >= self.backpressure.budget as u64;
+            let is_overtaken =
+                self.backpressure.admitted - batch.since >= self.backpressure.budget as u64;
             let grant = if is_first && self.has_space(request) {
                 Some(self.grant_for(request))
             } else if is_first && is_overtaken && !self.backpressure.is_over_budget {
@@ -369,7 +379,8 @@ mod tests {
             assert!(rounds <= 100, "starved");
         }
         assert!(fill(&mut state, &mut written) - before >= 1000);
-        // Only one batch is admitted beyond the budget, and it does not reduce the shares of the others.
+        // Only one batch is admitted beyond the budget, and it does not reduce the shares of the
+        // others.
         assert!(
             state.backpressure.is_over_budget
                 && state.backpressure.granted.len() == 1

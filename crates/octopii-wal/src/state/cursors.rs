@@ -8,7 +8,8 @@ use super::{Operation, State, TopicState, Written};
 use crate::error::Error;
 use crate::format::record::{CURSOR_REMOVED, RecordKind};
 
-/// Maximum number of cursors per topic. Each one occupies memory and space in every segment's checkpoint.
+/// Maximum number of cursors per topic. Each one occupies memory and space in every segment's
+/// checkpoint.
 pub(crate) const MAX_CURSORS: usize = 1024;
 
 /// Acknowledged positions by cursor name, each within the bounds of the topic.
@@ -21,8 +22,8 @@ pub(crate) struct ReadPosition {
     pub(crate) name: Bytes,
     /// Next entry to return. It may be purged, but is never beyond the end of the topic.
     pub(crate) next: u64,
-    /// Like `next`, but only written operations move it. It restores `next` if a truncation fails on a full
-    /// disk.
+    /// Like `next`, but only written operations move it. It restores `next` if a truncation fails
+    /// on a full disk.
     next_written: u64,
     /// Number of purged indexes that the cursor skipped.
     pub(crate) skipped: u64,
@@ -30,14 +31,16 @@ pub(crate) struct ReadPosition {
     removed: bool,
     /// First entry that this reader has received, or will receive, without having acknowledged it.
     unacknowledged: u64,
-    /// Whether another reader with the same name has acknowledged entries since this one was opened.
+    /// Whether another reader with the same name has acknowledged entries since this one was
+    /// opened.
     has_rival: bool,
 }
 
-/// Applies an operation to the cursors of a topic with the entries `first..next` after the operation.
+/// Applies an operation to the cursors of a topic with the entries `first..next` after the
+/// operation.
 ///
-/// Positions stay within the bounds of the topic. A purge moves them past the purged entries. A truncation
-/// moves them back, so that consumers read the replacements.
+/// Positions stay within the bounds of the topic. A purge moves them past the purged entries. A
+/// truncation moves them back, so that consumers read the replacements.
 pub(super) fn apply(cursors: &mut Cursors, operation: &Operation, first: u64, next: u64) {
     match operation.kind {
         RecordKind::Cursor if operation.index == CURSOR_REMOVED => {
@@ -88,7 +91,8 @@ impl TopicState {
         self.readers.get(&reader).expect("the cursor of a reader is open")
     }
 
-    /// Advances a reader to `to` after it received `returned` entries. Counts the others as skipped.
+    /// Advances a reader to `to` after it received `returned` entries. Counts the others as
+    /// skipped.
     pub(crate) fn advance_reader(&mut self, reader: u64, to: u64, returned: u64) {
         if let Some(reader) = self.readers.get_mut(&reader) {
             if reader.unacknowledged == reader.next {
@@ -111,7 +115,8 @@ impl TopicState {
         }
     }
 
-    /// Checks that the cursor of a reader was not removed, and that no rival has acknowledged the entries before `upto`.
+    /// Checks that the cursor of a reader was not removed, and that no rival has acknowledged the
+    /// entries before `upto`.
     pub(crate) fn check_acknowledge(&self, reader: u64, upto: u64) -> Result<(), Error> {
         let reader = self.reader(reader);
         let cursor = || String::from_utf8_lossy(&reader.name).into_owned();
@@ -186,13 +191,15 @@ impl Written {
 }
 
 impl State {
-    /// Queues an acknowledgement of the entries before `operation.index`. The index is limited to entries
-    /// that the reader has received. A cursor never moves back.
+    /// Queues an acknowledgement of the entries before `operation.index`. The index is limited to
+    /// entries that the reader has received. A cursor never moves back.
     pub(crate) fn acknowledge(&mut self, reader: u64, mut operation: Operation) {
         let topic = self.topic_mut(operation.topic);
         let at = topic.cursor(&operation.payload).unwrap_or(topic.first());
         let upto = operation.index.min(topic.reader(reader).next);
-        for (id, open) in topic.readers.iter_mut().filter(|(_, open)| open.name == operation.payload) {
+        for (id, open) in
+            topic.readers.iter_mut().filter(|(_, open)| open.name == operation.payload)
+        {
             if *id == reader {
                 open.unacknowledged = open.unacknowledged.max(upto);
             } else {
@@ -212,12 +219,15 @@ mod tests {
     #[test]
     fn cursor_records_need_a_name_and_a_position_in_the_topic() {
         let written = Written { entries: Index::with_bounds(5, 7), ..Written::default() };
-        let accepted: Vec<_> = (0..20).filter(|index| written.accepts_cursor(*index, b"c")).collect();
+        let accepted: Vec<_> =
+            (0..20).filter(|index| written.accepts_cursor(*index, b"c")).collect();
         assert_eq!(accepted, [5, 6, 7]);
         assert!(written.accepts_cursor(CURSOR_REMOVED, b"c"));
         assert!(written.accepts_cursor(5, &[b'c'; 255]));
         for name in [&b""[..], &[b'c'; 256], b"\xff"] {
-            assert!(!written.accepts_cursor(5, name) && !written.accepts_cursor(CURSOR_REMOVED, name));
+            assert!(
+                !written.accepts_cursor(5, name) && !written.accepts_cursor(CURSOR_REMOVED, name)
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Index of the entries of a topic. Consecutive entries in the same segment form a run.
 //!
-//! For the active segment, the index holds the location of each entry in memory, 8 bytes each. For a sealed
-//! segment only the run stays in memory; the locations are in the footer of the segment.
+//! For the active segment, the index holds the location of each entry in memory, 8 bytes each. For
+//! a sealed segment only the run stays in memory; the locations are in the footer of the segment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -49,14 +49,14 @@ impl Index {
         self.runs
     }
 
-    /// Creates an index with the bounds from a checkpoint. The entries are in earlier segments, so their
-    /// locations are unknown. [`Self::holes`] returns them.
+    /// Creates an index with the bounds from a checkpoint. The entries are in earlier segments, so
+    /// their locations are unknown. [`Self::holes`] returns them.
     pub(crate) fn with_bounds(first: u64, next: u64) -> Self {
         Self { first, next, runs: VecDeque::new() }
     }
 
-    /// Removes the entries outside of `first..next`. These are the current bounds from the last checkpoint
-    /// and the later operations.
+    /// Removes the entries outside of `first..next`. These are the current bounds from the last
+    /// checkpoint and the later operations.
     pub(crate) fn clip(&mut self, first: u64, next: u64) {
         self.remove(0..first);
         self.remove(next..u64::MAX);
@@ -73,8 +73,8 @@ impl Index {
         self.next += 1;
     }
 
-    /// Records that an entry was moved to a newer segment. Returns `false` if the entry does not exist or is
-    /// already there.
+    /// Records that an entry was moved to a newer segment. Returns `false` if the entry does not
+    /// exist or is already there.
     pub(crate) fn relocate(&mut self, index: u64, at: Location) -> bool {
         if !(self.first..self.next).contains(&index) {
             return false;
@@ -97,7 +97,8 @@ impl Index {
         if run.relocated {
             self.remove(run.first..run.end);
         } else {
-            // Entries are appended at the end of the topic, so the entries beyond were removed before.
+            // Entries are appended at the end of the topic, so the entries beyond were removed
+            // before.
             self.remove(run.first..u64::MAX);
         }
         let place = self.runs.partition_point(|other| other.end <= run.first);
@@ -149,8 +150,8 @@ impl Index {
         }
     }
 
-    /// Returns the location of the entry at `index` and of its successors in the same run, at most `limit`
-    /// entries.
+    /// Returns the location of the entry at `index` and of its successors in the same run, at most
+    /// `limit` entries.
     pub(crate) fn find(&self, index: u64, limit: u64) -> Option<EntryLocations> {
         if !(self.first..self.next).contains(&index) {
             return None;
@@ -159,7 +160,9 @@ impl Index {
         let from = index.checked_sub(run.first).map(|_| index - run.base)?;
         let count = limit.min(run.end - index);
         let slots = match &run.slots {
-            Slots::Memory(slots) => Slots::Memory(slots[from as usize..(from + count) as usize].to_vec()),
+            Slots::Memory(slots) => {
+                Slots::Memory(slots[from as usize..(from + count) as usize].to_vec())
+            }
             Slots::Footer(f) => Slots::Footer(FooterSlots { number: f.number + from, count, ..*f }),
         };
         Some(EntryLocations { segment: run.segment, slots })
@@ -179,7 +182,11 @@ impl Index {
     }
 
     /// Replaces the slots of the runs in `segment` with the result of `place`. `None` keeps them.
-    pub(crate) fn replace_slots(&mut self, segment: u64, mut place: impl FnMut(&Run) -> Option<Slots>) {
+    pub(crate) fn replace_slots(
+        &mut self,
+        segment: u64,
+        mut place: impl FnMut(&Run) -> Option<Slots>,
+    ) {
         for run in self.runs.iter_mut().filter(|run| run.segment == segment) {
             if let Some(slots) = place(run) {
                 run.slots = slots;
@@ -270,7 +277,10 @@ mod tests {
         for n in 0..25 {
             assert_eq!(get(&index, n), Some(expected(n)), "{n}");
         }
-        assert_eq!((index.holes().next(), index.runs().filter(|run| run.relocated).count()), (None, 2));
+        assert_eq!(
+            (index.holes().next(), index.runs().filter(|run| run.relocated).count()),
+            (None, 2)
+        );
         let mut bytes = BTreeMap::new();
         index.add_bytes(&mut bytes);
         assert_eq!(bytes, BTreeMap::from([(1, 9 * 25), (2, 5 * 25), (5, 10 * 25), (6, 25)]));
@@ -278,7 +288,8 @@ mod tests {
 
     #[test]
     fn replayed_runs_equal_the_written_index() {
-        // Entries 5 to 9 were removed and appended again in segment 1. Entries 0 to 2 were moved there.
+        // Entries 5 to 9 were removed and appended again in segment 1. Entries 0 to 2 were moved
+        // there.
         let mut written = Index::default();
         (0..10).for_each(|n| written.push(at(n)));
         written.truncate(5);

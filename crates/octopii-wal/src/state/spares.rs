@@ -1,8 +1,8 @@
 //! Files of obsolete segments, kept for reuse.
 //!
-//! Overwriting allocated blocks is the fastest durable write. A new file must be filled with zeroes first, so
-//! each byte goes to the disk twice. Old content cannot be mistaken for new content, because every checksum
-//! includes the salt of the segment.
+//! Overwriting allocated blocks is the fastest durable write. A new file must be filled with zeroes
+//! first, so each byte goes to the disk twice. Old content cannot be mistaken for new content,
+//! because every checksum includes the salt of the segment.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,13 +26,14 @@ struct Spare {
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     files: Vec<Spare>,
-    /// Segments started since segments were last retired. This is the estimated number of spares needed until
-    /// the next time.
+    /// Segments started since segments were last retired. This is the estimated number of spares
+    /// needed until the next time.
     begun: usize,
 }
 
 impl Spares {
-    /// Opens the spares that are in the directory and removes unusable ones. Their names must be durable.
+    /// Opens the spares that are in the directory and removes unusable ones. Their names must be
+    /// durable.
     pub(crate) fn find(vfs: &dyn Vfs, dir: &Path, segment_size: u64) -> Result<Self, OpenError> {
         let mut files = Vec::new();
         for entry in vfs.read_dir(dir).map_err(OpenError::io("list", dir))? {
@@ -41,7 +42,8 @@ impl Spares {
                 continue;
             }
             if files.len() < MAX_SPARES && fits(entry.metadata.len, segment_size) {
-                let file = vfs.open(&path, OpenMode::ReadWrite).map_err(OpenError::io("open", &path))?;
+                let file =
+                    vfs.open(&path, OpenMode::ReadWrite).map_err(OpenError::io("open", &path))?;
                 files.push(Spare { path, file, len: entry.metadata.len });
             } else {
                 vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?;
@@ -69,8 +71,8 @@ impl Spares {
         self.begun = 0;
         for (sequence, file) in retired {
             let path = dir.join(file_name(sequence));
-            // A reader with a handle must not see the file change. If this is the only handle, no reader can
-            // get another.
+            // A reader with a handle must not see the file change. If this is the only handle, no
+            // reader can get another.
             let is_alone = Arc::strong_count(&file) == 1;
             let len = file.len().ok().filter(|len| fits(*len, segment_size));
             let spare = dir.join(spare_name(sequence));
@@ -83,8 +85,8 @@ impl Spares {
                 }
             }
         }
-        // Reuse the files only if their new names are durable. Otherwise a crash could restore them as
-        // segments.
+        // Reuse the files only if their new names are durable. Otherwise a crash could restore them
+        // as segments.
         if vfs.sync_dir(dir).is_err() {
             self.files.clear();
         }
@@ -99,13 +101,17 @@ impl Spares {
         any
     }
 
-    /// Renames a spare to the name of a segment. The caller must sync the directory to make the name durable.
-    /// Returns the file and its length.
-    pub(crate) fn take(&mut self, vfs: &dyn Vfs, path: &Path) -> Result<Option<(FileHandle, u64)>, Failure> {
+    /// Renames a spare to the name of a segment. The caller must sync the directory to make the
+    /// name durable. Returns the file and its length.
+    pub(crate) fn take(
+        &mut self,
+        vfs: &dyn Vfs,
+        path: &Path,
+    ) -> Result<Option<(FileHandle, u64)>, Failure> {
         self.begun += 1;
         let Some(Spare { path: from, file, len }) = self.files.pop() else { return Ok(None) };
-        // If the power fails before the new header is written, recovery must not mistake the file for a
-        // damaged segment.
+        // If the power fails before the new header is written, recovery must not mistake the file
+        // for a damaged segment.
         file.write_all_at(&unused_page(), 0).map_err(|e| Failure::Fatal("write", e))?;
         file.sync_data().map_err(|e| Failure::Fatal("sync", e))?;
         if vfs.rename_no_replace(&from, path).is_err() {

@@ -25,8 +25,8 @@ impl Waiter {
     }
 }
 
-/// Wakes a thread that waits for entries. Unlike `unpark`, it supports a time limit that repeated wakeups do
-/// not extend.
+/// Wakes a thread that waits for entries. Unlike `unpark`, it supports a time limit that repeated
+/// wakeups do not extend.
 #[derive(Debug, Default)]
 pub(crate) struct WaitSignal {
     mutex: Mutex<()>,
@@ -35,8 +35,8 @@ pub(crate) struct WaitSignal {
 
 impl WaitSignal {
     pub(crate) fn fire(&self) {
-        // The waiting thread checks for entries under this mutex. Taking it ensures that the thread either
-        // sees the entries or receives the notification.
+        // The waiting thread checks for entries under this mutex. Taking it ensures that the thread
+        // either sees the entries or receives the notification.
         drop(lock(&self.mutex));
         self.fired.notify_all();
     }

@@ -85,16 +85,16 @@ pub enum DumpedChange {
 
 /// Passes all records of the log in `dir` to `visit`, in order, until `visit` breaks.
 ///
-/// Damage does not end the dump, so it can recover entries from a log that cannot be opened. It returns all
-/// records with valid checksums. That includes truncated and purged entries, and incomplete writes that were
-/// never acknowledged.
+/// Damage does not end the dump, so it can recover entries from a log that cannot be opened. It
+/// returns all records with valid checksums. That includes truncated and purged entries, and
+/// incomplete writes that were never acknowledged.
 ///
-/// Changes nothing and takes no lock, so the log may be open. The dump then contains every entry that existed
-/// at its start and is not purged meanwhile, and perhaps later ones.
+/// Changes nothing and takes no lock, so the log may be open. The dump then contains every entry
+/// that existed at its start and is not purged meanwhile, and perhaps later ones.
 ///
 /// # Errors
-/// Fails if files cannot be read, or if a later version wrote them. Also fails if an open log keeps reusing
-/// its files faster than `visit` takes their records.
+/// Fails if files cannot be read, or if a later version wrote them. Also fails if an open log keeps
+/// reusing its files faster than `visit` takes their records.
 pub fn dump(
     dir: impl AsRef<Path>,
     vfs: &Arc<dyn Vfs>,
@@ -113,7 +113,9 @@ pub fn dump(
             let mut dump = Dump { file: &listed.refresh()?, names: &mut names, visit: &mut visit };
             let next = files.get(i + 1);
             let Some(header) = listed.header else {
-                if dump.lacks_header(next.is_none())? && dump.damaged(0, "no valid header").is_break() {
+                if dump.lacks_header(next.is_none())?
+                    && dump.damaged(0, "no valid header").is_break()
+                {
                     return Ok(());
                 }
                 continue;
@@ -162,7 +164,8 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
         Ok(now.header.is_none() && !now.unused)
     }
 
-    /// Dumps the frames of the segment from `offset` on, and advances it. They end at `end`, if it is known.
+    /// Dumps the frames of the segment from `offset` on, and advances it. They end at `end`, if it
+    /// is known.
     fn segment(
         &mut self,
         header: &SegmentHeader,
@@ -177,12 +180,16 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
                 FrameProbe::BadBody => (scanner.header_at(at)?, false),
                 FrameProbe::Nothing => (None, false),
             };
-            let body = frame.map(|frame| scanner.body(at, &frame).map(Bytes::copy_from_slice)).transpose()?;
+            let body = frame
+                .map(|frame| scanner.body(at, &frame).map(Bytes::copy_from_slice))
+                .transpose()?;
             let mut next = None;
             if !is_whole {
                 let found = scanner.find_header(at + PAGE)?.map(|(at, _)| at);
                 next = found.filter(|at| end.is_none_or(|end| *at < end)).or(end);
-                if let Some(outcome) = self.read_again(header, at, frame.is_some() && next.is_none())? {
+                if let Some(outcome) =
+                    self.read_again(header, at, frame.is_some() && next.is_none())?
+                {
                     return Ok(outcome);
                 }
             }
@@ -201,10 +208,14 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
         Ok(Outcome::Complete)
     }
 
-    /// Checks whether an open log is the reason for an invalid frame at `offset`. Returns `None` if it is not.
+    /// Checks whether an open log is the reason for an invalid frame at `offset`. Returns `None` if
+    /// it is not.
     ///
     /// `may_be_in_progress` is true if the frame has begun and no other one follows it.
-    #[expect(clippy::disallowed_methods, reason = "the writer can be another process, so there is no event")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the writer can be another process, so there is no event"
+    )]
     fn read_again(
         &self,
         header: &SegmentHeader,
@@ -257,20 +268,28 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
                 let key = payload.slice(..payload.len().min(index as usize));
                 DumpedChange::Metadata { value: payload.slice(key.len()..), key }
             }
-            RecordKind::Cursor => {
-                DumpedChange::Cursor { name: payload, position: (index != CURSOR_REMOVED).then_some(index) }
-            }
+            RecordKind::Cursor => DumpedChange::Cursor {
+                name: payload,
+                position: (index != CURSOR_REMOVED).then_some(index),
+            },
             RecordKind::Define => {
                 self.names.insert(header.topic, String::from_utf8_lossy(&payload).into());
                 DumpedChange::Define
             }
             RecordKind::Bounds => match payload.first_chunk() {
-                Some(next) => DumpedChange::Bounds { first: index, next: u64::from_le_bytes(*next) },
+                Some(next) => {
+                    DumpedChange::Bounds { first: index, next: u64::from_le_bytes(*next) }
+                }
                 None => return self.damaged(offset, "bounds without an end"),
             },
         };
         let topic = self.names.get(&header.topic).cloned().unwrap_or_default();
-        (self.visit)(DumpItem::Record(DumpedRecord { segment: self.file.sequence, offset, topic, change }))
+        (self.visit)(DumpItem::Record(DumpedRecord {
+            segment: self.file.sequence,
+            offset,
+            topic,
+            change,
+        }))
     }
 
     fn damaged(&mut self, offset: u64, detail: &str) -> ControlFlow<()> {

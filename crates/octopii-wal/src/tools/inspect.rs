@@ -63,14 +63,16 @@ pub struct TopicInfo {
 
 /// Reads the state of the log in `dir`, and verifies the frames of its last segment.
 ///
-/// Changes nothing and takes no lock. The log may be open; the result is then one of its recent states.
+/// Changes nothing and takes no lock. The log may be open; the result is then one of its recent
+/// states.
 ///
 /// # Errors
-/// The errors of [`WriteAheadLog::open`](crate::WriteAheadLog::open), such as [`OpenError::Damaged`].
+/// The errors of [`WriteAheadLog::open`](crate::WriteAheadLog::open), such as
+/// [`OpenError::Damaged`].
 pub fn inspect(dir: impl AsRef<Path>, vfs: &Arc<dyn Vfs>) -> Result<Inspection, OpenError> {
     let dir = dir.as_ref();
-    // An open log may create, fill and remove segments during the inspection, which can look like damage.
-    // Only real damage gives the same error twice.
+    // An open log may create, fill and remove segments during the inspection, which can look like
+    // damage. Only real damage gives the same error twice.
     settled("inspect", dir, || inspect_once(dir, vfs))
 }
 
@@ -93,8 +95,10 @@ pub(crate) fn settled<T>(
 }
 
 pub(crate) fn changing(operation: &'static str, path: &Path) -> OpenError {
-    let reason =
-        io::Error::new(io::ErrorKind::ResourceBusy, "its segments change faster than they can be read");
+    let reason = io::Error::new(
+        io::ErrorKind::ResourceBusy,
+        "its segments change faster than they can be read",
+    );
     OpenError::Io { operation, path: path.to_owned(), reason }
 }
 
@@ -102,11 +106,12 @@ pub(crate) fn changing(operation: &'static str, path: &Path) -> OpenError {
 fn inspect_once(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Option<Inspection>, OpenError> {
     let files = open_all(dir, vfs)?;
     let segments = files.iter().filter(|f| f.header.is_some());
-    let opened: Vec<_> =
-        segments.map(|f| (FileHandle::clone(&f.file), f.path.clone(), f.sequence, f.header)).collect();
+    let opened: Vec<_> = segments
+        .map(|f| (FileHandle::clone(&f.file), f.path.clone(), f.sequence, f.header))
+        .collect();
     let recovered = recovery::recover(files, recovery::threads());
-    // Reusing a file replaces its header first. If the header is unchanged, the content read before belongs
-    // to the segment.
+    // Reusing a file replaces its header first. If the header is unchanged, the content read before
+    // belongs to the segment.
     for (file, path, sequence, header) in opened {
         if SegmentFile::from_handle(file, path, sequence)?.header != header {
             return Ok(None);
@@ -146,12 +151,13 @@ fn inspect_once(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Option<Inspection>, Op
         })
         .collect();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
-    let bytes = segments.iter().map(|s| s.bytes).chain(recovered.obsolete.iter().map(|f| f.len)).sum();
+    let bytes =
+        segments.iter().map(|s| s.bytes).chain(recovered.obsolete.iter().map(|f| f.len)).sum();
     Ok(Some(Inspection { segments, topics, bytes, tail: recovered.tail }))
 }
 
-/// Opens the segments that existed in `dir` at one moment. Open files stay readable when a live log removes
-/// them.
+/// Opens the segments that existed in `dir` at one moment. Open files stay readable when a live log
+/// removes them.
 pub(crate) fn open_all(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Vec<SegmentFile>, OpenError> {
     let open = |path, sequence| SegmentFile::open_read_only(&**vfs, path, sequence);
     let mut files = recovery::list(&**vfs, dir, open)?;

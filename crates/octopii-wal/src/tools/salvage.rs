@@ -32,7 +32,8 @@ const COPY_SIZE: usize = 4 << 20;
 pub struct Salvage {
     /// All topics, sorted by name.
     pub topics: Vec<SalvagedTopic>,
-    /// All damage found. It includes damage without data loss, for example to a redundant structure.
+    /// All damage found. It includes damage without data loss, for example to a redundant
+    /// structure.
     pub damage: Vec<Damage>,
     /// Whether unreadable parts of the log may contain topics that `topics` lacks.
     pub may_lack_topics: bool,
@@ -55,10 +56,11 @@ pub struct SalvagedTopic {
     pub kept: Range<u64>,
     /// Unreadable entries.
     pub lost: Vec<Range<u64>>,
-    /// Readable entries that are not in the new log, because lost entries separate them from `kept`.
+    /// Readable entries that are not in the new log, because lost entries separate them from
+    /// `kept`.
     pub omitted: Vec<Range<u64>>,
-    /// Whether an unreadable commit may have changed the topic. More entries may be missing at its end, and
-    /// some of the kept ones may have been truncated.
+    /// Whether an unreadable commit may have changed the topic. More entries may be missing at its
+    /// end, and some of the kept ones may have been truncated.
     pub may_be_incomplete: bool,
 }
 
@@ -111,18 +113,19 @@ pub enum SalvageError {
     },
 }
 
-/// Copies the verified content of the log in `dir` to a new log in `out`. Returns the losses. Does not change
-/// `dir`, which must not be open as a log.
+/// Copies the verified content of the log in `dir` to a new log in `out`. Returns the losses. Does
+/// not change `dir`, which must not be open as a log.
 ///
 /// - An undamaged topic is copied completely: entries, indexes, metadata and cursors.
-/// - A log cannot have gaps. From a topic with lost entries, only the longest range without a gap is copied.
-///   If several are equally long, it is the last one. Entries keep their indexes, and appending continues
-///   after the last copied entry.
-/// - The cursors of a damaged topic move to the nearest copied entry. Its metadata is omitted, because a lost
-///   commit may have changed it. Consumers notice a missing value, but not an outdated one.
+/// - A log cannot have gaps. From a topic with lost entries, only the longest range without a gap
+///   is copied. If several are equally long, it is the last one. Entries keep their indexes, and
+///   appending continues after the last copied entry.
+/// - The cursors of a damaged topic move to the nearest copied entry. Its metadata is omitted,
+///   because a lost commit may have changed it. Consumers notice a missing value, but not an
+///   outdated one.
 ///
-/// Metadata and cursors are written last, in one commit. An incomplete new log has neither. `options` apply
-/// to the new log; their file system is used for both logs.
+/// Metadata and cursors are written last, in one commit. An incomplete new log has neither.
+/// `options` apply to the new log; their file system is used for both logs.
 ///
 /// # Errors
 /// [`SalvageError`] lists the errors. Damage is not an error; the result contains it.
@@ -162,9 +165,11 @@ fn read_only(dir: &Path, vfs: Arc<dyn Vfs>, state: State) -> Shared {
     struct Unlocked;
     impl LockGuard for Unlocked {}
 
-    let options = Options { vfs: Arc::clone(&vfs), committer: Committer::Caller, ..Options::default() };
+    let options =
+        Options { vfs: Arc::clone(&vfs), committer: Committer::Caller, ..Options::default() };
     let position = LogPosition { next_segment: 1, predecessor_end: 0, next_frame: 1 };
-    let writer = Writer::new(vfs, dir.to_owned(), options.segment_size, None, position, Spares::default());
+    let writer =
+        Writer::new(vfs, dir.to_owned(), options.segment_size, None, position, Spares::default());
     Shared::new(dir.to_owned(), options, state, writer, Box::new(Unlocked))
 }
 
@@ -286,8 +291,8 @@ impl SalvageCopy<'_> {
     }
 }
 
-/// Splits `bounds` at the `lost` entries. Returns the longest remaining range, the last one if several are
-/// equally long, and the other ranges.
+/// Splits `bounds` at the `lost` entries. Returns the longest remaining range, the last one if
+/// several are equally long, and the other ranges.
 fn longest_range(bounds: &Range<u64>, lost: &[Range<u64>]) -> (Range<u64>, Vec<Range<u64>>) {
     let starts = std::iter::once(bounds.start).chain(lost.iter().map(|lost| lost.end));
     let ends = lost.iter().map(|lost| lost.start).chain([bounds.end]);

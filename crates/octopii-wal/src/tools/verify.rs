@@ -26,8 +26,8 @@ pub struct Verification {
     pub entries: u64,
     /// Size of the frames in bytes.
     pub bytes: u64,
-    /// Number of sealed segments with a missing or incomplete footer. This is not damage: opening the log
-    /// writes the footer again.
+    /// Number of sealed segments with a missing or incomplete footer. This is not damage: opening
+    /// the log writes the footer again.
     pub without_footer: u64,
     /// Content after the last complete frame.
     pub tail: Tail,
@@ -37,12 +37,12 @@ pub struct Verification {
 
 /// Reads the complete log in `dir` and verifies all checksums, several segments in parallel.
 ///
-/// Opening a log does not read its sealed segments. This function finds damage there before a reader does. It
-/// changes nothing and takes no lock, so the log may be open.
+/// Opening a log does not read its sealed segments. This function finds damage there before a
+/// reader does. It changes nothing and takes no lock, so the log may be open.
 ///
 /// # Errors
-/// Fails if files cannot be read, or if a later version wrote them. Damage is not an error; the result
-/// contains it.
+/// Fails if files cannot be read, or if a later version wrote them. Damage is not an error; the
+/// result contains it.
 pub fn verify(dir: impl AsRef<Path>, vfs: &Arc<dyn Vfs>) -> Result<Verification, OpenError> {
     let dir = dir.as_ref();
     let (tail, of_the_whole) = match inspect(dir, vfs) {
@@ -75,7 +75,8 @@ pub fn verify(dir: impl AsRef<Path>, vfs: &Arc<dyn Vfs>) -> Result<Verification,
             }
         }
     }
-    let is_known = |damage: &Damage| found.damage.iter().any(|known| known.segment == damage.segment);
+    let is_known =
+        |damage: &Damage| found.damage.iter().any(|known| known.segment == damage.segment);
     if let Some(damage) = of_the_whole.filter(|damage| !is_known(damage)) {
         found.damage.push(damage);
     }
@@ -94,13 +95,17 @@ enum Checked {
     Damaged(Damage),
 }
 
-fn check(vfs: &dyn Vfs, file: &SegmentFile, next: Option<&SegmentFile>) -> Result<Checked, OpenError> {
+fn check(
+    vfs: &dyn Vfs,
+    file: &SegmentFile,
+    next: Option<&SegmentFile>,
+) -> Result<Checked, OpenError> {
     let Some(header) = file.header else {
         // `inspect` has already checked whether this is damage.
         return Ok(Checked::Removed);
     };
-    // An open log may fill, remove or reuse this segment during the scan. Only real damage is found twice at
-    // the same place.
+    // An open log may fill, remove or reuse this segment during the scan. Only real damage is found
+    // twice at the same place.
     let next = next.and_then(|next| next.header);
     let once = || match scan(&file.refresh()?, &header, next.as_ref()) {
         Err(_) | Ok(Checked::Good { has_footer: false, .. }) if !is_still_there(vfs, file)? => {
@@ -144,15 +149,24 @@ fn check_footer(
     let Some(summary) = footer(file, header, next)? else { return Ok(false) };
     for (id, run) in &summary.runs {
         let Slots::Footer(range) = &run.slots else { continue };
-        let slots = read_slots(&file.file, range, header.salt).map_err(OpenError::io("read", &file.path))?;
+        let slots = read_slots(&file.file, range, header.salt)
+            .map_err(OpenError::io("read", &file.path))?;
         let Some(slots) = slots else { return Ok(false) };
         let expected = replayed.topics.get(id).and_then(|topic| {
             topic.written.entries.find(run.first, run.end - run.first).map(|found| found.slots)
         });
         if expected != Some(Slots::Memory(slots)) {
-            let name = replayed.topics.get(id).map_or_else(|| id.to_string(), |topic| topic.name.to_string());
+            let name = replayed
+                .topics
+                .get(id)
+                .map_or_else(|| id.to_string(), |topic| topic.name.to_string());
             let lost = vec![(name, run.first..run.end)];
-            return Err(damaged(file, next.predecessor_end, "the footer contradicts the frames", lost));
+            return Err(damaged(
+                file,
+                next.predecessor_end,
+                "the footer contradicts the frames",
+                lost,
+            ));
         }
     }
     Ok(true)

@@ -9,7 +9,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 
 use octopii_vfs::sim::{Fault, Rng, SimDisk as Disk};
-use octopii_wal::{AppendFuture, Committer, Durability, Error, Options, Ticket, Topic, WriteAheadLog};
+use octopii_wal::{
+    AppendFuture, Committer, Durability, Error, Options, Ticket, Topic, WriteAheadLog,
+};
 
 use crate::crash::options;
 use crate::waiting::{Count, block_on};
@@ -23,8 +25,8 @@ fn open(disk: &Disk, committer: Committer, max_pending_bytes: usize) -> WriteAhe
     WriteAheadLog::open("/wal", options).unwrap()
 }
 
-/// Opens a log with a commit of the topic "gate" in progress. The disk writes nothing more until the gate
-/// opens.
+/// Opens a log with a commit of the topic "gate" in progress. The disk writes nothing more until
+/// the gate opens.
 fn stalled(disk: &Disk) -> WriteAheadLog {
     let log = open(disk, Committer::Thread, BUDGET);
     log.topic("gate").unwrap().append("begin a segment").unwrap().wait().unwrap();
@@ -90,9 +92,15 @@ fn busy_topics_get_equal_shares() {
     let log = stalled(&disk);
     let topics = ["flood", "other", "third"].map(|name| log.topic(name).unwrap());
     // Two topics append alternately until both are at their limit. Then the third one starts.
-    while topics[..2].iter().map(|topic| try_append(topic, ENTRY)).filter(|done| *done).count() > 0 {}
+    while topics[..2].iter().map(|topic| try_append(topic, ENTRY)).filter(|done| *done).count() > 0
+    {
+    }
     for topic in &topics[..2] {
-        assert!((335..=345).contains(&topic.next_index()), "{} KiB, a third of 1 MiB", topic.next_index());
+        assert!(
+            (335..=345).contains(&topic.next_index()),
+            "{} KiB, a third of 1 MiB",
+            topic.next_index()
+        );
     }
     let entries = flood(&topics[2]);
     assert!((165..=175).contains(&entries), "{entries} KiB, half of what was left");
@@ -142,7 +150,8 @@ fn writers_are_admitted_in_order() {
     let flooding = log.topic("flood").unwrap();
     flood(&flooding);
     let order = Arc::new(Mutex::new(Vec::new()));
-    let wakers: Vec<_> = (0..50).map(|i| Waker::from(Arc::new(Note(i, Arc::clone(&order))))).collect();
+    let wakers: Vec<_> =
+        (0..50).map(|i| Waker::from(Arc::new(Note(i, Arc::clone(&order))))).collect();
     // Small entries, which would fit, between large ones.
     let entry = |i: usize| vec![i as u8; [40 << 10, 10][i % 2]];
     let mut waiting: Vec<_> = (0..50).map(|i| flooding.append_async(entry(i))).collect();
@@ -287,7 +296,8 @@ fn small_budget_loses_no_entries() {
         ] {
             let disk = Disk::with_dir("/wal");
             let options = Options { durability, ..options(&disk) };
-            let options = Options { committer, max_pending_bytes: budget, segment_size: 64 << 20, ..options };
+            let options =
+                Options { committer, max_pending_bytes: budget, segment_size: 64 << 20, ..options };
             let log = WriteAheadLog::open("/wal", options).unwrap();
             let topics: Vec<_> = (0..3).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
             let appended = AtomicU64::new(0);
@@ -298,7 +308,8 @@ fn small_budget_loses_no_entries() {
                         let mut rng = Rng::new(seed);
                         for _ in 0..150 {
                             let topic = &topics[rng.below(3) as usize];
-                            let entry = vec![0; [10, 1000, 3000, 7000, 20_000][rng.below(5) as usize]];
+                            let entry =
+                                vec![0; [10, 1000, 3000, 7000, 20_000][rng.below(5) as usize]];
                             let ticket = match rng.below(4) {
                                 0 => topic.append(entry).unwrap(),
                                 1 => block_on(topic.append_async(entry)).unwrap(),

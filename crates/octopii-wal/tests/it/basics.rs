@@ -9,9 +9,11 @@ fn small() -> Options {
 #[test]
 fn entries_survive_reopening() {
     for committer in [Committer::Thread, Committer::Caller] {
-        for durability in
-            [Durability::Synced, Durability::None, Durability::Interval(std::time::Duration::from_millis(5))]
-        {
+        for durability in [
+            Durability::Synced,
+            Durability::None,
+            Durability::Interval(std::time::Duration::from_millis(5)),
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let options = Options { committer, durability, ..small() };
             let log = WriteAheadLog::open(dir.path(), options.clone()).unwrap();

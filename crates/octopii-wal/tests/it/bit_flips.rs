@@ -1,5 +1,5 @@
-//! Flips every bit of a small log, and truncates, removes, swaps and duplicates its files. The log must
-//! return an error or the correct data.
+//! Flips every bit of a small log, and truncates, removes, swaps and duplicates its files. The log
+//! must return an error or the correct data.
 
 use std::path::PathBuf;
 
@@ -18,8 +18,8 @@ enum Verdict {
     Right(usize),
     /// The log did not open.
     Refused,
-    /// The log opened with the bounds of this allowed state. Some entries cannot be read; all others are
-    /// correct.
+    /// The log opened with the bounds of this allowed state. Some entries cannot be read; all
+    /// others are correct.
     Unreadable(usize),
 }
 
@@ -31,7 +31,9 @@ fn small(disk: &Disk) -> Options {
 fn judge(disk: &Disk, allowed: &[Model], what: &str) -> Verdict {
     let log = match WriteAheadLog::open(DIR, small(disk)) {
         Ok(log) => log,
-        Err(OpenError::Damaged(_) | OpenError::UnsupportedVersion { .. }) => return Verdict::Refused,
+        Err(OpenError::Damaged(_) | OpenError::UnsupportedVersion { .. }) => {
+            return Verdict::Refused;
+        }
         Err(other) => panic!("{what}: {other}"),
     };
     let shown = |name: &String| {
@@ -40,21 +42,30 @@ fn judge(disk: &Disk, allowed: &[Model], what: &str) -> Verdict {
     };
     let expected = |t: &TopicModel| (t.first, t.next(), t.metadata.clone(), t.cursors.clone());
     let fits = |model: &Model| {
-        log.topics().iter().all(|name| shown(name) == expected(&model.get(name).cloned().unwrap_or_default()))
+        log.topics()
+            .iter()
+            .all(|name| shown(name) == expected(&model.get(name).cloned().unwrap_or_default()))
             && model.keys().all(|name| log.topics().contains(name))
     };
     let at = allowed.iter().position(fits);
-    let at = at
-        .unwrap_or_else(|| panic!("{what}: shows {:?}", log.topics().iter().map(shown).collect::<Vec<_>>()));
+    let at = at.unwrap_or_else(|| {
+        panic!("{what}: shows {:?}", log.topics().iter().map(shown).collect::<Vec<_>>())
+    });
     let mut unreadable = false;
     for (name, model) in &allowed[at] {
         let topic = log.topic(name).unwrap();
         for (index, entry) in (model.first..).zip(&model.entries) {
             match topic.read(index) {
-                Ok(found) => assert_eq!(found.as_ref(), Some(entry), "{what}: entry {index} of {name}"),
+                Ok(found) => {
+                    assert_eq!(found.as_ref(), Some(entry), "{what}: entry {index} of {name}")
+                }
                 Err(Error::Damaged(damage)) => {
-                    let named = damage.topics.iter().any(|(t, range)| t == name && range.contains(&index));
-                    assert!(named, "{what}: entry {index} of {name} is lost, but the error names {damage}");
+                    let named =
+                        damage.topics.iter().any(|(t, range)| t == name && range.contains(&index));
+                    assert!(
+                        named,
+                        "{what}: entry {index} of {name} is lost, but the error names {damage}"
+                    );
                     unreadable = true;
                 }
                 Err(other) => panic!("{what}: {other}"),
@@ -64,8 +75,8 @@ fn judge(disk: &Disk, allowed: &[Model], what: &str) -> Verdict {
     if unreadable { Verdict::Unreadable(at) } else { Verdict::Right(at) }
 }
 
-/// Creates a log with one segment. Returns the states in which it may be found: the last one, and after a
-/// crash also the previous one.
+/// Creates a log with one segment. Returns the states in which it may be found: the last one, and
+/// after a crash also the previous one.
 fn image(close: bool) -> (Disk, Vec<Model>) {
     let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open(DIR, small(&disk)).unwrap();
@@ -77,7 +88,11 @@ fn image(close: bool) -> (Disk, Vec<Model>) {
     log.commit(batch).unwrap().wait().unwrap();
     let mut models = vec![model::observe(&log).unwrap()];
     let mut batch = log.batch();
-    batch.append(&b, content(9 << 32, 20)).purge(&a, 1).truncate(&a, 3).set_metadata(&b, "key", "value");
+    batch
+        .append(&b, content(9 << 32, 20))
+        .purge(&a, 1)
+        .truncate(&a, 3)
+        .set_metadata(&b, "key", "value");
     log.commit(batch).unwrap().wait().unwrap();
     models.insert(0, model::observe(&log).unwrap());
     let crashed = disk.image();
@@ -113,8 +128,9 @@ fn segments(disk: &Disk) -> Vec<(PathBuf, Vec<u8>)> {
     disk.contents().into_iter().filter(|(path, _)| path.extension().is_some()).collect()
 }
 
-/// Flips every bit and inverts every byte of every segment. In long ranges of zeroes it tests one byte in 61,
-/// unless `everywhere` is set. Without `just soak`, each byte gets one or two of its nine changes.
+/// Flips every bit and inverts every byte of every segment. In long ranges of zeroes it tests one
+/// byte in 61, unless `everywhere` is set. Without `just soak`, each byte gets one or two of its
+/// nine changes.
 fn flip(disk: &Disk, allowed: &[Model], everywhere: bool, test: &str) {
     let segments = segments(disk);
     let chunks: Vec<_> = segments
@@ -134,7 +150,11 @@ fn flip(disk: &Disk, allowed: &[Model], everywhere: bool, test: &str) {
                 if place.enter(at, bit as usize) {
                     let copy = disk.image();
                     copy.flip(path, at, bit);
-                    judge(&copy, allowed, &format!("{} byte {at} flipped by {bit:#x}", path.display()));
+                    judge(
+                        &copy,
+                        allowed,
+                        &format!("{} byte {at} flipped by {bit:#x}", path.display()),
+                    );
                 }
             }
         }
@@ -197,12 +217,16 @@ fn truncated_zeroed_missing_swapped_and_copied_files() {
             for within in [0, 1, 511, 2048] {
                 let cut = disk.image();
                 cut.edit(path, |data| data.truncate(page * 4096 + within));
-                // The last frame proves that all earlier ones were synced. Nothing proves that the last frame
-                // itself was complete.
+                // The last frame proves that all earlier ones were synced. Nothing proves that the
+                // last frame itself was complete.
                 if i < last || data[page * 4096 + within..].iter().all(|b| *b == 0) {
                     judge(&cut, &allowed, &format!("{name} cut to page {page} and {within}"));
                 } else {
-                    judge_cut_tail(&cut, &allowed[0], &format!("{name} cut to page {page} and {within}"));
+                    judge_cut_tail(
+                        &cut,
+                        &allowed[0],
+                        &format!("{name} cut to page {page} and {within}"),
+                    );
                 }
             }
         }
@@ -241,7 +265,8 @@ fn judge_cut_tail(disk: &Disk, last: &Model, what: &str) {
     };
     for name in log.topics() {
         let topic = log.topic(&name).unwrap();
-        let of = |index: u64| last[&name].entries.get((index - last[&name].first) as usize).cloned();
+        let of =
+            |index: u64| last[&name].entries.get((index - last[&name].first) as usize).cloned();
         for index in topic.first_index().max(last[&name].first)..topic.next_index() {
             match topic.read(index) {
                 // Entries that were truncated later may exist again.
@@ -253,8 +278,8 @@ fn judge_cut_tail(disk: &Disk, last: &Model, what: &str) {
     }
 }
 
-/// Runs the same script in two logs with different entries. A frame of one log must never be valid in the
-/// other.
+/// Runs the same script in two logs with different entries. A frame of one log must never be valid
+/// in the other.
 #[test]
 fn frames_of_other_logs_are_invalid() {
     let log = |seed: u64| {

@@ -1,5 +1,5 @@
-//! Simulates a power cut at every file system call, with all kinds of unsynced data. Recovery must always
-//! find everything that was acknowledged.
+//! Simulates a power cut at every file system call, with all kinds of unsynced data. Recovery must
+//! always find everything that was acknowledged.
 
 use std::time::Duration;
 
@@ -42,7 +42,8 @@ pub(crate) fn any_options(rng: &mut Rng) -> Options {
     }
 }
 
-/// Options of a log that writes each entry of 3,000 bytes with the next append, and syncs only on request.
+/// Options of a log that writes each entry of 3,000 bytes with the next append, and syncs only on
+/// request.
 fn without_syncs(disk: &Disk) -> Options {
     Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(disk) }
 }
@@ -51,14 +52,15 @@ fn append(topic: &Topic, entries: std::ops::Range<u8>) {
     entries.for_each(|i| drop(topic.append(vec![i; 3000]).unwrap()));
 }
 
-/// Returns a disk on which a power cut has kept the entries 0 to 4, except entry 2. Without syncs, a crash can
-/// keep a later write and lose an earlier one.
+/// Returns a disk on which a power cut has kept the entries 0 to 4, except entry 2. Without syncs,
+/// a crash can keep a later write and lose an earlier one.
 fn with_a_lost_write() -> Disk {
     let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open(DIR, without_syncs(&disk)).unwrap();
     append(&log.topic("t").unwrap(), 0..6);
     let disk = disk.image();
-    let (path, data) = disk.contents().into_iter().find(|(path, _)| path.extension().is_some()).unwrap();
+    let (path, data) =
+        disk.contents().into_iter().find(|(path, _)| path.extension().is_some()).unwrap();
     let lost = data.windows(3000).position(|window| window == vec![2; 3000]).unwrap() / 4096 * 4096;
     disk.edit(&path, |data| data[lost..lost + 4096].fill(0));
     disk
@@ -83,8 +85,8 @@ fn later_writes_do_not_return_after_a_lost_one() {
     assert_eq!(after_another_entry(&with_a_lost_write()), [0, 1, 10]);
 }
 
-/// After a failed sync, the system reads bytes that are not on disk. The second opening must not rely on the
-/// changes of the first.
+/// After a failed sync, the system reads bytes that are not on disk. The second opening must not
+/// rely on the changes of the first.
 #[test]
 fn later_writes_do_not_return_after_a_failed_open() {
     let disk = with_a_lost_write();
@@ -97,7 +99,13 @@ fn later_writes_do_not_return_after_a_failed_open() {
 type Script = fn(&mut Rng, usize) -> Vec<Action>;
 
 /// Runs a session of `n` actions and returns all moments at which the power could fail.
-fn session(disk: &Disk, history: &mut History, rng: &mut Rng, script: Script, n: usize) -> Vec<Moment> {
+fn session(
+    disk: &Disk,
+    history: &mut History,
+    rng: &mut Rng,
+    script: Script,
+    n: usize,
+) -> Vec<Moment> {
     disk.record();
     let options = any_options(rng);
     let mut session = Session::open(disk, options, history).unwrap_or_else(|e| panic!("{e}"));
@@ -120,7 +128,8 @@ fn any_crash(moment: &Moment, rng: &mut Rng) -> Disk {
     moment.after_crash(&units, &picks)
 }
 
-/// Recovers the log on `disk`, uses it, crashes again, possibly during recovery, and recovers again.
+/// Recovers the log on `disk`, uses it, crashes again, possibly during recovery, and recovers
+/// again.
 fn aftermath(disk: &Disk, mut history: History, rng: &mut Rng) {
     let before = history.note();
     let actions = rng.below(5) as usize;
@@ -133,7 +142,8 @@ fn aftermath(disk: &Disk, mut history: History, rng: &mut Rng) {
         let disk = any_crash(&moments[i], rng);
         let mut history = history.at(moments[i].note);
         let salvaged = rng.one_in(128).then(|| salvage::salvage_sound(&disk.after_kill()));
-        let inspected = rng.one_in(16).then(|| inspect(DIR, &disk.vfs()).unwrap_or_else(|e| panic!("{e}")));
+        let inspected =
+            rng.one_in(16).then(|| inspect(DIR, &disk.vfs()).unwrap_or_else(|e| panic!("{e}")));
         Session::open(&disk, any_options(rng), &mut history).unwrap_or_else(|e| panic!("{e}"));
         if let Some(inspected) = inspected {
             check_inspection(&inspected, history.last()).unwrap_or_else(|e| panic!("{e}"));

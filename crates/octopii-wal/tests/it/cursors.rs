@@ -30,8 +30,14 @@ fn cursor_continues_at_the_acknowledged_position() {
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..10);
     let mut cursor = topic.cursor("c").unwrap();
-    assert_eq!((cursor.name(), cursor.position(), cursor.acknowledged(), cursor.lag()), ("c", 0, 0, 10));
-    assert_eq!(cursor.next_batch(250).unwrap(), [(0, vec![0; 100].into()), (1, vec![1; 100].into())]);
+    assert_eq!(
+        (cursor.name(), cursor.position(), cursor.acknowledged(), cursor.lag()),
+        ("c", 0, 0, 10)
+    );
+    assert_eq!(
+        cursor.next_batch(250).unwrap(),
+        [(0, vec![0; 100].into()), (1, vec![1; 100].into())]
+    );
     assert_eq!(indexes(&mut cursor, 0), [2], "one at least");
     assert_eq!(indexes(&mut cursor, usize::MAX), [3, 4, 5, 6, 7, 8, 9]);
     assert!(indexes(&mut cursor, usize::MAX).is_empty());
@@ -75,7 +81,8 @@ fn cursor_returns_only_synced_entries() {
     assert_eq!(indexes(&mut cursor, usize::MAX), [0, 1]);
     drop((cursor, topic, log));
 
-    for durability in [Durability::None, Durability::Interval(std::time::Duration::from_secs(3600))] {
+    for durability in [Durability::None, Durability::Interval(std::time::Duration::from_secs(3600))]
+    {
         let disk = Disk::with_dir("/wal");
         let log = WriteAheadLog::open("/wal", Options { durability, ..options(&disk) }).unwrap();
         let topic = log.topic("t").unwrap();
@@ -243,7 +250,8 @@ fn full_disk_reverts_acknowledgements() {
     assert_eq!(indexes(&mut cursor, 550), [0, 1, 2, 3, 4]);
     cursor.ack(2).unwrap().wait().unwrap();
     disk.set_capacity(disk.used());
-    // This fails because it needs a new segment. The pending truncation and acknowledgement fail with it.
+    // This fails because it needs a new segment. The pending truncation and acknowledgement fail
+    // with it.
     let truncated = topic.truncate(3).unwrap();
     assert_eq!((cursor.position(), cursor.acknowledged()), (3, 2));
     let acknowledged = cursor.ack(5).unwrap();
@@ -301,9 +309,14 @@ impl Model {
     }
 }
 
-/// Runs a random sequence of operations that `seed` determines. Records the expected state after each call in
-/// `states`, and the index of the last state that must be durable in `durable`.
-fn drive(log: &WriteAheadLog, seed: u64, states: &mut Vec<Model>, durable: &mut usize) -> Result<(), Error> {
+/// Runs a random sequence of operations that `seed` determines. Records the expected state after
+/// each call in `states`, and the index of the last state that must be durable in `durable`.
+fn drive(
+    log: &WriteAheadLog,
+    seed: u64,
+    states: &mut Vec<Model>,
+    durable: &mut usize,
+) -> Result<(), Error> {
     let mut rng = Rng::new(seed);
     let topic = log.topic("t")?;
     let mut cursors: Vec<Cursor> = Vec::new();
@@ -328,7 +341,8 @@ fn drive(log: &WriteAheadLog, seed: u64, states: &mut Vec<Model>, durable: &mut 
                 let cursor = &mut cursors[at];
                 log.sync()?.wait()?;
                 let read = cursor.next_batch(4000)?;
-                let upto = read.last().map_or(0, |(i, _)| i + 1) - rng.below(2).min(read.len() as u64);
+                let upto =
+                    read.last().map_or(0, |(i, _)| i + 1) - rng.below(2).min(read.len() as u64);
                 let mut batch = log.batch();
                 batch.append(&topic, step.to_le_bytes().to_vec()).ack(cursor, upto);
                 let position = cursor.position();
@@ -408,7 +422,9 @@ fn acknowledgements_survive_crashes_with_their_batches() {
             if let Ok(log) = WriteAheadLog::open("/wal", options(&disk)) {
                 let _ = drive(&log, seed, &mut states, &mut durable);
             }
-            for survivors in [Survivors::Nothing, Survivors::Everything, Survivors::Random(crash_at)] {
+            for survivors in
+                [Survivors::Nothing, Survivors::Everything, Survivors::Random(crash_at)]
+            {
                 let disk = disk.after_crash(survivors);
                 let log = open(&disk);
                 let found = Model::observe(&log.topic("t").unwrap()).unwrap();
@@ -430,8 +446,8 @@ fn acknowledgements_survive_crashes_with_their_batches() {
 
 const INPUTS: u64 = 40;
 
-/// Copies every input to the output and acknowledges it in the same batch. Models a consumer that can crash
-/// at any moment.
+/// Copies every input to the output and acknowledges it in the same batch. Models a consumer that
+/// can crash at any moment.
 fn consume(log: &WriteAheadLog, wait: bool) -> Result<(), Error> {
     let (input, output) = (log.topic("input")?, log.topic("output")?);
     let mut cursor = input.cursor("mover")?;
@@ -471,12 +487,17 @@ fn processing_is_exactly_once_despite_crashes() {
                 let outcome = consume(&log, wait);
                 drop((input, log));
                 let is_over = disk.calls() < before + fault_at;
-                for survivors in [Survivors::Nothing, Survivors::Everything, Survivors::Random(fault_at)] {
+                for survivors in
+                    [Survivors::Nothing, Survivors::Everything, Survivors::Random(fault_at)]
+                {
                     let log = open(&disk.after_crash(survivors));
                     consume(&log, wait).unwrap();
-                    let output = log.topic("output").unwrap().read_range(0..u64::MAX, usize::MAX).unwrap();
-                    let sum: Vec<_> =
-                        output.iter().map(|(_, e)| u64::from_le_bytes(e[..8].try_into().unwrap())).collect();
+                    let output =
+                        log.topic("output").unwrap().read_range(0..u64::MAX, usize::MAX).unwrap();
+                    let sum: Vec<_> = output
+                        .iter()
+                        .map(|(_, e)| u64::from_le_bytes(e[..8].try_into().unwrap()))
+                        .collect();
                     assert!(
                         sum.into_iter().eq(0..INPUTS),
                         "{kind:?} at {fault_at}, wait {wait}, {survivors:?}, {outcome:?}"

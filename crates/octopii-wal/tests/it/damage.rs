@@ -41,7 +41,8 @@ fn open(disk: &Disk) -> Result<Model, String> {
 
 /// Selects the bits to flip: all bits near non-zero bytes, and a few in long ranges of zeroes.
 fn bits(data: &[u8]) -> impl Iterator<Item = (usize, u8)> {
-    let near = |at: usize| data[at.saturating_sub(24)..(at + 24).min(data.len())].iter().any(|b| *b != 0);
+    let near =
+        |at: usize| data[at.saturating_sub(24)..(at + 24).min(data.len())].iter().any(|b| *b != 0);
     (0..data.len())
         .filter(move |at| near(*at) || at % 97 == 0)
         .flat_map(|at| (0..8).map(move |bit| (at, bit)))
@@ -84,10 +85,12 @@ fn any_flipped_bit_of_a_crashed_log_loses_at_most_the_last_commit() {
 fn damage_lists_the_lost_entries() {
     let (disk, _) = image(true);
     let path = PathBuf::from("/wal/0000000000000001.wal");
-    // The first pages are the header, the checkpoint, and topics a and b with the first entry of a. The
-    // fourth page has entry 1.
+    // The first pages are the header, the checkpoint, and topics a and b with the first entry of a.
+    // The fourth page has entry 1.
     disk.edit(&path, |data| data[3 * 4096 + 60] ^= 1);
-    let Err(OpenError::Damaged(damage)) = WriteAheadLog::open("/wal", options(&disk)) else { panic!() };
+    let Err(OpenError::Damaged(damage)) = WriteAheadLog::open("/wal", options(&disk)) else {
+        panic!()
+    };
     assert_eq!((damage.segment, damage.offset), (path, 3 * 4096));
     assert_eq!(damage.topics, [("a".to_owned(), 1..2)]);
 }
@@ -121,7 +124,9 @@ fn long_image() -> (Disk, Model) {
 #[test]
 fn a_missing_segment_is_damage() {
     let (disk, _) = long_image();
-    for (path, _) in disk.contents().into_iter().filter(|(p, _)| p.extension().is_some()).rev().skip(1) {
+    for (path, _) in
+        disk.contents().into_iter().filter(|(p, _)| p.extension().is_some()).rev().skip(1)
+    {
         let copy = disk.image();
         copy.vfs().remove_file(&path).unwrap();
         let opened = WriteAheadLog::open("/wal", options(&copy));
@@ -134,7 +139,8 @@ fn a_missing_segment_is_damage() {
 #[test]
 fn segment_without_its_end_or_header_is_damage() {
     let (disk, model) = long_image();
-    let segments: Vec<_> = disk.contents().into_iter().filter(|(p, _)| p.extension().is_some()).collect();
+    let segments: Vec<_> =
+        disk.contents().into_iter().filter(|(p, _)| p.extension().is_some()).collect();
     for (i, (path, data)) in segments.iter().enumerate() {
         for len in [0, 100, 4096, 3 * 4096, 3 * 4096 + 50] {
             let copy = disk.image();
@@ -169,7 +175,8 @@ fn forge(disk: &Disk, page: usize, change: impl FnOnce(&mut [u8])) {
         let crc = crc32c::crc32c(&[&body[24..], &body[..20], &salt].concat());
         body[20..24].copy_from_slice(&crc.to_le_bytes());
         header[12..16].copy_from_slice(&crc32c::crc32c(&body[..24]).to_le_bytes());
-        let crc = crc32c::crc32c(&[&header[4..], &salt, &(page as u64 * 4096).to_le_bytes()].concat());
+        let crc =
+            crc32c::crc32c(&[&header[4..], &salt, &(page as u64 * 4096).to_le_bytes()].concat());
         header[..4].copy_from_slice(&crc.to_le_bytes());
     });
 }
@@ -180,7 +187,8 @@ fn frames_in_the_wrong_order_are_damage() {
     forge(&disk, 3, |_| {});
     assert_eq!(open(&disk), Ok(model));
     for at in [16, 32 + 8, 32 + 4, 32] {
-        // These are the frame number, the index of the entry, its topic, and the kind of the record.
+        // These are the frame number, the index of the entry, its topic, and the kind of the
+        // record.
         let copy = disk.image();
         forge(&copy, 3, |frame| frame[at] += 8);
         assert!(

@@ -1,5 +1,5 @@
-//! Lets every file system call fail once. The log must not acknowledge operations that are not durable, and
-//! must not lose durable ones.
+//! Lets every file system call fail once. The log must not acknowledge operations that are not
+//! durable, and must not lose durable ones.
 
 use std::io;
 
@@ -35,7 +35,8 @@ fn run(seed: u64, disk: &Disk, mut history: History) {
         Ok(session) => session,
         // The fault occurs only once, so the second attempt succeeds.
         Err(Failure::Open(OpenError::Io { .. }) | Failure::Log(Error::Io { .. })) => {
-            Session::open(disk, options, &mut history).unwrap_or_else(|e| panic!("opening again: {e}"))
+            Session::open(disk, options, &mut history)
+                .unwrap_or_else(|e| panic!("opening again: {e}"))
         }
         Err(e) => panic!("{e}"),
     };
@@ -143,8 +144,8 @@ fn every_read_call_fails_once() {
     for_each_seed("every_read_call_fails_once", share_of(10), fail_every_look);
 }
 
-/// After a failed sync, the system considers the cached pages clean, and no later sync writes them. Programs
-/// can still read them, including the next process that opens the log.
+/// After a failed sync, the system considers the cached pages clean, and no later sync writes them.
+/// Programs can still read them, including the next process that opens the log.
 #[test]
 fn recovered_entries_survive_after_a_failed_sync() {
     for (durability, goes_on) in
@@ -173,7 +174,10 @@ fn recovered_entries_survive_after_a_failed_sync() {
         let disk = disk.after_crash(Survivors::Nothing);
         drop((topic, log));
         let log = WriteAheadLog::open(DIR, Options { vfs: disk.vfs(), ..options }).unwrap();
-        assert!(model::observe(&log).unwrap() == shown, "{durability:?}: returned entries are missing");
+        assert!(
+            model::observe(&log).unwrap() == shown,
+            "{durability:?}: returned entries are missing"
+        );
     }
 }
 
@@ -202,8 +206,13 @@ fn fill(seed: u64, _: &Place) {
     }
     disk.set_capacity(u64::MAX);
     if open {
-        session.run(&model::script(&mut rng, 10)).unwrap_or_else(|e| panic!("with space again: {e}"));
-        session.sync().and_then(|()| session.check()).unwrap_or_else(|e| panic!("with space again: {e}"));
+        session
+            .run(&model::script(&mut rng, 10))
+            .unwrap_or_else(|e| panic!("with space again: {e}"));
+        session
+            .sync()
+            .and_then(|()| session.check())
+            .unwrap_or_else(|e| panic!("with space again: {e}"));
     }
     drop(session);
     let disk = disk.after_crash(Survivors::Random(seed));
@@ -218,7 +227,8 @@ fn full_disk_loses_no_acknowledged_entries() {
 #[test]
 fn segment_removal_waits_for_the_durable_purge() {
     let disk = Disk::with_dir("/wal");
-    let options = Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(&disk) };
+    let options =
+        Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(&disk) };
     let log = WriteAheadLog::open(DIR, options.clone()).unwrap();
     let topic = log.topic("t").unwrap();
     for i in 0..30 {
@@ -256,7 +266,8 @@ fn directories_of_a_killed_first_start_survive_a_power_cut() {
     }
 }
 
-/// A data directory can be a mount point in a read-only image, or lie in a parent that only its owner can read.
+/// A data directory can be a mount point in a read-only image, or lie in a parent that only its
+/// owner can read.
 #[test]
 fn only_the_parent_may_lack_a_sync() {
     use io::ErrorKind::{InvalidInput, Other, PermissionDenied};
@@ -265,6 +276,9 @@ fn only_the_parent_may_lack_a_sync() {
         disk.fail_nth_with(Operation::SyncDir, sync, Fault::Fail(kind));
         WriteAheadLog::open(DIR, options(&disk)).is_ok()
     };
-    assert_eq!([InvalidInput, PermissionDenied, Other].map(|kind| open(1, kind)), [true, true, false]);
+    assert_eq!(
+        [InvalidInput, PermissionDenied, Other].map(|kind| open(1, kind)),
+        [true, true, false]
+    );
     assert!(!open(2, InvalidInput));
 }

@@ -1,8 +1,8 @@
-//! Opens stored logs of every format version. `tests/fixtures/v1` contains the files of one log and a
-//! description of its content.
+//! Opens stored logs of every format version. `tests/fixtures/v1` contains the files of one log and
+//! a description of its content.
 //!
-//! To write the files of a new version, run `OCTOPII_WAL_FIXTURE=<directory> cargo test -p octopii-wal --test
-//! it fixture`.
+//! To write the files of a new version, run `OCTOPII_WAL_FIXTURE=<directory> cargo test -p
+//! octopii-wal --test it fixture`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -32,7 +32,11 @@ fn make() -> Disk {
     let [slow, fast, empty] = ["slow", "fast", "empty"].map(|name| log.topic(name).unwrap());
     slow.set_metadata("owner", "nobody").unwrap().wait().unwrap();
     let mut batch = log.batch();
-    batch.append(&slow, "first").append(&slow, "").append(&slow, vec![7; 5000]).append(&slow, "dropped");
+    batch
+        .append(&slow, "first")
+        .append(&slow, "")
+        .append(&slow, vec![7; 5000])
+        .append(&slow, "dropped");
     log.commit(batch).unwrap().wait().unwrap();
     slow.truncate(3).unwrap().wait().unwrap();
     empty.purge(9).unwrap().wait().unwrap();
@@ -67,8 +71,13 @@ fn describe(log: &WriteAheadLog) -> String {
             writeln!(out, "  cursor {cursor} at {position}").unwrap();
         }
         for (index, entry) in topic.read_range(0..u64::MAX, usize::MAX).unwrap() {
-            writeln!(out, "  entry {index}: {} bytes, crc32c {:08x}", entry.len(), crc32c::crc32c(&entry))
-                .unwrap();
+            writeln!(
+                out,
+                "  entry {index}: {} bytes, crc32c {:08x}",
+                entry.len(),
+                crc32c::crc32c(&entry)
+            )
+            .unwrap();
         }
     }
     out
@@ -124,15 +133,22 @@ fn fixture_covers_the_format() {
         ControlFlow::Continue(())
     })
     .unwrap();
-    for kind in ["append", "relocate", "truncate", "purge", "metadata", "cursor", "define", "bounds"] {
+    for kind in
+        ["append", "relocate", "truncate", "purge", "metadata", "cursor", "define", "bounds"]
+    {
         assert!(kinds.contains_key(kind), "no {kind}: {kinds:?}");
     }
     let files = disk.contents();
     let has = |extension: &str, test: &dyn Fn(&[u8]) -> bool| {
-        files.iter().any(|(path, data)| path.extension().is_some_and(|e| e == extension) && test(data))
+        files
+            .iter()
+            .any(|(path, data)| path.extension().is_some_and(|e| e == extension) && test(data))
     };
     assert!(has("spare", &|_| true) && has("wal", &|data| data[12] == 1), "no spare, or none used");
-    assert!(has("wal", &|data| data.chunks(4096).any(|page| page.starts_with(b"OCTOPIDX"))), "no footer");
+    assert!(
+        has("wal", &|data| data.chunks(4096).any(|page| page.starts_with(b"OCTOPIDX"))),
+        "no footer"
+    );
     if let Some(dir) = std::env::var_os("OCTOPII_WAL_FIXTURE") {
         let dir = Path::new(&dir);
         for (path, bytes) in files {

@@ -23,7 +23,10 @@ fn purging_frees_a_full_disk() {
         assert!(acknowledged > 20);
         // The failed entry is not in the log, all others are. Further appends fail in the same way.
         assert_eq!(topic.next_index(), acknowledged);
-        assert_eq!(topic.read(acknowledged - 1).unwrap().unwrap(), vec![(acknowledged - 1) as u8; 5000]);
+        assert_eq!(
+            topic.read(acknowledged - 1).unwrap().unwrap(),
+            vec![(acknowledged - 1) as u8; 5000]
+        );
         assert!(matches!(topic.append(vec![0; 5000]), Err(Error::StorageFull { .. })));
         // Metadata and purges use the reserved space.
         topic.set_metadata("key", "value").unwrap().wait().unwrap();
@@ -38,13 +41,16 @@ fn purging_frees_a_full_disk() {
         drop((topic, log));
         let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
         let topic = log.topic("t").unwrap();
-        assert_eq!((topic.first_index(), topic.next_index()), (acknowledged - 2, acknowledged + 10));
+        assert_eq!(
+            (topic.first_index(), topic.next_index()),
+            (acknowledged - 2, acknowledged + 10)
+        );
         assert_eq!(topic.metadata("key").unwrap(), "value");
     }
 }
 
-/// Appends until the disk is full, then sets metadata until the reserve is used up too. Returns the next
-/// index.
+/// Appends until the disk is full, then sets metadata until the reserve is used up too. Returns the
+/// next index.
 fn fill(log: &WriteAheadLog, topic: &Topic) -> u64 {
     let is_full = |result: Result<(), Error>| match result {
         Ok(()) => false,
@@ -88,7 +94,11 @@ fn purging_frees_a_full_disk_after_power_cuts() {
             let crashed = states.map(|picks| moment.after_crash(&units, &picks));
             for disk in crashed.into_iter().chain([moment.after_kill()]) {
                 let (_disk, _log, topic) = without_space(&disk);
-                topic.purge(next).unwrap_or_else(|e| panic!("{:?}: {e}", moment.call)).wait().unwrap();
+                topic
+                    .purge(next)
+                    .unwrap_or_else(|e| panic!("{:?}: {e}", moment.call))
+                    .wait()
+                    .unwrap();
                 topic.append("again").and_then(|ticket| ticket.wait()).unwrap();
             }
         }
@@ -103,7 +113,8 @@ fn full_disk_is_freed_despite_a_slow_topic() {
     slow.append("old").unwrap().wait().unwrap();
     disk.set_capacity(300 << 10);
     let next = fill(&log, &fast);
-    // The purge alone frees nothing, because the oldest segment contains the entry of the slow topic.
+    // The purge alone frees nothing, because the oldest segment contains the entry of the slow
+    // topic.
     let (disk, log, fast) = without_space(&disk.after_kill());
     fast.purge(next).and_then(|ticket| ticket.wait()).unwrap();
     fast.append("after").and_then(|ticket| ticket.wait()).unwrap();
@@ -134,7 +145,9 @@ fn entries_up_to_the_limit_are_accepted() {
     let log = WriteAheadLog::open(dir.path(), Options::default()).unwrap();
     let topic = log.topic("t").unwrap();
     let refused = topic.append(vec![0; MAX_ENTRY + 1]);
-    assert!(matches!(refused, Err(Error::EntryTooLarge { len, limit: MAX_ENTRY }) if len == MAX_ENTRY + 1));
+    assert!(
+        matches!(refused, Err(Error::EntryTooLarge { len, limit: MAX_ENTRY }) if len == MAX_ENTRY + 1)
+    );
     let mut batch = log.batch();
     batch.append(&topic, "fits").append(&topic, vec![0; MAX_ENTRY + 1]);
     assert!(matches!(log.commit(batch), Err(Error::EntryTooLarge { .. })));
@@ -157,7 +170,10 @@ fn invalid_arguments_are_refused() {
     assert!(matches!(log.topic(""), Err(Error::InvalidLength { .. })));
     assert!(matches!(log.topic(&"x".repeat(256)), Err(Error::InvalidLength { .. })));
     assert!(matches!(topic.set_metadata("", "v"), Err(Error::InvalidLength { .. })));
-    assert!(matches!(topic.set_metadata("k", vec![0; (64 << 10) + 1]), Err(Error::InvalidLength { .. })));
+    assert!(matches!(
+        topic.set_metadata("k", vec![0; (64 << 10) + 1]),
+        Err(Error::InvalidLength { .. })
+    ));
     assert!(matches!(topic.purge(u64::MAX), Err(Error::IndexTooLarge { .. })));
     topic.truncate(u64::MAX).unwrap().wait().unwrap();
     let other = WriteAheadLog::open("/other", options(&Disk::with_dir("/wal"))).unwrap();

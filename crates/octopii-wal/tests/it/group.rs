@@ -53,7 +53,11 @@ fn waiting_writers_share_a_sync() {
             scope.spawn(move || {
                 let ticket = topic.append(format!("{i}")).unwrap();
                 waiting.fetch_add(1, Ordering::SeqCst);
-                if i % 2 == 0 { ticket.wait().unwrap() } else { block_on(ticket.durable()).unwrap() }
+                if i % 2 == 0 {
+                    ticket.wait().unwrap()
+                } else {
+                    block_on(ticket.durable()).unwrap()
+                }
             });
         }
         while waiting.load(Ordering::SeqCst) < 64 {
@@ -76,10 +80,12 @@ fn tickets_complete_in_order_across_topics() {
             scope.spawn(move || {
                 let mut rng = Rng::new(seed);
                 for _ in 0..50 {
-                    let mut tickets: Vec<_> =
-                        (0..20).map(|_| topics[rng.below(4) as usize].append("x").unwrap()).collect();
+                    let mut tickets: Vec<_> = (0..20)
+                        .map(|_| topics[rng.below(4) as usize].append("x").unwrap())
+                        .collect();
                     while let Some(ticket) = tickets.pop() {
-                        // Checks from the last ticket to the first: if one is done, all earlier ones are too.
+                        // Checks from the last ticket to the first: if one is done, all earlier
+                        // ones are too.
                         if ticket.is_done() {
                             assert!(tickets.iter().all(|t| t.is_done()));
                         }
@@ -118,8 +124,11 @@ fn dropped_tickets_are_still_committed() {
         }
     }
     log.close().unwrap();
-    let log = WriteAheadLog::open("/wal", options(&disk.after_crash(octopii_vfs::sim::Survivors::Nothing)))
-        .unwrap();
+    let log = WriteAheadLog::open(
+        "/wal",
+        options(&disk.after_crash(octopii_vfs::sim::Survivors::Nothing)),
+    )
+    .unwrap();
     assert_eq!(log.topic("t").unwrap().next_index(), 103);
 }
 
@@ -143,7 +152,10 @@ fn failed_sync_stops_the_log() {
         disk.set_fault(disk.calls() + 1, Fault::Fail(io::ErrorKind::Other));
         disk.set_gate_closed(false);
         for waiter in waiters {
-            assert!(matches!(waiter.join().unwrap(), Err(Error::Poisoned { operation: "sync", .. })));
+            assert!(matches!(
+                waiter.join().unwrap(),
+                Err(Error::Poisoned { operation: "sync", .. })
+            ));
         }
     });
     let error = topic.append("later").map(drop).unwrap_err();
@@ -161,8 +173,12 @@ fn failed_sync_stops_the_log() {
 fn appending_blocks_at_the_pending_limit() {
     let disk = Disk::with_dir("/wal");
     let max_pending_bytes = 64 << 10;
-    let options =
-        Options { committer: Committer::Thread, segment_size: 16 << 20, max_pending_bytes, ..options(&disk) };
+    let options = Options {
+        committer: Committer::Thread,
+        segment_size: 16 << 20,
+        max_pending_bytes,
+        ..options(&disk)
+    };
     let log = WriteAheadLog::open("/wal", options).unwrap();
     let topic = log.topic("t").unwrap();
     for _ in 0..200 {

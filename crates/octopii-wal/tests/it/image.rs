@@ -1,4 +1,5 @@
-//! A real file system for power cuts. The tests of the store in `octopii-raft` include this file too.
+//! A real file system for power cuts. The tests of the store in `octopii-raft` include this file
+//! too.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -36,7 +37,10 @@ impl Image {
 
     /// Mounts the image. This replays the journal, as after a power cut.
     pub(crate) fn mount(&mut self) {
-        run(Command::new("mount").args(["-t", "ext4", "-o", "loop"]).arg(&self.file).arg(&self.mount));
+        run(Command::new("mount")
+            .args(["-t", "ext4", "-o", "loop"])
+            .arg(&self.file)
+            .arg(&self.mount));
         self.mounted = true;
     }
 
@@ -54,8 +58,10 @@ impl Image {
         let root = open(&self.mount);
         #[expect(unsafe_code, reason = "there is no safe call for a file system's own ioctl")]
         // SAFETY: the kernel reads one u32 from the pointer that `Setter` passes.
-        unsafe { rustix::ioctl::ioctl(&root, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) }
-            .unwrap();
+        unsafe {
+            rustix::ioctl::ioctl(&root, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH))
+        }
+        .unwrap();
     }
 
     pub(crate) fn restart(&mut self) {
@@ -74,8 +80,8 @@ impl Image {
 impl Drop for Image {
     fn drop(&mut self) {
         if self.mounted {
-            // After a failed check a file may still be open. A lazy unmount detaches now and finishes with the
-            // last open file.
+            // After a failed check a file may still be open. A lazy unmount detaches now and
+            // finishes with the last open file.
             let _ = Command::new("umount").arg("-l").arg(&self.mount).status();
         }
     }

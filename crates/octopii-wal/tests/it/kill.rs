@@ -16,11 +16,15 @@ fn acknowledged_entries_survive_sigkill() {
     for round in 0..ROUNDS {
         let task = Task { writers: WRITERS, round, steps: None, unsynced: false };
         let mut child = task.command(dir.path(), &[]).spawn().unwrap();
-        // Some processes are killed while they create the first segment, others after several segments.
+        // Some processes are killed while they create the first segment, others after several
+        // segments.
         let enough = if round % 3 == 0 { 1 + rng.below(40) } else { 1 + rng.below(3000) };
         let mut seen = 0;
         for report in writers::reports(child.stdout.take().unwrap()) {
-            assert!(matches!(report, Report::Acknowledged { .. } | Report::Purged { .. }), "{report:?}");
+            assert!(
+                matches!(report, Report::Acknowledged { .. } | Report::Purged { .. }),
+                "{report:?}"
+            );
             expected.note(report);
             seen += 1;
             if seen == enough {

@@ -29,7 +29,8 @@ impl TopicModel {
     }
 }
 
-/// A change in a script. It is valid in every state of the log, so a script can be shortened anywhere.
+/// A change in a script. It is valid in every state of the log, so a script can be shortened
+/// anywhere.
 #[derive(Debug, Clone)]
 pub(crate) enum ScriptStep {
     /// Topic, size, and a number that determines the content.
@@ -129,8 +130,8 @@ pub(crate) fn script(rng: &mut Rng, n: usize) -> Vec<Action> {
     script_of(step, rng, n)
 }
 
-/// Returns a script in which one topic keeps old segments from being removed. The log then has to move its
-/// entries.
+/// Returns a script in which one topic keeps old segments from being removed. The log then has to
+/// move its entries.
 pub(crate) fn slow_script(rng: &mut Rng, n: usize) -> Vec<Action> {
     script_of(step_beside_a_slow_topic, rng, n)
 }
@@ -161,7 +162,9 @@ pub(crate) fn resolve(step: &ScriptStep, model: &Model) -> Change {
         ScriptStep::Acknowledge(t, cursor, _, n) => Change::Acknowledge(t, cursor, n),
         ScriptStep::RemoveCursor(t, cursor) => Change::RemoveCursor(t, cursor),
         ScriptStep::PurgeAcknowledged(t) => Change::PurgeAcknowledged(t),
-        ScriptStep::Metadata(t, key, size, tag) => Change::Metadata(t, KEYS[key], content(tag, size)),
+        ScriptStep::Metadata(t, key, size, tag) => {
+            Change::Metadata(t, KEYS[key], content(tag, size))
+        }
         ScriptStep::Truncate(t, n) => {
             let topic = of(model, t);
             let near_end = topic.next().saturating_sub(n / 4 % 4);
@@ -255,7 +258,8 @@ pub(crate) fn observe(log: &WriteAheadLog) -> Result<Model, Error> {
             assert_eq!(*index, first + i as u64);
         }
         let entries = entries.into_iter().map(|(_, e)| e).collect();
-        let topic = TopicModel { first, entries, metadata: metadata(&topic), cursors: cursors(&topic) };
+        let topic =
+            TopicModel { first, entries, metadata: metadata(&topic), cursors: cursors(&topic) };
         if topic != TopicModel::default() {
             model.insert(name, Arc::new(topic));
         }
@@ -268,7 +272,8 @@ pub(crate) fn metadata(topic: &Topic) -> BTreeMap<&'static str, Bytes> {
 }
 
 pub(crate) fn cursors(topic: &Topic) -> BTreeMap<&'static str, u64> {
-    let known = |name: String| CURSORS.into_iter().find(|c| *c == name).expect("a cursor of the model");
+    let known =
+        |name: String| CURSORS.into_iter().find(|c| *c == name).expect("a cursor of the model");
     topic.cursors().into_iter().map(|(name, at)| (known(name), at)).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Power cuts on a real file system: ext4 on a loop device, shut down without flushing its journal.
 //!
-//! The tests need root, `mkfs.ext4` and a kernel with loop devices. `just power-cuts` runs them in their own
-//! mount namespace, so that nothing stays mounted if a test is killed.
+//! The tests need root, `mkfs.ext4` and a kernel with loop devices. `just power-cuts` runs them in
+//! their own mount namespace, so that nothing stays mounted if a test is killed.
 
 use octopii_vfs::sim::Rng;
 use octopii_wal::{WriteAheadLog, inspect, vfs::RealVfs};
@@ -12,8 +12,8 @@ use crate::writers::{self, ExpectedEntries, Report, Task};
 
 const WRITERS: usize = 64;
 
-/// Runs writers until they have sent `enough` reports. Then cuts the power, or kills writers that do not
-/// sync.
+/// Runs writers until they have sent `enough` reports. Then cuts the power, or kills writers that
+/// do not sync.
 fn work(image: &Image, expected: &mut ExpectedEntries, round: u64, enough: u64, cut: bool) {
     let task = Task { writers: WRITERS, round, steps: None, unsynced: !cut };
     let mut child = task.command(&image.dir(), &[]).spawn().unwrap();
@@ -51,11 +51,14 @@ fn check_recovered(image: &Image, expected: &mut ExpectedEntries, round: u64) {
     expected.check_recovered(&log, round);
     let bounds: Vec<_> = before.topics.iter().map(|t| (t.first_index, t.next_index)).collect();
     let opened: Vec<_> = before.topics.iter().map(|t| log.topic(&t.name).unwrap()).collect();
-    assert_eq!(bounds, opened.iter().map(|t| (t.first_index(), t.next_index())).collect::<Vec<_>>());
+    assert_eq!(
+        bounds,
+        opened.iter().map(|t| (t.first_index(), t.next_index())).collect::<Vec<_>>()
+    );
 }
 
-/// The failed sync writes nothing, so the power cut removes its data. If an entry was acknowledged by
-/// mistake, the test finds it missing.
+/// The failed sync writes nothing, so the power cut removes its data. If an entry was acknowledged
+/// by mistake, the test finds it missing.
 #[test]
 #[ignore = "needs root, mkfs.ext4 and strace: just power-cuts"]
 fn entries_are_not_acknowledged_after_a_failed_sync() {
@@ -94,8 +97,8 @@ fn acknowledged_entries_survive_power_cuts_on_ext4() {
         };
         work(&image, &mut expected, round, enough, !killed);
         if killed {
-            // Much of the log exists only in the page cache. After recovery has returned it, it must survive
-            // a power cut.
+            // Much of the log exists only in the page cache. After recovery has returned it, it
+            // must survive a power cut.
             check_recovered(&image, &mut expected, round);
             image.cut();
         }

@@ -8,7 +8,8 @@ use crate::model::{self, Action};
 use crate::seeds::{Place, for_each_seed, mix};
 use crate::session::{Failure, History, Session};
 
-/// Runs a script, compares the log with the model after each action, then closes and reopens the log.
+/// Runs a script, compares the log with the model after each action, then closes and reopens the
+/// log.
 fn follows_the_model(options: &Options, actions: &[Action]) -> Result<(), Failure> {
     let (disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let mut session = Session::open(&disk, options.clone(), &mut history)?;

@@ -36,7 +36,8 @@ fn entries_of_a_slow_topic_are_moved() {
         (Committer::Caller, Durability::None),
     ] {
         let disk = Disk::with_dir("/wal");
-        let options = Options { committer, durability, max_pending_bytes: 64 << 10, ..options(&disk) };
+        let options =
+            Options { committer, durability, max_pending_bytes: 64 << 10, ..options(&disk) };
         let log = WriteAheadLog::open("/wal", options.clone()).unwrap();
         let [slow, slower, fast] = ["slow", "slower", "fast"].map(|name| log.topic(name).unwrap());
         for i in 0..15 {
@@ -66,7 +67,8 @@ fn entries_of_a_slow_topic_are_moved() {
         log.sync().unwrap().wait().unwrap();
         for survivors in [Survivors::Nothing, Survivors::Everything] {
             let disk = disk.after_crash(survivors);
-            let log = WriteAheadLog::open("/wal", Options { vfs: disk.vfs(), ..options.clone() }).unwrap();
+            let log = WriteAheadLog::open("/wal", Options { vfs: disk.vfs(), ..options.clone() })
+                .unwrap();
             check(&log.topic("slow").unwrap(), 0);
             check(&log.topic("slower").unwrap(), 3);
             assert_eq!(log.topic("slow").unwrap().next_index(), 10);
@@ -75,7 +77,8 @@ fn entries_of_a_slow_topic_are_moved() {
     }
 }
 
-/// Each slow topic has one of the oldest entries. The fast topic fills a segment with every second commit.
+/// Each slow topic has one of the oldest entries. The fast topic fills a segment with every second
+/// commit.
 #[test]
 fn entries_of_many_slow_topics_are_moved() {
     let disk = Disk::with_dir("/wal");
@@ -182,7 +185,8 @@ fn damaged_entry_is_not_moved() {
 #[test]
 fn segment_removal_waits_for_durable_copies() {
     let disk = Disk::with_dir("/wal");
-    let options = Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(&disk) };
+    let options =
+        Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(&disk) };
     let log = WriteAheadLog::open("/wal", options.clone()).unwrap();
     let [slow, fast] = ["slow", "fast"].map(|name| log.topic(name).unwrap());
     for i in 0..3 {
@@ -200,7 +204,8 @@ fn segment_removal_waits_for_durable_copies() {
         if segments < before {
             freed += 1;
             let disk = disk.after_crash(Survivors::Nothing);
-            let log = WriteAheadLog::open("/wal", Options { vfs: disk.vfs(), ..options.clone() }).unwrap();
+            let log = WriteAheadLog::open("/wal", Options { vfs: disk.vfs(), ..options.clone() })
+                .unwrap();
             check(&log.topic("slow").unwrap(), 0);
             assert_eq!(log.topic("slow").unwrap().next_index(), 3);
         }

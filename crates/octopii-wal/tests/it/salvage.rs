@@ -20,14 +20,17 @@ fn segment(n: u64) -> PathBuf {
     PathBuf::from(format!("/wal/{n:016x}.wal"))
 }
 
-/// Creates a closed log with two topics, a cursor and a metadata key. The topics have 40 entries each,
-/// appended alternately.
+/// Creates a closed log with two topics, a cursor and a metadata key. The topics have 40 entries
+/// each, appended alternately.
 ///
-/// All of it is in one segment of 512 KiB. The pages are the header, the checkpoint, one for both topics,
-/// then one for each entry, starting with `a`.
+/// All of it is in one segment of 512 KiB. The pages are the header, the checkpoint, one for both
+/// topics, then one for each entry, starting with `a`.
 fn image() -> (Disk, Model) {
     let disk = Disk::with_dir("/wal");
-    let log = WriteAheadLog::open("/wal", octopii_wal::Options { segment_size: 512 << 10, ..options(&disk) });
+    let log = WriteAheadLog::open(
+        "/wal",
+        octopii_wal::Options { segment_size: 512 << 10, ..options(&disk) },
+    );
     let log = log.unwrap();
     let [a, b] = ["a", "b"].map(|name| log.topic(name).unwrap());
     log.sync().unwrap().wait().unwrap();
@@ -56,7 +59,8 @@ fn place(disk: &Disk, topic: usize, i: u64) -> usize {
 fn run(disk: &Disk) -> (Salvage, Model, WriteAheadLog) {
     let before = disk.contents();
     let found = salvage("/wal", OUT, options(disk)).unwrap();
-    let after: Vec<_> = disk.contents().into_iter().filter(|(path, _)| !path.starts_with(OUT)).collect();
+    let after: Vec<_> =
+        disk.contents().into_iter().filter(|(path, _)| !path.starts_with(OUT)).collect();
     assert!(before == after, "the damaged log was changed");
     let log = WriteAheadLog::open(OUT, options(disk)).unwrap();
     let model = model::observe(&log).unwrap();
@@ -123,8 +127,8 @@ fn longest_range_is_kept_and_cursors_move_to_it() {
     assert_eq!(log.topic("a").unwrap().cursors(), [("cursor".to_owned(), 22)]);
 }
 
-/// Damages single bytes. Topics reported as complete must be complete, and all copied entries must be
-/// correct.
+/// Damages single bytes. Topics reported as complete must be complete, and all copied entries must
+/// be correct.
 #[test]
 fn salvaged_entries_are_correct() {
     let (disk, model) = image();
@@ -152,7 +156,8 @@ fn salvaged_entries_are_correct() {
                 assert!(is.metadata.is_empty());
                 let kept = topic.kept.start as usize..topic.kept.end as usize;
                 assert_eq!(is.entries, was.entries[kept], "page {page} byte {at}");
-                let missing: u64 = topic.lost.iter().chain(&topic.omitted).map(|r| r.end - r.start).sum();
+                let missing: u64 =
+                    topic.lost.iter().chain(&topic.omitted).map(|r| r.end - r.start).sum();
                 assert!(topic.may_be_incomplete || missing + is.entries.len() as u64 == 40);
             }
         }

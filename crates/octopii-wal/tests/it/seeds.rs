@@ -3,8 +3,8 @@
 //! - `OCTOPII_SOAK=1` runs all cases of the long tests, instead of a fifth.
 //! - `OCTOPII_SEEDS=0..1000` selects the seeds.
 //! - `OCTOPII_WAL_SEED=17` runs one seed.
-//! - `OCTOPII_WAL_SEED=17:143:5` runs only call 143 and state 5 of that seed. With `-- --nocapture` it prints
-//!   the steps.
+//! - `OCTOPII_WAL_SEED=17:143:5` runs only call 143 and state 5 of that seed. With `-- --nocapture`
+//!   it prints the steps.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -36,7 +36,8 @@ impl Place {
     pub(crate) fn enter(&self, call: usize, state: usize) -> bool {
         self.call.set(call);
         self.state.set(state);
-        self.only[0].is_none_or(|only| only == call) && self.only[1].is_none_or(|only| only == state)
+        self.only[0].is_none_or(|only| only == call)
+            && self.only[1].is_none_or(|only| only == state)
     }
 }
 
@@ -65,8 +66,9 @@ pub(crate) fn mix(seed: u64, purpose: u64) -> u64 {
 /// Calls `run` for each seed. Fails if it panics for one.
 pub(crate) fn for_each_seed(test: &str, seeds: Range<u64>, run: impl Fn(u64, &Place) + Sync) {
     if let Ok(wanted) = std::env::var(SEED) {
-        let mut parts =
-            wanted.split(':').map(|n| n.parse::<u64>().expect("OCTOPII_WAL_SEED: seed[:call[:state]]"));
+        let mut parts = wanted
+            .split(':')
+            .map(|n| n.parse::<u64>().expect("OCTOPII_WAL_SEED: seed[:call[:state]]"));
         let seed = parts.next().unwrap();
         let only = [parts.next().map(|n| n as usize), parts.next().map(|n| n as usize)];
         return run(seed, &Place { only, ..Place::default() });
@@ -100,7 +102,9 @@ pub(crate) fn for_each_seed(test: &str, seeds: Range<u64>, run: impl Fn(u64, &Pl
             scope.spawn(worker);
         }
     });
-    if let Some((seed, (call, state, during), text)) = failures.into_inner().unwrap().into_iter().min() {
+    if let Some((seed, (call, state, during), text)) =
+        failures.into_inner().unwrap().into_iter().min()
+    {
         panic!(
             "seed {seed}, call {call} {during:?}, state {state}: {text}\n\
              to repeat: OCTOPII_WAL_SEED={seed}:{call}:{state} cargo test -p octopii-wal --test it {test}"

@@ -43,7 +43,8 @@ fn segment(n: u64) -> PathBuf {
 
 /// Returns the offset of a segment's footer, as stated in the header of its successor.
 fn footer(disk: &Disk, n: u64) -> usize {
-    let successor = disk.contents().into_iter().find(|(path, _)| *path == segment(n + 1)).unwrap().1;
+    let successor =
+        disk.contents().into_iter().find(|(path, _)| *path == segment(n + 1)).unwrap().1;
     u64::from_le_bytes(successor[40..48].try_into().unwrap()) as usize
 }
 
@@ -54,7 +55,9 @@ fn opening_does_not_read_sealed_segments() {
     let (_log, topic) = open(&disk);
     let damaged: Vec<u64> = (0..100).filter(|i| topic.read(*i).is_err()).collect();
     assert_eq!(damaged.len(), 1);
-    let Err(Error::Damaged(damage)) = topic.read(damaged[0]) else { panic!("the footer is damaged") };
+    let Err(Error::Damaged(damage)) = topic.read(damaged[0]) else {
+        panic!("the footer is damaged")
+    };
     assert_eq!(damage.segment, segment(1));
     assert_eq!(damage.topics, [("t".to_owned(), damaged[0]..damaged[0] + 1)]);
     // A single call reads all entries after the damaged one.
@@ -130,10 +133,12 @@ fn reused_files_never_return_old_entries() {
     // The live entries are 40 kB, of 800 kB appended in total.
     assert!(most < 64 * 1024 * 6, "{most}");
     assert!(log.stats().spares > 0);
-    let files = disk.contents().iter().filter(|(path, _)| path.extension().is_some()).count() as u64;
+    let files =
+        disk.contents().iter().filter(|(path, _)| path.extension().is_some()).count() as u64;
     assert_eq!(files, log.stats().segments + log.stats().spares);
-    let is_reused =
-        |(path, data): &(PathBuf, Vec<u8>)| path.extension().is_some_and(|e| e == "wal") && data[12] == 1;
+    let is_reused = |(path, data): &(PathBuf, Vec<u8>)| {
+        path.extension().is_some_and(|e| e == "wal") && data[12] == 1
+    };
     assert!(disk.contents().iter().any(is_reused));
     log.close().unwrap();
     // Reopening the log finds the spares.

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use octopii_vfs::sim::SimDisk as Disk;
-use octopii_wal::{Cursor, Durability, Error, Inspection, OpenError, Options, Ticket, Topic, WriteAheadLog};
+use octopii_wal::{
+    Cursor, Durability, Error, Inspection, OpenError, Options, Ticket, Topic, WriteAheadLog,
+};
 
 use crate::model::{self, Action, CURSORS, Change, Model, ScriptStep, TOPICS};
 use crate::seeds;
@@ -14,8 +16,8 @@ pub(crate) const DIR: &str = "/wal";
 /// All possible states of a log after a crash.
 #[derive(Debug, Clone)]
 pub(crate) struct History {
-    /// The model after each called change. After a crash the log has one of these states, from `acknowledged`
-    /// on.
+    /// The model after each called change. After a crash the log has one of these states, from
+    /// `acknowledged` on.
     pub(crate) models: Vec<Model>,
     /// Index of the last state that was acknowledged or recovered.
     pub(crate) acknowledged: usize,
@@ -43,7 +45,8 @@ impl History {
     pub(crate) fn check_recovered(&mut self, found: &Model) -> Result<(), Failure> {
         let at = (self.acknowledged..self.models.len()).rfind(|k| self.models[*k] == *found);
         let Some(at) = at else {
-            let possible: Vec<_> = self.models[self.acknowledged..].iter().map(model::summary).collect();
+            let possible: Vec<_> =
+                self.models[self.acknowledged..].iter().map(model::summary).collect();
             let earlier = self.models[..self.acknowledged].iter().any(|m| m == found);
             return Err(Failure::Wrong(format!(
                 "{}\n  found:    {}\n  possible: {}",
@@ -96,7 +99,11 @@ pub(crate) struct Session<'a> {
 
 impl<'a> Session<'a> {
     /// Opens the log and checks its content.
-    pub(crate) fn open(disk: &'a Disk, options: Options, history: &'a mut History) -> Result<Self, Failure> {
+    pub(crate) fn open(
+        disk: &'a Disk,
+        options: Options,
+        history: &'a mut History,
+    ) -> Result<Self, Failure> {
         let options = Options { vfs: disk.vfs(), ..options };
         let (topics, cursors, tickets) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
         let mut session = Self { disk, options, history, log: None, topics, cursors, tickets };
@@ -171,8 +178,8 @@ impl<'a> Session<'a> {
                 self.cursors.clear();
                 let failures = self.disk.failures();
                 self.log = None;
-                // Dropping a log closes it, but returns no result. Success follows from the absence of failed
-                // calls.
+                // Dropping a log closes it, but returns no result. Success follows from the absence
+                // of failed calls.
                 if self.disk.failures() == failures {
                     self.acknowledge(last);
                 }
@@ -215,7 +222,8 @@ impl<'a> Session<'a> {
         changes.iter().for_each(|change| model::apply(&mut model, change));
         for step in steps.iter().filter(|step| !is_acknowledgement(step)) {
             let change = model::resolve(step, &model);
-            if as_batch && matches!(change, Change::RemoveCursor(..) | Change::PurgeAcknowledged(_)) {
+            if as_batch && matches!(change, Change::RemoveCursor(..) | Change::PurgeAcknowledged(_))
+            {
                 continue;
             }
             model::apply(&mut model, &change);
@@ -269,8 +277,15 @@ impl<'a> Session<'a> {
         self.log().commit(batch)
     }
 
-    /// Reads entries from a cursor and checks them. Returns the position to acknowledge, determined by `n`.
-    fn take_from_cursor(&mut self, t: usize, c: usize, bytes: usize, n: u64) -> Result<u64, Failure> {
+    /// Reads entries from a cursor and checks them. Returns the position to acknowledge, determined
+    /// by `n`.
+    fn take_from_cursor(
+        &mut self,
+        t: usize,
+        c: usize,
+        bytes: usize,
+        n: u64,
+    ) -> Result<u64, Failure> {
         let mut model = self.history.last().clone();
         model::apply(&mut model, &Change::OpenCursor(t, c));
         if model != *self.history.last() {
@@ -286,16 +301,19 @@ impl<'a> Session<'a> {
         let (from, to) = (cursor.acknowledged(), cursor.position());
         let model = self.history.last()[TOPICS[t]].clone();
         for (index, entry) in &batch {
-            let expected = index.checked_sub(model.first).and_then(|i| model.entries.get(i as usize));
+            let expected =
+                index.checked_sub(model.first).and_then(|i| model.entries.get(i as usize));
             if expected != Some(entry) {
                 return Err(Failure::Wrong(format!("a cursor returned a wrong entry {index}")));
             }
         }
         // If the log syncs, the returned entries are durable.
-        if let (Some((index, entry)), Durability::Synced) = (batch.last(), self.options.durability) {
+        if let (Some((index, entry)), Durability::Synced) = (batch.last(), self.options.durability)
+        {
             let has_it = |model: &Model| {
                 let topic = model.get(TOPICS[t]);
-                topic.and_then(|m| m.entries.get(index.checked_sub(m.first)? as usize)) == Some(entry)
+                topic.and_then(|m| m.entries.get(index.checked_sub(m.first)? as usize))
+                    == Some(entry)
             };
             let mut since = self.history.models.len() - 1;
             while since > self.history.acknowledged && has_it(&self.history.models[since - 1]) {
@@ -306,8 +324,8 @@ impl<'a> Session<'a> {
         Ok(from + n % (to.max(from) - from + 1))
     }
 
-    /// Reverts the model after an operation failed on a full disk, because all pending operations failed with
-    /// it. Returns whether the log is still open.
+    /// Reverts the model after an operation failed on a full disk, because all pending operations
+    /// failed with it. Returns whether the log is still open.
     pub(crate) fn revert_after_full_disk(&mut self) -> Result<bool, Failure> {
         if matches!(self.log().commit(self.log().batch()), Err(Error::Closed)) {
             return Ok(false);
@@ -318,7 +336,9 @@ impl<'a> Session<'a> {
         let mut written = 0;
         for (model, ticket) in self.tickets.drain(..) {
             match ticket.wait() {
-                Ok(()) if self.options.durability == Durability::Synced => written = written.max(model),
+                Ok(()) if self.options.durability == Durability::Synced => {
+                    written = written.max(model)
+                }
                 Ok(()) | Err(Error::StorageFull { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -352,7 +372,9 @@ impl<'a> Session<'a> {
             return Ok(());
         }
         let (found, expected) = (model::summary(&found), model::summary(expected));
-        Err(Failure::Wrong(format!("the open log differs\n  found:    {found}\n  expected: {expected}")))
+        Err(Failure::Wrong(format!(
+            "the open log differs\n  found:    {found}\n  expected: {expected}"
+        )))
     }
 }
 

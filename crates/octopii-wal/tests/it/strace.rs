@@ -1,7 +1,7 @@
 //! Lets single system calls of a real process fail.
 //!
-//! `strace` makes the selected call of each thread return an error without any effect. Run the tests with
-//! `just strace-faults`.
+//! `strace` makes the selected call of each thread return an error without any effect. Run the
+//! tests with `just strace-faults`.
 
 use std::path::Path;
 
@@ -31,8 +31,8 @@ pub(crate) struct Run {
 #[derive(Debug)]
 pub(crate) struct Injected {
     line: String,
-    /// Whether the fault concerned only names of obsolete segment files. The next opening finds these files;
-    /// they are not reused before.
+    /// Whether the fault concerned only names of obsolete segment files. The next opening finds
+    /// these files; they are not reused before.
     harmless: bool,
     /// Number of entries that were acknowledged afterwards.
     acknowledged_later: usize,
@@ -46,8 +46,19 @@ pub(crate) fn run(task: &Task, dir: &Path, fault: Fault) -> Run {
     let later = if for_good { "+" } else { "" };
     let inject = format!("inject={call}:error={error}:when={when}{later}");
     let calls = "trace=write,pwrite64,fallocate,fsync,fdatasync,openat,unlink,rename,renameat2";
-    let words =
-        ["strace", "-f", "-qq", "-s", "40", "-e", calls, "-e", &inject, "-o", trace.to_str().unwrap()];
+    let words = [
+        "strace",
+        "-f",
+        "-qq",
+        "-s",
+        "40",
+        "-e",
+        calls,
+        "-e",
+        &inject,
+        "-o",
+        trace.to_str().unwrap(),
+    ];
     let mut child = task
         .command(dir, &words.map(str::to_owned))
         .spawn()
@@ -59,7 +70,10 @@ pub(crate) fn run(task: &Task, dir: &Path, fault: Fault) -> Run {
     Run { reports, injected: injected(&trace) }
 }
 
-#[expect(clippy::disallowed_methods, reason = "reads the output of another program, not files of the log")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "reads the output of another program, not files of the log"
+)]
 fn read(path: &Path) -> Vec<u8> {
     std::fs::read(path).unwrap()
 }
@@ -69,8 +83,9 @@ fn injected(trace: &str) -> Option<Injected> {
     let at = lines.iter().position(|line| line.contains("(INJECTED)"))?;
     let thread = lines[at].split(' ').next()?;
     let mut before = lines[..at].iter().rev().filter(|line| line.split(' ').next() == Some(thread));
-    let names = before
-        .find(|line| ["O_CREAT", "unlink(", "rename(", "renameat2("].iter().any(|word| line.contains(word)));
+    let names = before.find(|line| {
+        ["O_CREAT", "unlink(", "rename(", "renameat2("].iter().any(|word| line.contains(word))
+    });
     Some(Injected {
         line: lines[at].to_owned(),
         // `rename` turns a segment into a spare, and `renameat2` turns a spare into a segment.
@@ -94,7 +109,8 @@ fn check(writers: usize, fault: Fault) -> bool {
     let failed = calls(|r| if let Report::Failed { call } = r { Some(*call) } else { None }).min();
     let acknowledged =
         calls(|r| if let Report::Acknowledged { call, .. } = r { Some(*call) } else { None }).max();
-    let full: Vec<_> = calls(|r| if let Report::Full { call } = r { Some(*call) } else { None }).collect();
+    let full: Vec<_> =
+        calls(|r| if let Report::Full { call } = r { Some(*call) } else { None }).collect();
     if let (Some(failed), Some(acknowledged)) = (failed, acknowledged) {
         assert!(
             acknowledged < failed,
@@ -108,15 +124,21 @@ fn check(writers: usize, fault: Fault) -> bool {
         Some(injected) if injected.harmless => {}
         Some(injected) => {
             // On a full disk, the log may omit optional data such as a footer.
-            assert!(noticed || fault.error == "ENOSPC", "{what}: no writer reported {}", injected.line);
-            // A single writer has no other pending operations that an earlier sync could acknowledge.
+            assert!(
+                noticed || fault.error == "ENOSPC",
+                "{what}: no writer reported {}",
+                injected.line
+            );
+            // A single writer has no other pending operations that an earlier sync could
+            // acknowledge.
             if writers == 1 && full.is_empty() && fault.error == "EIO" {
                 assert_eq!(injected.acknowledged_later, 0, "{what}: after {}", injected.line);
             }
         }
     }
 
-    let log = WriteAheadLog::open(&wal, writers::options()).unwrap_or_else(|e| panic!("{what}: {e}"));
+    let log =
+        WriteAheadLog::open(&wal, writers::options()).unwrap_or_else(|e| panic!("{what}: {e}"));
     for entry in expected.check_recovered(&log, 0) {
         assert!(
             !full.contains(&entry.call),

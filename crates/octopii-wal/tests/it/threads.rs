@@ -21,7 +21,8 @@ fn entry(writer: u64, index: u64) -> bytes::Bytes {
 fn power_cut_under_writers(seed: u64, _: &Place) {
     let mut rng = Rng::new(mix(seed, 0));
     let disk = Disk::with_dir("/wal");
-    let options = Options { committer: Committer::Thread, segment_size: 32 << 10, ..options(&disk) };
+    let options =
+        Options { committer: Committer::Thread, segment_size: 32 << 10, ..options(&disk) };
     disk.set_fault(10 + rng.below(120), Fault::Kill);
     let acknowledged: Vec<_> = (0..WRITERS).map(|_| AtomicU64::new(0)).collect();
     if let Ok(log) = WriteAheadLog::open(DIR, options.clone()) {
@@ -58,11 +59,15 @@ fn power_cut_under_writers(seed: u64, _: &Place) {
             let own = log.topic(&format!("t{writer}")).unwrap();
             let next = own.next_index();
             let acknowledged = acknowledged.load(Ordering::SeqCst);
-            assert!(next >= acknowledged, "{survivors:?}: {next} of {acknowledged} acknowledged entries");
+            assert!(
+                next >= acknowledged,
+                "{survivors:?}: {next} of {acknowledged} acknowledged entries"
+            );
             for (index, found) in own.read_range(0..u64::MAX, usize::MAX).unwrap() {
                 assert_eq!(found, entry(writer as u64, index), "{survivors:?}");
             }
-            let in_common = common.iter().filter(|(_, by)| by[..] == (writer as u64).to_le_bytes()[..]);
+            let in_common =
+                common.iter().filter(|(_, by)| by[..] == (writer as u64).to_le_bytes()[..]);
             assert_eq!(in_common.count() as u64, next, "{survivors:?}: half a batch");
         }
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use octopii_vfs::sim::SimDisk as Disk;
 use octopii_wal::vfs::{OpenMode, Vfs};
 use octopii_wal::{
-    Damage, DumpItem, DumpedChange, DumpedRecord, OpenError, Options, Tail, WriteAheadLog, dump, inspect,
-    verify,
+    Damage, DumpItem, DumpedChange, DumpedRecord, OpenError, Options, Tail, WriteAheadLog, dump,
+    inspect, verify,
 };
 
 use crate::crash::options;
@@ -72,9 +72,15 @@ fn undamaged_log_passes() {
     let disk = image();
     let before = disk.contents();
     let found = verify("/wal", &disk.vfs()).unwrap();
-    assert_eq!((found.damage.as_slice(), found.without_footer, found.tail), (&[][..], 0, Tail::Clean));
+    assert_eq!(
+        (found.damage.as_slice(), found.without_footer, found.tail),
+        (&[][..], 0, Tail::Clean)
+    );
     assert!(found.segments > 2 && found.frames > 60 && found.bytes > 60 * 4096);
-    assert_eq!(found.entries, 59, "entry 0 was purged in a later segment, 59 was truncated in its own");
+    assert_eq!(
+        found.entries, 59,
+        "entry 0 was purged in a later segment, 59 was truncated in its own"
+    );
     assert_eq!(disk.contents(), before);
 }
 
@@ -199,7 +205,8 @@ fn open_log_can_be_verified() {
     beside_a_writer(|dir, vfs| assert_eq!(verify(dir, vfs).unwrap().damage, []));
 }
 
-/// Dumps an open log, and calls `meanwhile` at the first record. Returns the indexes of the entries by topic.
+/// Dumps an open log, and calls `meanwhile` at the first record. Returns the indexes of the entries
+/// by topic.
 fn slow_dump(dir: &Path, meanwhile: impl FnOnce()) -> BTreeSet<(String, u64)> {
     let (mut meanwhile, mut entries) = (Some(meanwhile), BTreeSet::new());
     dump(dir, &Options::default().vfs, |item| {
@@ -207,7 +214,11 @@ fn slow_dump(dir: &Path, meanwhile: impl FnOnce()) -> BTreeSet<(String, u64)> {
             work();
         }
         match item {
-            DumpItem::Record(DumpedRecord { topic, change: DumpedChange::Entry { index, .. }, .. }) => {
+            DumpItem::Record(DumpedRecord {
+                topic,
+                change: DumpedChange::Entry { index, .. },
+                ..
+            }) => {
                 entries.insert((topic.to_string(), index));
             }
             DumpItem::Record(_) => {}
@@ -229,7 +240,8 @@ fn open_log_can_be_dumped() {
 fn dump_of_reused_files_has_no_damage_and_all_remaining_entries() {
     let dir = tempfile::tempdir().unwrap();
     let log =
-        WriteAheadLog::open(dir.path(), Options { segment_size: 64 << 10, ..Options::default() }).unwrap();
+        WriteAheadLog::open(dir.path(), Options { segment_size: 64 << 10, ..Options::default() })
+            .unwrap();
     let (busy, quiet) = (log.topic("busy").unwrap(), log.topic("quiet").unwrap());
     for _ in 0..5 {
         quiet.append("kept").unwrap().wait().unwrap();
@@ -254,7 +266,8 @@ fn dump_of_a_growing_segment_has_no_damage() {
     let log = WriteAheadLog::open(dir.path(), Options::default()).unwrap();
     let topic = log.topic("t").unwrap();
     topic.append("first").unwrap().wait().unwrap();
-    let segment = std::fs::File::options().write(true).open(dir.path().join("0000000000000001.wal")).unwrap();
+    let segment =
+        std::fs::File::options().write(true).open(dir.path().join("0000000000000001.wal")).unwrap();
     segment.set_len(segment.metadata().unwrap().len().max(4 << 20)).unwrap();
     let entries = slow_dump(dir.path(), || {
         for _ in 0..4 {

@@ -14,7 +14,8 @@ use octopii_wal::{CommitDelay, Committer, Cursor, Durability, Error, Options, Wr
 
 use crate::crash::options;
 
-/// Timeout that is longer than every step of these tests. A thread that waits this long was not woken.
+/// Timeout that is longer than every step of these tests. A thread that waits this long was not
+/// woken.
 const NEVER: Duration = Duration::from_secs(30);
 
 fn open(disk: &Disk, committer: Committer, durability: Durability) -> WriteAheadLog {
@@ -154,7 +155,11 @@ fn only_cursors_of_changed_topics_are_woken() {
             assert!(dropped.as_mut().poll(&mut Context::from_waker(&wakers[2])).is_pending());
         }
         drop(dropped);
-        assert_eq!(Arc::strong_count(&counts[2]), 2, "a dropped future leaves its waker registered");
+        assert_eq!(
+            Arc::strong_count(&counts[2]),
+            2,
+            "a dropped future leaves its waker registered"
+        );
         b.set_metadata("k", "v").unwrap().wait().unwrap();
         a.append("x").unwrap().wait().unwrap();
         assert_eq!(
@@ -178,13 +183,15 @@ fn wait_fails_after_the_last_entry_of_a_stopped_log() {
     };
     let close = |_: &Disk, log: &WriteAheadLog| log.close().unwrap();
     for committer in [Committer::Thread, Committer::Caller] {
-        for (stop, is_close) in [(&poison as &dyn Fn(&Disk, &WriteAheadLog), false), (&close, true)] {
+        for (stop, is_close) in [(&poison as &dyn Fn(&Disk, &WriteAheadLog), false), (&close, true)]
+        {
             let disk = Disk::with_dir("/wal");
             let log = open(&disk, committer, Durability::Synced);
             let topic = log.topic("t").unwrap();
             topic.append("0").unwrap().wait().unwrap();
             let mut behind = topic.cursor("behind").unwrap();
-            let mut cursors: Vec<_> = (0..3).map(|i| topic.cursor(&format!("c{i}")).unwrap()).collect();
+            let mut cursors: Vec<_> =
+                (0..3).map(|i| topic.cursor(&format!("c{i}")).unwrap()).collect();
             cursors.iter_mut().for_each(|c| assert_eq!(all(c), [0]));
             log.sync().unwrap().wait().unwrap();
             thread::scope(|scope| {
@@ -244,8 +251,8 @@ fn waiting_cursor_commits_without_a_thread() {
     for i in 2..20 {
         thread::scope(|scope| {
             let cursor = &cursor;
-            let waiter =
-                scope.spawn(move || if i % 2 == 0 { cursor.wait() } else { block_on(cursor.ready()) });
+            let waiter = scope
+                .spawn(move || if i % 2 == 0 { cursor.wait() } else { block_on(cursor.ready()) });
             let kept = topic.append("x").unwrap();
             waiter.join().unwrap().unwrap();
             assert!(kept.is_done());
@@ -365,14 +372,17 @@ fn commit_delay_is_applied() {
         })
     };
     let disk = Disk::with_dir("/wal");
-    let log = WriteAheadLog::open("/wal", Options { commit_delay: Some(delay), ..options(&disk) }).unwrap();
+    let log = WriteAheadLog::open("/wal", Options { commit_delay: Some(delay), ..options(&disk) })
+        .unwrap();
     let topic = log.topic("t").unwrap();
     let opened = disk.calls();
     let mut cx = Context::from_waker(Waker::noop());
     let (mut first, mut second) =
         (pin!(topic.append("0").unwrap().durable()), pin!(topic.append("1").unwrap().durable()));
     for _ in 0..3 {
-        assert!(first.as_mut().poll(&mut cx).is_pending() && second.as_mut().poll(&mut cx).is_pending());
+        assert!(
+            first.as_mut().poll(&mut cx).is_pending() && second.as_mut().poll(&mut cx).is_pending()
+        );
     }
     assert_eq!(
         (begun.load(Ordering::SeqCst), disk.calls() - opened),

@@ -1,5 +1,5 @@
-//! A process with many writers that a test can kill at any time, and an account of the entries that it
-//! acknowledged.
+//! A process with many writers that a test can kill at any time, and an account of the entries that
+//! it acknowledged.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -30,15 +30,16 @@ pub(crate) struct Task {
     pub(crate) writers: usize,
     /// Part of each entry. It distinguishes entries of different processes.
     pub(crate) round: u64,
-    /// Number of steps for each writer. `None` writes until the process is killed. With a limit, the calls
-    /// are serialized, so that their order is known.
+    /// Number of steps for each writer. `None` writes until the process is killed. With a limit,
+    /// the calls are serialized, so that their order is known.
     pub(crate) steps: Option<u64>,
     /// Whether the log never syncs. Its acknowledgements then guarantee nothing.
     pub(crate) unsynced: bool,
 }
 
 impl Task {
-    /// Returns the command that runs this task in `dir`. `wrapper` is an optional program that starts it.
+    /// Returns the command that runs this task in `dir`. `wrapper` is an optional program that
+    /// starts it.
     pub(crate) fn command(&self, dir: &Path, wrapper: &[String]) -> Command {
         let exe = std::env::current_exe().unwrap().into_os_string();
         let words: Vec<_> = wrapper.iter().map(Into::into).chain([exe]).collect();
@@ -351,9 +352,9 @@ impl ExpectedEntries {
 
     /// Checks `log` against the account and returns the entries found.
     ///
-    /// All acknowledged entries must exist with their content. No topic may have a gap, no batch may be
-    /// partial, and all entries must come from a writer. The entries found count as acknowledged from now on,
-    /// so they must survive later crashes.
+    /// All acknowledged entries must exist with their content. No topic may have a gap, no batch
+    /// may be partial, and all entries must come from a writer. The entries found count as
+    /// acknowledged from now on, so they must survive later crashes.
     pub(crate) fn check_recovered(&mut self, log: &WriteAheadLog, round: u64) -> Vec<Entry> {
         let mut all = Vec::new();
         let names: Vec<_> = (0..self.topics.len()).map(topic_name).collect();
@@ -368,13 +369,18 @@ impl ExpectedEntries {
             }
             let topic = log.topic(&names[writer]).unwrap();
             let (first, next) = (topic.first_index(), topic.next_index());
-            let what = format!("round {round}, topic {writer}, {first}..{next}, known to {}", known.next);
+            let what =
+                format!("round {round}, topic {writer}, {first}..{next}, known to {}", known.next);
             assert!(next >= known.next, "{what}: acknowledged entries are missing");
             assert!(next <= known.called + IN_FLIGHT, "{what}: more entries than were appended");
             assert!(first >= known.purged, "{what}: a purge to {} was undone", known.purged);
             assert!(first == 0 || first + KEEP <= next, "{what}: purged beyond the request");
-            let found = topic.read_range(0..u64::MAX, usize::MAX).unwrap_or_else(|e| panic!("{what}: {e}"));
-            assert!(found.iter().map(|(index, _)| *index).eq(first..next), "{what}: there is a gap");
+            let found =
+                topic.read_range(0..u64::MAX, usize::MAX).unwrap_or_else(|e| panic!("{what}: {e}"));
+            assert!(
+                found.iter().map(|(index, _)| *index).eq(first..next),
+                "{what}: there is a gap"
+            );
             let mut entries = BTreeMap::new();
             let mut last: Option<Entry> = None;
             for (index, bytes) in found {
@@ -382,7 +388,10 @@ impl ExpectedEntries {
                     .unwrap_or_else(|| panic!("{what}: entry {index} was never appended"));
                 assert_eq!(entry.writer, writer, "{what}: entry {index} belongs to another topic");
                 let before = last.map(|e| (e.round, e.call));
-                assert!(before < Some((entry.round, entry.call)), "{what}: entry {index} is out of order");
+                assert!(
+                    before < Some((entry.round, entry.call)),
+                    "{what}: entry {index} is out of order"
+                );
                 let crc = crc32c::crc32c(&bytes);
                 match known.entries.get(&index) {
                     Some(expected) => assert_eq!(crc, *expected, "{what}: entry {index} differs"),
@@ -392,7 +401,10 @@ impl ExpectedEntries {
                 all.push(entry);
                 last = Some(entry);
             }
-            assert!(last.is_none_or(|e| e.part == e.parts), "{what}: a batch is incomplete: {last:?}");
+            assert!(
+                last.is_none_or(|e| e.part == e.parts),
+                "{what}: a batch is incomplete: {last:?}"
+            );
             *known = Known { entries, next, called: next, purged: first };
         }
         all

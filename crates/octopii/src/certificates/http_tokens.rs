@@ -33,11 +33,12 @@ pub struct HttpTokenRequest {
     pub ttl: Duration,
     /// Whether the token can only read. Default: false.
     pub is_read_only: bool,
-    /// Prefixes of the keys that the token can use. With any, it can use neither methods nor files. Default: none.
-    /// An empty prefix permits all keys, and logs a warning.
+    /// Prefixes of the keys that the token can use. With any, it can use neither methods nor files.
+    /// Default: none. An empty prefix permits all keys, and logs a warning.
     pub prefixes: Vec<Vec<u8>>,
-    /// Releases that the token can read, or `*` for all. Like a prefix, a release denies all that is not named.
-    /// Default: none. A token without any limit can read all releases, and another token only these.
+    /// Releases that the token can read, or `*` for all. Like a prefix, a release denies all that
+    /// is not named. Default: none. A token without any limit can read all releases, and another
+    /// token only these.
     pub releases: Vec<String>,
 }
 
@@ -68,9 +69,11 @@ impl HttpTokenRequest {
         token.prefixes.clone_from(&self.prefixes);
         token.is_operator = self.is_operator;
         token.is_read_only = self.is_read_only;
-        // A program may build a prefix from the input of others, which must not become a right to read releases.
+        // A program may build a prefix from the input of others, which must not become a right to
+        // read releases.
         if token.releases().next().is_some() {
-            let message = "a prefix that begins with \\0octopii.release= is reserved: use `releases` instead";
+            let message =
+                "a prefix that begins with \\0octopii.release= is reserved: use `releases` instead";
             return Err(Status::new(Code::InvalidArgument, message));
         }
         for name in &self.releases {
@@ -93,10 +96,15 @@ pub(crate) fn is_secret(text: &str) -> bool {
 
 pub(crate) fn register(router: &mut Builtins, consensus: Option<&Consensus>) {
     let Some(consensus) = consensus else { return };
-    router.add(CREATE, Right::Unlimited, consensus, async |consensus, context, token: HttpToken| {
-        require_operator(&context)?;
-        consensus.create_http_token(token, now()).await.map_err(change_status)
-    });
+    router.add(
+        CREATE,
+        Right::Unlimited,
+        consensus,
+        async |consensus, context, token: HttpToken| {
+            require_operator(&context)?;
+            consensus.create_http_token(token, now()).await.map_err(change_status)
+        },
+    );
     router.add(LIST, Right::Unlimited, consensus, async |consensus, context, (): ()| {
         require_operator(&context)?;
         consensus.http_tokens().await.map_err(query_status)

@@ -17,15 +17,16 @@ use crate::error::{DataDirError, JoinClusterError, io_error};
 /// Time limit for an answer from the nodes in the token.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Ensures that `dir` contains `identity.pem`. If the file exists, the token is not used, so the same command
-/// can start a node again. Otherwise exchanges the token for a certificate. The directory is locked before
-/// the token is used.
+/// Ensures that `dir` contains `identity.pem`. If the file exists, the token is not used, so the
+/// same command can start a node again. Otherwise exchanges the token for a certificate. The
+/// directory is locked before the token is used.
 ///
-/// Only a certificate with an end is replaced, and only by one for the same node. If that fails, it stays in use while it is valid.
+/// Only a certificate with an end is replaced, and only by one for the same node. If that fails, it
+/// stays in use while it is valid.
 ///
-/// The key is stored before the token is used. If the node is killed in between, the next start requests the
-/// certificate again with the same key. The issuing node then returns the same certificate, until the token
-/// expires.
+/// The key is stored before the token is used. If the node is killed in between, the next start
+/// requests the certificate again with the same key. The issuing node then returns the same
+/// certificate, until the token expires.
 pub(crate) async fn join_into(
     executor: &Executor,
     vfs: &Arc<dyn Vfs>,
@@ -51,7 +52,9 @@ pub(crate) async fn join_into(
     let is_valid = current.is_some_and(|current| current.rights().expires() >= Some(now()));
     let identity = match joined {
         // That is a restart with the token of the current certificate.
-        Err(JoinClusterError::Join(JoinError::Refused(JoinRefusal::Used))) if is_valid => return Ok(()),
+        Err(JoinClusterError::Join(JoinError::Refused(JoinRefusal::Used))) if is_valid => {
+            return Ok(());
+        }
         Err(e) if is_valid => {
             tracing::warn!(
                 "the join token has given no new certificate, so the current one stays in use: {e}"
@@ -62,8 +65,8 @@ pub(crate) async fn join_into(
     };
     let vfs = Arc::clone(vfs);
     let dir = dir.to_owned();
-    // The write holds the lock until it has ended, even if this future is dropped. The next start writes to
-    // the same file.
+    // The write holds the lock until it has ended, even if this future is dropped. The next start
+    // writes to the same file.
     let finishing = move || {
         let _lock = _lock;
         finish(&vfs, &dir, &identity)
@@ -80,8 +83,13 @@ struct Prepared {
     _lock: Box<dyn LockGuard>,
 }
 
-/// Locks the directory and prepares the key. Returns `None` if the directory contains an identity that the token cannot replace.
-fn prepare(vfs: &dyn Vfs, dir: &Path, token: &JoinToken) -> Result<Option<Prepared>, JoinClusterError> {
+/// Locks the directory and prepares the key. Returns `None` if the directory contains an identity
+/// that the token cannot replace.
+fn prepare(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    token: &JoinToken,
+) -> Result<Option<Prepared>, JoinClusterError> {
     create_dir_all_durable(vfs, dir).map_err(|source| io_error(dir, source))?;
     let lock = lock_dir(vfs, dir)?;
     protect_keys(vfs, dir);
@@ -115,17 +123,25 @@ fn first_line(token: &JoinToken) -> String {
 }
 
 /// Returns the key of an earlier request with this token. Ignores the key of another token.
-fn read_join_key(vfs: &dyn Vfs, dir: &Path, token: &JoinToken) -> Result<Option<NodeKey>, DataDirError> {
+fn read_join_key(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    token: &JoinToken,
+) -> Result<Option<NodeKey>, DataDirError> {
     let path = dir.join(JOIN_KEY_FILE);
     let Some(text) = read_secret(vfs, &path)? else { return Ok(None) };
     let Some(pem) = text.strip_prefix(&first_line(token)) else { return Ok(None) };
-    // The file is written atomically, so the damage came from outside. With a new key, the issuing node would
-    // refuse the token, and its error would not show the cause.
+    // The file is written atomically, so the damage came from outside. With a new key, the issuing
+    // node would refuse the token, and its error would not show the cause.
     NodeKey::from_pem(pem).map(Some).map_err(|source| DataDirError::Identity { path, source })
 }
 
 /// Creates a key for the token and stores it. Durable on return.
-fn create_join_key(vfs: &dyn Vfs, dir: &Path, token: &JoinToken) -> Result<NodeKey, JoinClusterError> {
+fn create_join_key(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    token: &JoinToken,
+) -> Result<NodeKey, JoinClusterError> {
     let path = dir.join(JOIN_KEY_FILE);
     let key = NodeKey::generate().map_err(JoinError::Identity)?;
     let text = first_line(token) + &key.to_pem();
@@ -140,7 +156,8 @@ mod tests {
     use std::time::SystemTime;
 
     use octopii_transport::{
-        Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, IssuedCertificate, Rights,
+        Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, IssuedCertificate,
+        Rights,
     };
     use octopii_vfs::RealVfs;
 
@@ -148,7 +165,8 @@ mod tests {
     use crate::certificates::issuing::{IssuedRecord, Issuer, TokenRequest, TokenStore};
     use crate::data_dir::LeasedFile;
 
-    /// An issuing node that restarts for every request. Its only state is in the files of its directory.
+    /// An issuing node that restarts for every request. Its only state is in the files of its
+    /// directory.
     #[derive(Debug)]
     struct IssuingNode {
         authority: ClusterAuthority,
@@ -209,7 +227,8 @@ mod tests {
         let first = octopii_transport::join(&executor, &token, key, TIMEOUT).await.unwrap();
         drop(_lock);
 
-        let refused = join_into(&executor, &vfs, &others, &token, Transport::Auto).await.unwrap_err();
+        let refused =
+            join_into(&executor, &vfs, &others, &token, Transport::Auto).await.unwrap_err();
         let used = matches!(refused, JoinClusterError::Join(JoinError::Refused(JoinRefusal::Used)));
         assert!(used, "a second key could use the token: {refused}");
         join_into(&executor, &vfs, &mine, &token, Transport::Auto).await.unwrap();
@@ -220,10 +239,17 @@ mod tests {
             "the node got another certificate"
         );
         assert!(!mine.join(JOIN_KEY_FILE).exists() && !others.join("identity.pem").exists());
-        // The node is killed again, before it removes its key. A start without the token removes the file.
+        // The node is killed again, before it removes its key. A start without the token removes
+        // the file.
         create_join_key(&*vfs, &mine, &token).unwrap();
-        let mut config = crate::Config { bind: ([10, 0, 0, 1], 1).into(), ..crate::Config::new(&mine) };
-        drop(crate::data_dir::DataDir::open(&vfs, &mut config).unwrap().assign_to_node(&vfs).unwrap());
+        let mut config =
+            crate::Config { bind: ([10, 0, 0, 1], 1).into(), ..crate::Config::new(&mine) };
+        drop(
+            crate::data_dir::DataDir::open(&vfs, &mut config)
+                .unwrap()
+                .assign_to_node(&vfs)
+                .unwrap(),
+        );
         assert!(!mine.join(JOIN_KEY_FILE).exists());
         // The same command succeeds again, because the directory contains an identity.
         join_into(&executor, &vfs, &mine, &token, Transport::Auto).await.unwrap();
@@ -259,9 +285,14 @@ mod tests {
         assert_eq!(start(&first).await, (7, Some(end)));
         assert_eq!(start(&token(7, until(end + 1))).await, (7, Some(end + 1)));
         assert_eq!(start(&first).await, (7, Some(end + 1)), "a used token");
-        assert_eq!(start(&token(8, until(end + 2))).await, (7, Some(end + 1)), "the token of another node");
+        assert_eq!(
+            start(&token(8, until(end + 2))).await,
+            (7, Some(end + 1)),
+            "the token of another node"
+        );
 
-        // The response is lost, and the node starts with its current certificate. The next start still has the key.
+        // The response is lost, and the node starts with its current certificate. The next start
+        // still has the key.
         let next = token(7, until(end + 3));
         let Prepared { key, _lock: lock, .. } = prepare(&*vfs, &dir, &next).unwrap().unwrap();
         octopii_transport::join(&executor, &next, key, TIMEOUT).await.unwrap();
@@ -319,7 +350,8 @@ mod tests {
         let (home, vfs) = (tempfile::tempdir().unwrap(), RealVfs::shared());
         let authority = ClusterAuthority::generate().unwrap();
         let token = || {
-            let (cluster, hash, expires) = (authority.cluster(), authority.hash(), SystemTime::now());
+            let (cluster, hash, expires) =
+                (authority.cluster(), authority.hash(), SystemTime::now());
             let role = PeerRole::Member;
             JoinToken::generate(cluster, hash, role, expires, vec!["a:1".to_owned()]).unwrap()
         };
@@ -327,7 +359,8 @@ mod tests {
         let made = create_join_key(&*vfs, home.path(), &token).unwrap();
         let path = home.path().join(JOIN_KEY_FILE);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0);
-        let kept = |token| read_join_key(&*vfs, home.path(), token).map(|key| key.map(|key| key.public()));
+        let kept =
+            |token| read_join_key(&*vfs, home.path(), token).map(|key| key.map(|key| key.public()));
         assert_eq!(kept(&token).unwrap(), Some(made.public()));
         assert_eq!(kept(&other).unwrap(), None);
         let text = std::fs::read_to_string(&path).unwrap();

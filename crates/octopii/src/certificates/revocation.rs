@@ -4,7 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
-use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError, Right};
+use octopii_transport::{
+    Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError, Right,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::issuing::Issuer;
@@ -19,14 +21,14 @@ pub(crate) const LIST_REVOKED: &str = "octopii.revoked";
 /// Request for a revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RevokeRequest {
-    /// Revokes all certificates of a node, permanently. The issuing node signs the revocation. Requires the
-    /// role `operator`.
+    /// Revokes all certificates of a node, permanently. The issuing node signs the revocation.
+    /// Requires the role `operator`.
     Node(u64),
-    /// Revokes the certificate with this hash. The issuing node signs the revocation. Requires the role
-    /// `operator`.
+    /// Revokes the certificate with this hash. The issuing node signs the revocation. Requires the
+    /// role `operator`.
     Certificate(String),
-    /// Applies a revocation that the authority has signed ([`Revocation::to_bytes`]). Every node accepts it,
-    /// also from members.
+    /// Applies a revocation that the authority has signed ([`Revocation::to_bytes`]). Every node
+    /// accepts it, also from members.
     Signed(Vec<u8>),
 }
 
@@ -61,7 +63,9 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, issuer: Optio
             match request {
                 // The authority has signed the revocation, so the sender is irrelevant.
                 RevokeRequest::Signed(_) => require_administrator(&context)?,
-                RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => require_operator(&context)?,
+                RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => {
+                    require_operator(&context)?
+                }
             }
             let revocation = signed(request, issuer.as_deref())?;
             endpoint.revoke(&revocation).await.map_err(revoke_status)
@@ -75,11 +79,14 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, issuer: Optio
 }
 
 fn signed(request: RevokeRequest, issuer: Option<&Issuer>) -> Result<Revocation, Status> {
-    let invalid = |e: octopii_transport::IdentityError| Status::new(Code::InvalidArgument, e.to_string());
+    let invalid =
+        |e: octopii_transport::IdentityError| Status::new(Code::InvalidArgument, e.to_string());
     let what = match request {
         RevokeRequest::Signed(bytes) => return Revocation::from_bytes(&bytes).map_err(invalid),
         RevokeRequest::Node(id) => RevocationSubject::Node(id),
-        RevokeRequest::Certificate(hash) => RevocationSubject::Certificate(hash.parse().map_err(invalid)?),
+        RevokeRequest::Certificate(hash) => {
+            RevocationSubject::Certificate(hash.parse().map_err(invalid)?)
+        }
     };
     // `Unavailable` makes the client ask the next node, because this node has done nothing.
     let issuer = issuer.ok_or_else(|| {

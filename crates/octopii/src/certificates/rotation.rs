@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Status};
 use octopii_transport::{
-    Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
-    RevocationSubject, RevokeError, Right,
+    Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey,
+    PeerRole, RevocationSubject, RevokeError, Right,
 };
 use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::Mutex;
@@ -17,7 +17,9 @@ use crate::certificates::issuing::{Issuer, RENEW, RenewError, Renewal, renew_sta
 use crate::certificates::now;
 use crate::config::ExternalIdentity;
 use crate::data_dir::WriteLease;
-use crate::data_dir::identity_files::{check_identity, read_external, read_identity, write_identity};
+use crate::data_dir::identity_files::{
+    check_identity, read_external, read_identity, write_identity,
+};
 use crate::error::{DataDirError, io_error};
 use crate::service::builtins::Builtins;
 use crate::service::{connect_to_member, require_administrator};
@@ -26,8 +28,8 @@ use crate::service::{connect_to_member, require_administrator};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RotateError {
-    /// The node does not manage its identity: it was given in code, or comes from files that the user or an
-    /// external authority manages.
+    /// The node does not manage its identity: it was given in code, or comes from files that the
+    /// user or an external authority manages.
     #[error(
         "the identity of this node comes from {0}: replace it there, then send SIGHUP to the node, or let its program reload the identity"
     )]
@@ -41,7 +43,8 @@ pub enum RotateError {
     /// The issuing node returned no certificate.
     #[error("the issuing node returned no certificate: {0}")]
     NotIssued(Status),
-    /// The new authority could not sign the revocations of the old one, so they would end with the change.
+    /// The new authority could not sign the revocations of the old one, so they would end with the
+    /// change.
     #[error(
         "the new authority could not sign the existing revocations, so the identity stays unchanged: {0}"
     )]
@@ -73,7 +76,9 @@ pub(crate) enum IdentityLocation {
 impl IdentityLocation {
     fn read(&self, vfs: &dyn Vfs) -> Result<Identity, RotateError> {
         // A named pipe would wait for a writer without a limit.
-        let require_file = |path: &PathBuf| match vfs.canonicalize(path).and_then(|path| vfs.metadata(&path))
+        let require_file = |path: &PathBuf| match vfs
+            .canonicalize(path)
+            .and_then(|path| vfs.metadata(&path))
         {
             Ok(found) if found.kind == FileKind::Other => Err(io_error(
                 path,
@@ -88,7 +93,9 @@ impl IdentityLocation {
                 (read_identity(vfs, path)?.ok_or_else(missing)?, path)
             }
             Self::External(files) => {
-                [&files.certificate, &files.key, &files.roots].into_iter().try_for_each(require_file)?;
+                [&files.certificate, &files.key, &files.roots]
+                    .into_iter()
+                    .try_for_each(require_file)?;
                 (read_external(vfs, files)?, &files.certificate)
             }
             Self::Memory => return Err(RotateError::NoFile),
@@ -129,14 +136,25 @@ impl Rotation {
         lease: WriteLease,
         issuer: Option<Arc<Issuer>>,
     ) -> Self {
-        Self(Arc::new(Inner { endpoint, rpc, vfs, location, lease, issuer, changing: Arc::default() }))
+        Self(Arc::new(Inner {
+            endpoint,
+            rpc,
+            vfs,
+            location,
+            lease,
+            issuer,
+            changing: Arc::default(),
+        }))
     }
 
     /// Creates a new key and gets a certificate for it. Stores both, then uses them.
     ///
-    /// If the future is dropped before the issuing node has answered, the old key remains in use. Later, the
-    /// change completes.
-    pub(crate) async fn rotate(&self, issuer: Option<Address>) -> Result<CertificateHash, RotateError> {
+    /// If the future is dropped before the issuing node has answered, the old key remains in use.
+    /// Later, the change completes.
+    pub(crate) async fn rotate(
+        &self,
+        issuer: Option<Address>,
+    ) -> Result<CertificateHash, RotateError> {
         let inner = &*self.0;
         let path = match &inner.location {
             IdentityLocation::DataDir(path) => path.clone(),
@@ -146,19 +164,21 @@ impl Rotation {
             IdentityLocation::External(files) => {
                 return Err(RotateError::NotManaged(files.certificate.display().to_string()));
             }
-            IdentityLocation::Memory => return Err(RotateError::NotManaged("the program".to_owned())),
+            IdentityLocation::Memory => {
+                return Err(RotateError::NotManaged("the program".to_owned()));
+            }
         };
         let change_lock = Arc::clone(&inner.changing).lock_owned().await;
         let key = NodeKey::generate()?;
         let certified = inner.request_certificate(&key, issuer).await?;
-        // This check precedes the replacement of the old key. Any node may have answered, but only an
-        // authority that this node trusts can have signed the certificate.
+        // This check precedes the replacement of the old key. Any node may have answered, but only
+        // an authority that this node trusts can have signed the certificate.
         let identity = inner.endpoint.identity().renewed(key, certified)?;
         inner.sign_revocations_again().await?;
         let rotation = Arc::clone(&self.0);
         let vfs = Arc::clone(&inner.vfs);
-        // A separate task holds the lock and completes the change. Otherwise the key on disk could differ
-        // from the key in use, or a second change could write to the same file.
+        // A separate task holds the lock and completes the change. Otherwise the key on disk could
+        // differ from the key in use, or a second change could write to the same file.
         let changing = async move {
             let path = path;
             let stored = identity.clone();
@@ -179,8 +199,8 @@ impl Rotation {
         }
     }
 
-    /// Reads the identity's file again. Returns whether the identity has changed. Keeps the current one if
-    /// peers would refuse the new one.
+    /// Reads the identity's file again. Returns whether the identity has changed. Keeps the current
+    /// one if peers would refuse the new one.
     pub(crate) async fn reload(&self) -> Result<bool, RotateError> {
         let inner = &*self.0;
         let _change_lock = inner.changing.lock().await;
@@ -198,11 +218,16 @@ impl Rotation {
     }
 
     pub(crate) fn register(&self, router: &mut Builtins) {
-        router.add(ROTATE, Right::Unlimited, self, async |rotation, context, issuer: Option<Address>| {
-            require_administrator(&context)?;
-            let hash = rotation.rotate(issuer).await.map_err(status)?;
-            Ok(hash.to_string())
-        });
+        router.add(
+            ROTATE,
+            Right::Unlimited,
+            self,
+            async |rotation, context, issuer: Option<Address>| {
+                require_administrator(&context)?;
+                let hash = rotation.rotate(issuer).await.map_err(status)?;
+                Ok(hash.to_string())
+            },
+        );
         router.describe_response::<String>(ROTATE);
     }
 }
@@ -216,15 +241,20 @@ impl Inner {
             Err(IdentityError::AnotherNode { found: next.node_id(), expected: own.node_id })
         } else if own.role == PeerRole::Member && next.role() != own.role {
             Err(IdentityError::AnotherRole { found: next.role(), expected: own.role })
-        } else if self.endpoint.revocations().iter().any(|revocation| revocation.subject() == next_hash) {
+        } else if self
+            .endpoint
+            .revocations()
+            .iter()
+            .any(|revocation| revocation.subject() == next_hash)
+        {
             Err(IdentityError::Unacceptable("it is revoked: issue a new one".to_owned()))
         } else {
             Ok(())
         }
     }
 
-    /// Signs the revocations of nodes again with this node's authority. The next identity may no longer trust
-    /// the authority that signed them.
+    /// Signs the revocations of nodes again with this node's authority. The next identity may no
+    /// longer trust the authority that signed them.
     async fn sign_revocations_again(&self) -> Result<(), RotateError> {
         match &self.issuer {
             Some(issuer) => Ok(self.endpoint.sign_again(issuer.authority(), now()).await?),
@@ -260,7 +290,8 @@ impl Inner {
         // An issuing node issues its own certificate and ignores `issuer`.
         if let Some(own) = &self.issuer {
             let own = Arc::clone(own);
-            let renewing = move || own.renew(&peer, identity.rights(), &request, None, SystemTime::now());
+            let renewing =
+                move || own.renew(&peer, identity.rights(), &request, None, SystemTime::now());
             let renewed = self.endpoint.executor().blocking(renewing).await;
             let certified = renewed.map_err(|e| RotateError::NotIssued(renew_status(&e)))?;
             tracing::info!(node_id = peer.node_id, certificate = %certified.hash(), "renewed the certificate of this node");
@@ -270,8 +301,8 @@ impl Inner {
         let unreadable = |e: CodecError| RotateError::NotIssued(e.into());
         let request = Bytes::from(Bincode::encode(&request).map_err(unreadable)?);
         let mut tries = 0;
-        // A second certificate does no harm. The first call may have used a connection to a previous process
-        // of the issuing node.
+        // A second certificate does no harm. The first call may have used a connection to a
+        // previous process of the issuing node.
         let answer = loop {
             tries += 1;
             let connection = connect_to_member(&self.endpoint, &addr)
@@ -290,9 +321,9 @@ impl Inner {
 fn status(e: RotateError) -> Status {
     let code = match &e {
         RotateError::NotIssued(status) => status.code,
-        RotateError::DataDir(_) | RotateError::Identity(_) | RotateError::RevocationsNotSigned(_) => {
-            Code::Internal
-        }
+        RotateError::DataDir(_)
+        | RotateError::Identity(_)
+        | RotateError::RevocationsNotSigned(_) => Code::Internal,
         RotateError::ShuttingDown => Code::Unknown,
         _ => Code::FailedPrecondition,
     };

@@ -1,6 +1,8 @@
-//! Keeps a client with one cluster. Certificates cannot do that, because several clusters can have the same authority.
+//! Keeps a client with one cluster. Certificates cannot do that, because several clusters can have
+//! the same authority.
 //!
-//! The client asks each process for its [`Formation`] before the first request. The id of a process never changes once it has one.
+//! The client asks each process for its [`Formation`] before the first request. The id of a process
+//! never changes once it has one.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -27,7 +29,8 @@ const SEARCH: Duration = Duration::from_secs(2);
 /// Pause before the client asks a starting node again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Difference in revisions that may stem from a restore or a recovery. They skip a million revisions for each second.
+/// Difference in revisions that may stem from a restore or a recovery. They skip a million
+/// revisions for each second.
 const JUMP: u64 = 100_000;
 
 /// The cluster of a client.
@@ -35,20 +38,25 @@ const JUMP: u64 = 100_000;
 pub(super) struct Belonging {
     /// `None` until the client has accepted a node with an id.
     id: Option<u64>,
-    /// A higher revision in another cluster shows that it was restored after the client had adopted `id`.
+    /// A higher revision in another cluster shows that it was restored after the client had adopted
+    /// `id`.
     adopted: u64,
-    /// Revision of the cluster, at its latest [`JUMP`]. The cluster from before a restore has the same id, but stays far below.
+    /// Revision of the cluster, at its latest [`JUMP`]. The cluster from before a restore has the
+    /// same id, but stays far below.
     highest: u64,
-    /// The process of each accepted node. If the node has no id, also the time at which the client asks it again.
+    /// The process of each accepted node. If the node has no id, also the time at which the client
+    /// asks it again.
     accepted: BTreeMap<NodeId, (u64, Option<Instant>)>,
     /// The process of each node that is known to take calls, whatever its cluster is.
     started: BTreeMap<NodeId, u64>,
 }
 
 impl Client {
-    /// Connects to a member of this client's cluster. `FailedPrecondition` means that the node has another cluster.
+    /// Connects to a member of this client's cluster. `FailedPrecondition` means that the node has
+    /// another cluster.
     ///
-    /// An issuing node need not be in any cluster, so a request that `is_for_issuer` also goes to a node without one.
+    /// An issuing node need not be in any cluster, so a request that `is_for_issuer` also goes to a
+    /// node without one.
     pub(super) async fn connect(
         &self,
         node: &Address,
@@ -58,7 +66,8 @@ impl Client {
         let connection = connect_to_member(&self.endpoint, node).await?;
         let accepted = self.belonging.lock().accepted.get(&connection.peer().node_id).copied();
         let is_accepted = accepted.is_some_and(|(instance, expires)| {
-            connection.instance() == Some(instance) && expires.is_none_or(|at| self.executor().now() < at)
+            connection.instance() == Some(instance)
+                && expires.is_none_or(|at| self.executor().now() < at)
         });
         if !is_accepted {
             Box::pin(self.accept(&connection, end, is_for_issuer)).await?;
@@ -67,20 +76,28 @@ impl Client {
         Ok(connection)
     }
 
-    /// Asks `node` until the client knows an id. An idle watch sends no other request that would learn it after an upgrade.
+    /// Asks `node` until the client knows an id. An idle watch sends no other request that would
+    /// learn it after an upgrade.
     pub(super) async fn adopt_id(&self, node: &Address) {
         while self.belonging.lock().id.is_none() {
             self.executor().sleep(ASK_AGAIN).await;
             if let Err(DialError { status, .. }) =
                 self.connect(node, self.executor().deadline(self.timeout), false).await
             {
-                return tracing::debug!("the node of the watches does not name its cluster: {status}");
+                return tracing::debug!(
+                    "the node of the watches does not name its cluster: {status}"
+                );
             }
         }
     }
 
-    /// Waits while a node is starting. For requests to a node that the caller has chosen, whose cluster does not matter.
-    pub(super) async fn wait_for_start(&self, node: &Connection, end: Instant) -> Result<(), Status> {
+    /// Waits while a node is starting. For requests to a node that the caller has chosen, whose
+    /// cluster does not matter.
+    pub(super) async fn wait_for_start(
+        &self,
+        node: &Connection,
+        end: Instant,
+    ) -> Result<(), Status> {
         let id = node.peer().node_id;
         let instance = node.instance();
         if instance.is_none() || self.belonging.lock().started.get(&id) != instance.as_ref() {
@@ -90,23 +107,29 @@ impl Client {
         Ok(())
     }
 
-    /// Asks a node for its formation. Waits while the node is starting, which it does with an open port.
+    /// Asks a node for its formation. Waits while the node is starting, which it does with an open
+    /// port.
     async fn formation_of(&self, node: &Connection, end: Instant) -> Result<Formation, Status> {
         loop {
             // The caller gives up at `end`, and could then not name the reason.
             let left = end.saturating_duration_since(self.executor().now()) / 20 * 19;
             let until = self.executor().deadline(left);
-            let status = match self.call(node, FORMATION, Bytes::new(), until, RetryRule::ReadOnly).await {
-                Ok(body) => {
-                    return Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()));
-                }
-                Err(status) => status,
-            };
+            let status =
+                match self.call(node, FORMATION, Bytes::new(), until, RetryRule::ReadOnly).await {
+                    Ok(body) => {
+                        return Bincode::decode(&body)
+                            .map_err(|e| Status::new(Code::DataLoss, e.to_string()));
+                    }
+                    Err(status) => status,
+                };
             match status.code {
                 // The node is of an earlier release, or has no consensus.
                 Code::Unimplemented => return Ok(Formation::default()),
                 Code::Unavailable if !node.is_closed() && left > 2 * PAUSE => {
-                    self.executor().run(async { tokio::time::sleep(PAUSE).await }).await.ok_or(status)?;
+                    self.executor()
+                        .run(async { tokio::time::sleep(PAUSE).await })
+                        .await
+                        .ok_or(status)?;
                 }
                 Code::Unavailable | Code::ResourceExhausted => return Err(status),
                 _ => return Err(no_answer(&node.remote_addr().into())),
@@ -114,10 +137,16 @@ impl Client {
         }
     }
 
-    async fn accept(&self, connection: &Connection, end: Instant, is_for_issuer: bool) -> Result<(), Status> {
+    async fn accept(
+        &self,
+        connection: &Connection,
+        end: Instant,
+        is_for_issuer: bool,
+    ) -> Result<(), Status> {
         let node = connection.peer().node_id;
         let addr = connection.remote_addr();
-        let refuse = |code, why| Err(Status::new(code, format!("node {node} at {addr} {why}")).nested());
+        let refuse =
+            |code, why| Err(Status::new(code, format!("node {node} at {addr} {why}")).nested());
         let is_doubtful = |found: &Formation| {
             let own = self.belonging.lock();
             if own.id.is_none() { found.is_alone } else { own.may_follow(found) }
@@ -149,7 +178,11 @@ impl Client {
         if (own.id.is_none() && found.id.is_some()) || own.may_follow(&found) {
             let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
             // The clock of this machine can be behind that of an earlier restore.
-            *own = Belonging { id: found.id, adopted: now.max(found.revision), ..Belonging::default() };
+            *own = Belonging {
+                id: found.id,
+                adopted: now.max(found.revision),
+                ..Belonging::default()
+            };
         }
         if found.id.is_some() && found.id != own.id {
             return refuse(
@@ -177,8 +210,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns whether a node besides `doubtful` is in this client's cluster. Before the client has one, any cluster
-    /// counts that is more than a new, single node.
+    /// Returns whether a node besides `doubtful` is in this client's cluster. Before the client has
+    /// one, any cluster counts that is more than a new, single node.
     async fn other_member_answers(&self, doubtful: SocketAddr) -> bool {
         let patience = SEARCH.min(self.timeout / 3);
         let own = self.belonging.lock().id;
@@ -193,10 +226,15 @@ impl Client {
         };
         let any_member = move |node: Address| async move {
             let mut others = self.endpoint.resolve(&node).await.unwrap_or_default();
-            // A name such as `localhost` has an address in each family, and its only node often listens on one of them.
+            // A name such as `localhost` has an address in each family, and its only node often
+            // listens on one of them.
             let is_own_name = others.contains(&doubtful);
-            others.retain(|addr| *addr != doubtful && (!is_own_name || addr.is_ipv4() == doubtful.is_ipv4()));
-            any(others.into_iter().filter(|addr| !is_unused(*addr)).map(is_member)).await.then_some(true)
+            others.retain(|addr| {
+                *addr != doubtful && (!is_own_name || addr.is_ipv4() == doubtful.is_ipv4())
+            });
+            any(others.into_iter().filter(|addr| !is_unused(*addr)).map(is_member))
+                .await
+                .then_some(true)
         };
         let searching = any(self.nodes.clone().into_iter().map(any_member));
         self.executor().timeout(patience, searching).await == Some(true)
@@ -208,14 +246,19 @@ impl Belonging {
         found.id == self.id && self.highest.saturating_sub(found.revision) > JUMP
     }
 
-    /// Returns whether a cluster with another id may continue this one. A backup from before the upgrade has no id.
+    /// Returns whether a cluster with another id may continue this one. A backup from before the
+    /// upgrade has no id.
     fn may_follow(&self, found: &Formation) -> bool {
-        self.id.is_some() && found.id.is_some() && found.id != self.id && found.revision > self.adopted
+        self.id.is_some()
+            && found.id.is_some()
+            && found.id != self.id
+            && found.revision > self.adopted
     }
 }
 
-/// Returns whether `addr` is a port of this machine without a listener, as two of the command's default nodes are beside a
-/// single node. The system reports that at once, but QUIC ignores the report.
+/// Returns whether `addr` is a port of this machine without a listener, as two of the command's
+/// default nodes are beside a single node. The system reports that at once, but QUIC ignores the
+/// report.
 fn is_unused(addr: SocketAddr) -> bool {
     let probe = || {
         let socket = UdpSocket::bind((addr.ip(), 0))?;
@@ -225,9 +268,14 @@ fn is_unused(addr: SocketAddr) -> bool {
     addr.ip().is_loopback() && probe().is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Runs the checks concurrently, until one of them returns true. `None` stands for a node that does not answer.
-fn any<F: Future<Output = Option<bool>>>(checks: impl Iterator<Item = F>) -> impl Future<Output = bool> {
-    checks.collect::<stream::FuturesUnordered<_>>().any(|answer| std::future::ready(answer == Some(true)))
+/// Runs the checks concurrently, until one of them returns true. `None` stands for a node that does
+/// not answer.
+fn any<F: Future<Output = Option<bool>>>(
+    checks: impl Iterator<Item = F>,
+) -> impl Future<Output = bool> {
+    checks
+        .collect::<stream::FuturesUnordered<_>>()
+        .any(|answer| std::future::ready(answer == Some(true)))
 }
 
 #[cfg(test)]

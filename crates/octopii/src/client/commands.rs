@@ -1,4 +1,5 @@
-//! Sends a command, so that the cluster applies it once, through however many nodes its copies arrive, and however late.
+//! Sends a command, so that the cluster applies it once, through however many nodes its copies
+//! arrive, and however late.
 
 use std::time::Duration;
 
@@ -12,10 +13,12 @@ use crate::service::commands::{APPLIED, POSITION, PROPOSE_AFTER, REJECTED};
 use crate::service::commands::{NO_POSITION, PROPOSE_TYPED};
 use crate::service::{PROPOSE, PROPOSE_NUMBERED};
 
-/// Longest wait of a command for those that began before an abandoned one. Their callers may have stopped polling them.
+/// Longest wait of a command for those that began before an abandoned one. Their callers may have
+/// stopped polling them.
 const TURN_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Time for which commands share a position. With an older one, more of those that fail over would end as unknown.
+/// Time for which commands share a position. With an older one, more of those that fail over would
+/// end as unknown.
 const POSITION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Longest search for a node that can confirm a position.
@@ -58,13 +61,15 @@ impl Client {
         proposal.set_awaited(true);
         let numbered = proposal.numbered(command.clone());
         let mut answer = self.send_numbered(kind, end, seen, numbered.clone()).await;
-        let is_outdated = |status: &Status| matches!(status.code, Code::Aborted | Code::Unimplemented);
+        let is_outdated =
+            |status: &Status| matches!(status.code, Code::Aborted | Code::Unimplemented);
         if seen.is_some() && answer.as_ref().is_err_and(is_outdated) {
             // No node has proposed the command, so it may name a later position.
             *self.position.lock() = None;
-            answer =
-                Box::pin(async { self.send_numbered(kind, end, self.position(end).await?, numbered).await })
-                    .await;
+            answer = Box::pin(async {
+                self.send_numbered(kind, end, self.position(end).await?, numbered).await
+            })
+            .await;
         }
         let answer = match answer {
             // A node of an earlier release lacks this method, so it has not proposed the command.
@@ -76,8 +81,7 @@ impl Client {
             }
             // The node would claim that the command was applied.
             Err(status) if status.code == Code::Unknown && proposal.is_overtaken() => {
-                let message =
-                    "later commands have overtaken this one, which may have been applied: read the state";
+                let message = "later commands have overtaken this one, which may have been applied: read the state";
                 Err(Status::new(Code::Unknown, message).nested())
             }
             answered => answered,
@@ -113,12 +117,16 @@ impl Client {
                 }
                 Ok(response.slice_ref(reply))
             }
-            Some((&REJECTED, reason)) => {
-                Err(Status::new(Code::FailedPrecondition, String::from_utf8_lossy(reason).into_owned())
-                    .nested())
-            }
-            _ => Err(Status::new(Code::Unknown, "the response to the command is malformed: read the state")
-                .nested()),
+            Some((&REJECTED, reason)) => Err(Status::new(
+                Code::FailedPrecondition,
+                String::from_utf8_lossy(reason).into_owned(),
+            )
+            .nested()),
+            _ => Err(Status::new(
+                Code::Unknown,
+                "the response to the command is malformed: read the state",
+            )
+            .nested()),
         }
     }
 
@@ -128,24 +136,30 @@ impl Client {
         if let Some(known) = self.position.lock().filter(|known| now < known.expires) {
             return Ok(known.index);
         }
-        // A node that is cut off knows only an old entry, for which the others would refuse the command.
+        // A node that is cut off knows only an old entry, for which the others would refuse the
+        // command.
         let search = POSITION_SEARCH.min(end.saturating_duration_since(now) / 4);
         match Box::pin(self.ask_position(now + search, true)).await {
             Ok(index) => {
                 *self.position.lock() = Some(Position { index, expires: now + POSITION_LIFETIME });
                 Ok(index)
             }
-            // Without a quorum anywhere, the command waits for one, and its answer says what is wrong.
+            // Without a quorum anywhere, the command waits for one, and its answer says what is
+            // wrong.
             Err(_) => Box::pin(self.ask_position(end, false)).await,
         }
     }
 
     async fn ask_position(&self, end: Instant, is_confirmed: bool) -> Result<Option<u64>, Status> {
-        match self.ask_until(end, POSITION, Bincode::encode(&is_confirmed)?.into(), RetryRule::ReadOnly).await
+        match self
+            .ask_until(end, POSITION, Bincode::encode(&is_confirmed)?.into(), RetryRule::ReadOnly)
+            .await
         {
             // A node of an earlier release lacks this method.
             Err(status) if status.code == Code::Unimplemented => Ok(None),
-            answer => Bincode::decode(&answer?).map_err(|e| Status::new(Code::DataLoss, e.to_string())),
+            answer => {
+                Bincode::decode(&answer?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+            }
         }
     }
 }

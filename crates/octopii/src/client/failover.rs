@@ -33,7 +33,8 @@ pub(crate) enum RetryRule {
     OnlyIfNotExecuted,
 }
 
-/// Time after which the client also dials the next node. RFC 8305 ("Happy Eyeballs") allows 100 ms to 2 s.
+/// Time after which the client also dials the next node. RFC 8305 ("Happy Eyeballs") allows 100 ms
+/// to 2 s.
 const DIAL_NEXT: Duration = Duration::from_millis(100);
 
 /// Time after which the client also asks the next node, although a node has received the request.
@@ -42,21 +43,27 @@ const ASK_NEXT: Duration = Duration::from_millis(500);
 /// Time after which the client checks that the node with its command still reaches a quorum.
 const CHECK_QUORUM: Duration = Duration::from_millis(250);
 
-/// Longest search for another node behind the only address of a client, and the pause after one without a result.
+/// Longest search for another node behind the only address of a client, and the pause after one
+/// without a result.
 const SEARCH: Duration = Duration::from_secs(1);
 
 /// Searches for one request. Two of five nodes can be without a quorum.
 const MAX_SEARCHES: usize = 2;
 
-/// Message of a request for which most nodes have called the client revoked, and none has accepted it.
-const REVOKED: &str =
-    "the certificate of this client is revoked: ask an operator for a new one, and start again with it";
+/// Message of a request for which most nodes have called the client revoked, and none has accepted
+/// it.
+const REVOKED: &str = "the certificate of this client is revoked: ask an operator for a new one, and start again with it";
 
-/// Makes the error of a revoked client final, for a caller that would otherwise wait for the end of an outage.
+/// Makes the error of a revoked client final, for a caller that would otherwise wait for the end of
+/// an outage.
 ///
 /// Single requests keep `Unavailable`, because scripts can rely on its exit code.
 pub fn deny_if_revoked(status: Status) -> Status {
-    if is_caller_revoked(&status) { Status::new(Code::PermissionDenied, REVOKED).nested() } else { status }
+    if is_caller_revoked(&status) {
+        Status::new(Code::PermissionDenied, REVOKED).nested()
+    } else {
+        status
+    }
 }
 
 /// Returns whether only the issuing node can serve `method`.
@@ -65,28 +72,36 @@ pub(super) fn is_for_issuer(method: &str) -> bool {
 }
 
 impl Client {
-    pub(super) async fn ask(&self, method: &str, body: Bytes, rule: RetryRule) -> Result<Bytes, Status> {
+    pub(super) async fn ask(
+        &self,
+        method: &str,
+        body: Bytes,
+        rule: RetryRule,
+    ) -> Result<Bytes, Status> {
         self.ask_until(self.executor().deadline(self.timeout), method, body, rule).await
     }
 
-    /// Returns why the nodes refuse the certificate of this client, if none accepts it. Only for a message, because any peer
-    /// can claim that. Takes up to 3 s.
+    /// Returns why the nodes refuse the certificate of this client, if none accepts it. Only for a
+    /// message, because any peer can claim that. Takes up to 3 s.
     #[doc(hidden)]
     pub async fn refusal(&self) -> Option<String> {
         // After failed dials, the next one waits up to 2 s.
-        let mut connections = MemberConnections::new(self, self.executor().deadline(Duration::from_secs(3)));
+        let mut connections =
+            MemberConnections::new(self, self.executor().deadline(Duration::from_secs(3)));
         if connections.next().await.is_some() {
             return None;
         }
         if !connections.revoking.is_empty() {
             return Some(REVOKED.to_owned());
         }
-        let is_final =
-            |status: &Status| status.code == Code::PermissionDenied || status.advice == Advice::Never;
+        let is_final = |status: &Status| {
+            status.code == Code::PermissionDenied || status.advice == Advice::Never
+        };
         connections.failed.filter(is_final).map(|status| status.message)
     }
 
-    /// Moves a member that reaches a quorum to the front, for a request that only one node may receive.
+    /// Moves a member that reaches a quorum to the front, for a request that only one node may
+    /// receive.
     pub(super) async fn find_quorum(&self, end: Instant) -> Result<(), Status> {
         match self.ask_until(end, QUORUM, Bytes::new(), RetryRule::ReadOnly).await {
             // A node of an earlier release lacks this method.
@@ -106,7 +121,8 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let mut connections = MemberConnections::new(self, end);
         connections.is_for_issuer = is_for_issuer(method);
-        let is_for_some_nodes = connections.is_for_issuer || [PROPOSE_TYPED, AGREED_TYPES].contains(&method);
+        let is_for_some_nodes =
+            connections.is_for_issuer || [PROPOSE_TYPED, AGREED_TYPES].contains(&method);
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
         let mut current: Option<Connection> = None;
@@ -137,8 +153,8 @@ impl Client {
                         RetryRule::Idempotent | RetryRule::Numbered if status.code.is_outcome_unknown() => {
                             unknown.get_or_insert(status);
                         }
-                        // This node has not made the change, but a node that has not answered may have.
-                        // Nodes can differ in their limits and their release.
+                        // This node has not made the change, but a node that has not answered may
+                        // have. Nodes can differ in their limits and their release.
                         RetryRule::Idempotent | RetryRule::Numbered if !calls.is_empty() => last = Some(status),
                         _ => return Err(unknown.unwrap_or(status)),
                     }
@@ -156,12 +172,14 @@ impl Client {
                 else => break,
             }
         }
-        // Any upgraded member takes a typed command, so its passing failure says more than an old member's refusal.
+        // Any upgraded member takes a typed command, so its passing failure says more than an old
+        // member's refusal.
         let known = if connections.is_for_issuer { outdated.or(last) } else { last.or(outdated) };
         Err(unknown.or(known).unwrap_or_else(|| connections.into_error()))
     }
 
-    /// Calls one node. If TCP has replaced the connection meanwhile, repeats the call there as far as `rule` allows.
+    /// Calls one node. If TCP has replaced the connection meanwhile, repeats the call there as far
+    /// as `rule` allows.
     pub(super) async fn call(
         &self,
         connection: &Connection,
@@ -174,7 +192,10 @@ impl Client {
         let first = self.rpc.call_on(connection, method, body.clone(), left()).await;
         let Err(status) = &first else { return first };
         let is_harmless = rule == RetryRule::ReadOnly || status.code == Code::Unavailable;
-        match self.successor(connection).filter(|_| is_harmless || rule != RetryRule::OnlyIfNotExecuted) {
+        match self
+            .successor(connection)
+            .filter(|_| is_harmless || rule != RetryRule::OnlyIfNotExecuted)
+        {
             Some(next) => {
                 let second = Box::pin(self.rpc.call_on(&next, method, body, left())).await;
                 if is_harmless { second } else { second.or(first) }
@@ -187,7 +208,8 @@ impl Client {
     async fn find_other(&self, asked: &Connection) -> bool {
         let client = self.clone();
         let asked = asked.clone();
-        // Other requests can wait for this search, so it must not end or pause with its own request.
+        // Other requests can wait for this search, so it must not end or pause with its own
+        // request.
         self.executor().spawn(async move { client.search(&asked).await }).await.unwrap_or(false)
     }
 
@@ -201,7 +223,8 @@ impl Client {
         if next_search.is_some_and(|at| self.executor().now() < at) {
             return false;
         }
-        let is_found = self.executor().timeout(SEARCH, self.endpoint.find_other(asked)).await == Some(true);
+        let is_found =
+            self.executor().timeout(SEARCH, self.endpoint.find_other(asked)).await == Some(true);
         *next_search = (!is_found).then(|| self.executor().deadline(SEARCH));
         is_found
     }
@@ -223,8 +246,8 @@ impl Client {
             if rule != RetryRule::Numbered {
                 return sleep(ASK_NEXT + self.hold).await;
             }
-            // Each copy of a command adds an entry to the log, so the client waits as long as the node can
-            // commit it.
+            // Each copy of a command adds an entry to the log, so the client waits as long as the
+            // node can commit it.
             sleep(CHECK_QUORUM).await;
             while self.has_quorum(asked).await {
                 sleep(CHECK_QUORUM).await;
@@ -238,13 +261,16 @@ impl Client {
         }
     }
 
-    /// Returns whether a node reaches a quorum. For a node of an earlier release, returns whether it responds.
+    /// Returns whether a node reaches a quorum. For a node of an earlier release, returns whether
+    /// it responds.
     async fn has_quorum(&self, node: &Connection) -> bool {
         let mut answer = self.rpc.call_on(node, QUORUM, Bytes::new(), ASK_NEXT).await;
         if answer.as_ref().is_err_and(|status| status.code == Code::Unimplemented) {
             answer = self.rpc.call_on(node, ECHO, Bytes::new(), ASK_NEXT).await;
         }
-        !answer.is_err_and(|status| status.code == Code::Unavailable || status.code.is_outcome_unknown())
+        !answer.is_err_and(|status| {
+            status.code == Code::Unavailable || status.code.is_outcome_unknown()
+        })
     }
 }
 
@@ -255,7 +281,8 @@ pub(crate) struct MemberConnections<'a> {
     nodes: VecDeque<Address>,
     waiting: VecDeque<Address>,
     dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<Dialled, DialError>)>>,
-    /// The only address of the client and its connection, until the search for another node there begins.
+    /// The only address of the client and its connection, until the search for another node there
+    /// begins.
     behind: Option<(Address, Connection)>,
     /// Number of further searches.
     searches_left: usize,
@@ -310,10 +337,12 @@ impl<'a> MemberConnections<'a> {
         }
         let foreign = self.foreign.len();
         let Some((last, status)) = self.foreign.pop() else {
-            let advice = if self.hopeless < self.nodes.len() { Advice::Default } else { Advice::Never };
+            let advice =
+                if self.hopeless < self.nodes.len() { Advice::Default } else { Advice::Never };
             return self.failed.map_or_else(no_node, |failed| failed.with_advice(advice));
         };
-        // A minority can have lost its data while the others are down. Watches and holders must survive that.
+        // A minority can have lost its data while the others are down. Watches and holders must
+        // survive that.
         match self.is_majority(foreign, &last) {
             true => status,
             false => Status::new(Code::Unavailable, status.message).nested(),
@@ -322,9 +351,11 @@ impl<'a> MemberConnections<'a> {
 
     /// Returns whether `count` nodes, such as `example`, are more than half of all.
     fn is_majority(&self, count: usize, example: &Address) -> bool {
-        // A name can have an address of each family for the same node, which may listen on only one of them.
+        // A name can have an address of each family for the same node, which may listen on only one
+        // of them.
         let family = |node: &Address| node.ip().map(|addr| addr.is_ipv4());
-        let counts = |node: &&Address| self.client.nodes.contains(node) || family(node) == family(example);
+        let counts =
+            |node: &&Address| self.client.nodes.contains(node) || family(node) == family(example);
         2 * count > self.nodes.iter().filter(counts).count()
     }
 
@@ -338,8 +369,8 @@ impl<'a> MemberConnections<'a> {
         self.waiting.push_back(node);
     }
 
-    /// Lets another node at the address of `asked` be the last one, if the client has no other address. The issuing node has
-    /// a search of its own.
+    /// Lets another node at the address of `asked` be the last one, if the client has no other
+    /// address. The issuing node has a search of its own.
     fn look_behind(&mut self, node: &Address, asked: &Connection) {
         if self.client.nodes.len() == 1 && self.searches_left > 0 && !self.is_for_issuer {
             self.searches_left -= 1;
@@ -411,7 +442,8 @@ impl<'a> MemberConnections<'a> {
         self.failed.get_or_insert_with(|| no_answer(&node));
         self.latest = node.ip();
         let Self { client, end, is_for_issuer, .. } = *self;
-        let unknown = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested().into();
+        let unknown =
+            |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested().into();
         self.dialing.push(Box::pin(async move {
             let dialled = match node.host() {
                 Some(_) => client.endpoint.resolve(&node).await.map(Dialled::Name).map_err(unknown),
@@ -451,16 +483,22 @@ mod tests {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let bind = |id| {
-            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default()).unwrap()
+            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
+                .unwrap()
         };
         let node = bind(1);
         let own = bind(2);
         own.allow_temporary_ports();
         let asked = own.connect(node.local_addr()).await.unwrap();
-        let client =
-            Client::on_endpoint(own, vec![node.local_addr().into()], SEARCH, &crate::Settings::default());
+        let client = Client::on_endpoint(
+            own,
+            vec![node.local_addr().into()],
+            SEARCH,
+            &crate::Settings::default(),
+        );
         let mut ports = std::collections::BTreeSet::new();
-        let mut searching = futures_util::future::join_all((0..50).map(|_| client.find_other(&asked)));
+        let mut searching =
+            futures_util::future::join_all((0..50).map(|_| client.find_other(&asked)));
         while futures_util::FutureExt::now_or_never(&mut searching).is_none() {
             ports.extend(node.connections().iter().map(|peer| peer.remote));
             tokio::task::yield_now().await;
@@ -472,8 +510,11 @@ mod tests {
     async fn list_opens_again_when_tcp_replaces_its_connection() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let bind = |id| Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default());
-        let node = (0..100).map(|_| bind(1).unwrap()).find(|node| node.listen_on_tcp().is_ok()).unwrap();
+        let bind = |id| {
+            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
+        };
+        let node =
+            (0..100).map(|_| bind(1).unwrap()).find(|node| node.listen_on_tcp().is_ok()).unwrap();
         let (own, addr, mut router) = (bind(2).unwrap(), node.local_addr(), Router::new());
         let blocked = own.clone();
         // This response arrives, but the next request does not.
@@ -484,7 +525,8 @@ mod tests {
         router.register_server_stream(LIST, async |_: Context, (): ()| {
             Ok(stream::iter([Ok(Part::Revision(7))]))
         });
-        let _server = Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let _server =
+            Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         let (timeout, settings) = (Duration::from_secs(30), crate::Settings::default());
         let client = Client::on_endpoint(own.clone(), vec![addr.into()], timeout, &settings);
         assert_eq!(Box::pin(client.long_read(LIST, &())).await.unwrap().0, 7);

@@ -48,9 +48,11 @@ impl Source for Members {
         let node = node.clone();
         let opening = async move {
             let end = client.executor().deadline(client.timeout);
-            let connecting = client.executor().timeout(client.timeout, client.connect(&node, end, false));
+            let connecting =
+                client.executor().timeout(client.timeout, client.connect(&node, end, false));
             let addr = connecting.await.ok_or_else(|| no_answer(&node))??.remote_addr();
-            let (mut sender, updates) = client.rpc.bidirectional(addr, FEED, LONG_READ_TIMEOUT).await?;
+            let (mut sender, updates) =
+                client.rpc.bidirectional(addr, FEED, LONG_READ_TIMEOUT).await?;
             let sending = async move {
                 while let Some(request) = requests.next().await
                     && sender.send(&request).await.is_ok()

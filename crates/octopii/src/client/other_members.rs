@@ -24,15 +24,17 @@ impl Client {
         self.members_until(self.executor().deadline(self.timeout)).await
     }
 
-    /// Connects to a member, and returns the address for calls. If the address of the member is out of reach, the node that
-    /// has answered last forwards the connection.
+    /// Connects to a member, and returns the address for calls. If the address of the member is out
+    /// of reach, the node that has answered last forwards the connection.
     #[doc(hidden)]
     pub async fn reach(&self, member: &Member) -> Result<SocketAddr, Status> {
-        let connected = self.executor().timeout(self.timeout, Box::pin(self.connect_member(member))).await;
+        let connected =
+            self.executor().timeout(self.timeout, Box::pin(self.connect_member(member))).await;
         Ok(connected.ok_or_else(|| no_answer(&member.addr))??.remote_addr())
     }
 
-    /// Sends a request to the nodes of this client. If none of them issues certificates, asks the other members.
+    /// Sends a request to the nodes of this client. If none of them issues certificates, asks the
+    /// other members.
     pub(super) async fn ask_issuer(
         &self,
         method: &str,
@@ -51,8 +53,11 @@ impl Client {
         let search_end = end.min(self.executor().deadline(SEARCH));
         let left = || search_end.saturating_duration_since(self.executor().now());
         let Ok(members) = self.members_until(search_end).await else { return Err(refusal) };
-        let mut connecting: FuturesUnordered<_> = members.iter().map(|it| self.connect_member(it)).collect();
-        while let Some(connected) = self.executor().timeout(left(), connecting.next()).await.flatten() {
+        let mut connecting: FuturesUnordered<_> =
+            members.iter().map(|it| self.connect_member(it)).collect();
+        while let Some(connected) =
+            self.executor().timeout(left(), connecting.next()).await.flatten()
+        {
             let member = match connected {
                 Ok(member) => member,
                 Err(status) => {

@@ -29,12 +29,14 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Returns the revision. The backup contains every command that was acknowledged before it began.
+    /// Returns the revision. The backup contains every command that was acknowledged before it
+    /// began.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the next part. `None` means that the backup is complete, and that its checksum matches. Cancel-safe.
+    /// Returns the next part. `None` means that the backup is complete, and that its checksum
+    /// matches. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let part = self.parts.next().await.transpose()?;
         match &part {
@@ -56,7 +58,8 @@ impl Backup {
 }
 
 impl OctopiiNode {
-    /// Starts a backup of the replicated state. The cluster continues to work meanwhile. Cancel-safe.
+    /// Starts a backup of the replicated state. The cluster continues to work meanwhile.
+    /// Cancel-safe.
     pub async fn backup(&self) -> Result<Backup, Status> {
         let read = convert(self.consensus().map_err(nested_query_status)?.backup().await)?;
         Ok(Backup::new(keep_alive(Box::new(self.parts.runtime.clone()), read)))
@@ -64,7 +67,8 @@ impl OctopiiNode {
 }
 
 impl Client {
-    /// Starts a backup of the replicated state. Requires the role `operator` or `member`. Cancel-safe.
+    /// Starts a backup of the replicated state. Requires the role `operator` or `member`.
+    /// Cancel-safe.
     pub async fn backup(&self) -> Result<Backup, Status> {
         self.long_read(BACKUP, &()).await.map(Backup::new)
     }
@@ -101,9 +105,9 @@ pub enum RestoreError {
 
 /// Prepares a new data directory from a [`Backup`], and returns its revision. Blocks the thread.
 ///
-/// Then start a node in the directory as the only [member](crate::Config::members), and let the others join. The
-/// new cluster continues at the Unix time in microseconds as its revision. With a correct clock, its fencing tokens are
-/// therefore higher than those of every earlier cluster.
+/// Then start a node in the directory as the only [member](crate::Config::members), and let the
+/// others join. The new cluster continues at the Unix time in microseconds as its revision. With a
+/// correct clock, its fencing tokens are therefore higher than those of every earlier cluster.
 ///
 /// HTTP tokens that were revoked after the backup work again: see [`restored_http_tokens`].
 pub fn restore(data_dir: &Path, backup: &mut dyn Read) -> Result<u64, RestoreError> {
@@ -119,18 +123,19 @@ pub fn restore(data_dir: &Path, backup: &mut dyn Read) -> Result<u64, RestoreErr
     })
 }
 
-/// Returns the HTTP tokens that work in a cluster from [`restore`], even if they were revoked after the backup. Call it before
-/// the first start of the node. Blocks the thread.
+/// Returns the HTTP tokens that work in a cluster from [`restore`], even if they were revoked after
+/// the backup. Call it before the first start of the node. Blocks the thread.
 pub fn restored_http_tokens(data_dir: &Path) -> Result<Vec<HttpToken>, RestoreError> {
-    let tokens =
-        staged_http_tokens(&RealVfs, &data_dir.join("state")).map_err(|e| RestoreError::State(e.into()))?;
+    let tokens = staged_http_tokens(&RealVfs, &data_dir.join("state"))
+        .map_err(|e| RestoreError::State(e.into()))?;
     Ok(tokens.into_iter().filter(|token| token.expires > now()).collect())
 }
 
-/// Turns a stopped member into a cluster of its own, after the majority is lost for good. All methods block.
+/// Turns a stopped member into a cluster of its own, after the majority is lost for good. All
+/// methods block.
 ///
-/// Acknowledged commands that have not reached this member are lost. Commands in its log take effect, even if
-/// they were never acknowledged.
+/// Acknowledged commands that have not reached this member are lost. Commands in its log take
+/// effect, even if they were never acknowledged.
 pub struct Recovery {
     dir: PathBuf,
     record: NodeRecord,
@@ -164,16 +169,21 @@ impl Recovery {
         &self.survivor
     }
 
-    /// Returns the published versions of releases that the survivor lacks, each with the name of its release.
+    /// Returns the published versions of releases that the survivor lacks, each with the name of
+    /// its release.
     ///
-    /// `releases_dir` is the setting `releases.dir` of the node, if it has one. This reads no content, so the node can still
-    /// find damaged copies after its start.
-    pub fn missing_versions(&self, releases_dir: Option<&Path>) -> Result<Vec<(String, u64)>, RestoreError> {
+    /// `releases_dir` is the setting `releases.dir` of the node, if it has one. This reads no
+    /// content, so the node can still find damaged copies after its start.
+    pub fn missing_versions(
+        &self,
+        releases_dir: Option<&Path>,
+    ) -> Result<Vec<(String, u64)>, RestoreError> {
         let root = releases_dir.map_or_else(|| self.dir.join("releases"), Path::to_owned);
         let mut missing = Vec::new();
         for record in surviving_releases(&self.wal, &self.dir.join("state"))? {
             for (number, version) in record.versions {
-                let is_held = RealVfs.metadata(&root.join(&record.name).join(installed(number))).is_ok();
+                let is_held =
+                    RealVfs.metadata(&root.join(&record.name).join(installed(number))).is_ok();
                 if version.is_committed && !is_held {
                     missing.push((record.name.clone(), number));
                 }
@@ -184,7 +194,8 @@ impl Recovery {
 
     /// Makes the node the only member at its next start. This cannot be undone.
     pub fn commit(mut self) -> Result<(), RestoreError> {
-        // The next start then adopts the incarnation in the log: the new one, or after a crash here the old one.
+        // The next start then adopts the incarnation in the log: the new one, or after a crash here
+        // the old one.
         self.record.in_log = false;
         self.record.write(&RealVfs, &self.dir)?;
         Ok(Survivor::form_new_cluster(&self.wal, &self.survivor.members[&self.record.node_id])?)

@@ -14,24 +14,32 @@ use crate::service::{
 };
 use crate::{Client, OctopiiNode, Settings};
 
-/// Attempts for each step of a join, and the pause between them. An election or another change can delay a step.
+/// Attempts for each step of a join, and the pause between them. An election or another change can
+/// delay a step.
 const ATTEMPTS: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl OctopiiNode {
-    /// Adds this node to the cluster of `members`, such as the addresses in its join token. Waits until it has
-    /// caught up and holds the releases, and returns whether it votes.
+    /// Adds this node to the cluster of `members`, such as the addresses in its join token. Waits
+    /// until it has caught up and holds the releases, and returns whether it votes.
     ///
-    /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the cluster has
-    /// fewer than [`voters`](crate::raft::RaftConfig::voters). After an error or a dropped future, call this again.
+    /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the
+    /// cluster has fewer than [`voters`](crate::raft::RaftConfig::voters). After an error or a
+    /// dropped future, call this again.
     ///
-    /// The members store the [advertised](crate::Settings::advertise) address of the node, or else the IP address that
-    /// it calls from.
-    pub async fn join_cluster(&self, members: &[Address], replaces: Option<NodeId>) -> Result<bool, Status> {
+    /// The members store the [advertised](crate::Settings::advertise) address of the node, or else
+    /// the IP address that it calls from.
+    pub async fn join_cluster(
+        &self,
+        members: &[Address],
+        replaces: Option<NodeId>,
+    ) -> Result<bool, Status> {
         let consensus = self.consensus()?;
         let id = self.node_id();
         // A removed node still has a membership, and must not return.
-        if consensus.status().members.is_empty() && self.ask_to_be_added(members, replaces).await.is_err() {
+        if consensus.status().members.is_empty()
+            && self.ask_to_be_added(members, replaces).await.is_err()
+        {
             let ask_all = || async {
                 let mut all = Box::pin(self.members_behind(members)).await;
                 all.retain(|addr| !members.contains(addr));
@@ -42,7 +50,8 @@ impl OctopiiNode {
         }
         let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
         while let Err(error) = consensus.current_revision().await {
-            let lags = matches!(error, ConsensusError::NoLeader { .. } | ConsensusError::NoQuorum { .. });
+            let lags =
+                matches!(error, ConsensusError::NoLeader { .. } | ConsensusError::NoQuorum { .. });
             if !lags || self.executor().now() >= end {
                 return Err(error.into());
             }
@@ -65,11 +74,15 @@ impl OctopiiNode {
         Ok(consensus.status().members.iter().any(|member| member.id == id && member.voter))
     }
 
-    /// Adds a running, empty node as a learner, which receives the log but does not vote. Works on every
-    /// node.
+    /// Adds a running, empty node as a learner, which receives the log but does not vote. Works on
+    /// every node.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
-    pub async fn add_learner(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+    pub async fn add_learner(
+        &self,
+        id: NodeId,
+        addr: impl Into<Address>,
+    ) -> Result<(), ConsensusError> {
         self.consensus()?.add_learner(id, addr).await
     }
 
@@ -80,7 +93,8 @@ impl OctopiiNode {
         self.consensus()?.promote_learner(id).await
     }
 
-    /// Removes a member, unless a majority of the remaining voters does not work. Works on every node.
+    /// Removes a member, unless a majority of the remaining voters does not work. Works on every
+    /// node.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
@@ -94,31 +108,39 @@ impl OctopiiNode {
         self.consensus()?.transfer_leader(to).await
     }
 
-    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. Works on every node.
+    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. Works on
+    /// every node.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.replace(old, new).await
     }
 
-    /// Changes the address of a member that already runs at `addr`, with its data. Works on every node.
+    /// Changes the address of a member that already runs at `addr`, with its data. Works on every
+    /// node.
     ///
     /// If the future is dropped, the change may still take effect. It is safe to repeat.
-    pub async fn move_member(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+    pub async fn move_member(
+        &self,
+        id: NodeId,
+        addr: impl Into<Address>,
+    ) -> Result<(), ConsensusError> {
         self.consensus()?.move_member(id, addr).await
     }
 
-    /// Returns a client of `via` whose connections this node can use too. Only for a node that no peer dials.
+    /// Returns a client of `via` whose connections this node can use too. Only for a node that no
+    /// peer dials.
     #[doc(hidden)]
     pub fn client_of(&self, via: Address, timeout: Duration) -> Client {
         self.parts.endpoint.allow_temporary_ports();
         Client::on_endpoint(self.parts.endpoint.clone(), vec![via], timeout, &Settings::default())
     }
 
-    /// Asks for the addresses of the members themselves, as a client. Returns none without an answer.
+    /// Asks for the addresses of the members themselves, as a client. Returns none without an
+    /// answer.
     ///
-    /// A member cannot rely on a balancer. Its one UDP port can always lead to a dead node, and its two TCP connections to
-    /// different nodes.
+    /// A member cannot rely on a balancer. Its one UDP port can always lead to a dead node, and its
+    /// two TCP connections to different nodes.
     async fn members_behind(&self, addresses: &[Address]) -> Vec<Address> {
         if self.parts.vfs.is_simulated() {
             return Vec::new();
@@ -127,13 +149,15 @@ impl OctopiiNode {
             let endpoint = self.parts.endpoint.bind_client(client_bind_address(addresses));
             let endpoint = endpoint.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
             let timeout = self.parts.config.raft.request_timeout.saturating_mul(2);
-            let client = Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Settings::default());
+            let client =
+                Client::on_endpoint(endpoint, addresses.to_vec(), timeout, &Settings::default());
             let members = client.members().await;
             client.close().await;
             members
         };
-        let members =
-            asking.await.inspect_err(|status| tracing::debug!("cannot learn the members: {status}"));
+        let members = asking
+            .await
+            .inspect_err(|status| tracing::debug!("cannot learn the members: {status}"));
         members
             .into_iter()
             .flatten()
@@ -142,14 +166,20 @@ impl OctopiiNode {
             .collect()
     }
 
-    async fn ask_to_be_added(&self, members: &[Address], replaces: Option<NodeId>) -> Result<(), Status> {
+    async fn ask_to_be_added(
+        &self,
+        members: &[Address],
+        replaces: Option<NodeId>,
+    ) -> Result<(), Status> {
         let timeout = self.parts.config.raft.request_timeout.saturating_mul(2);
         if let Some(old) = replaces {
             let cluster: NodeStatus =
-                ask_any_member(&self.parts.endpoint, self.rpc(), members, STATUS, &(), timeout).await?;
+                ask_any_member(&self.parts.endpoint, self.rpc(), members, STATUS, &(), timeout)
+                    .await?;
             if cluster.members.iter().all(|member| member.id != old) {
-                let message =
-                    format!("node {old} is not a member, so this node cannot replace it: check its id");
+                let message = format!(
+                    "node {old} is not a member, so this node cannot replace it: check its id"
+                );
                 return Err(Status::new(Code::FailedPrecondition, message));
             }
         }
@@ -160,7 +190,10 @@ impl OctopiiNode {
         ask_any_member(&self.parts.endpoint, self.rpc(), members, MEMBER, &change, timeout).await
     }
 
-    async fn retry<E, F: Future<Output = Result<(), E>>>(&self, attempt: impl Fn() -> F) -> Result<(), E> {
+    async fn retry<E, F: Future<Output = Result<(), E>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<(), E> {
         for _ in 1..ATTEMPTS {
             if attempt().await.is_ok() {
                 return Ok(());
@@ -176,7 +209,8 @@ impl OctopiiNode {
 }
 
 impl Client {
-    /// Checks that the cluster accepts writes through this node. The cluster commits an entry that changes nothing.
+    /// Checks that the cluster accepts writes through this node. The cluster commits an entry that
+    /// changes nothing.
     ///
     /// A node of version 0.1.0 can only check that a majority confirms its leader.
     pub async fn check_commit_at(&self, node: impl Into<Address>) -> Result<(), Status> {
@@ -184,7 +218,8 @@ impl Client {
         match self.ask_one(&node, CHECK_COMMIT, Bytes::new()).await {
             Err(status) if status.code == Code::Unimplemented => {
                 match self.query_at(node, Bytes::new()).await {
-                    // The state machine sees a query, and can reject it, only after the confirmation.
+                    // The state machine sees a query, and can reject it, only after the
+                    // confirmation.
                     Err(status) if status.code != Code::FailedPrecondition => Err(status),
                     _ => Ok(()),
                 }
@@ -193,11 +228,14 @@ impl Client {
         }
     }
 
-    /// Returns the incarnation of every member, according to this node. Two nodes belong to the same cluster if they
-    /// have a member with the same id and incarnation.
+    /// Returns the incarnation of every member, according to this node. Two nodes belong to the
+    /// same cluster if they have a member with the same id and incarnation.
     ///
     /// A node without consensus, or of version 0.1.0, answers with [`Code::Unimplemented`].
-    pub async fn incarnations_of(&self, node: impl Into<Address>) -> Result<BTreeMap<NodeId, u64>, Status> {
+    pub async fn incarnations_of(
+        &self,
+        node: impl Into<Address>,
+    ) -> Result<BTreeMap<NodeId, u64>, Status> {
         let body = self.ask_one(&node.into(), INCARNATIONS, Bytes::new()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }

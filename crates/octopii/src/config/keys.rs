@@ -88,8 +88,8 @@ keys! { |draft, value|
     {
         /// The only value is `synced`: the log of a node always syncs before the node acknowledges.
         "durability" => value.synced()?;
-        /// Type of the network: `loopback`, `lan` or `wan`. Without it, a node takes `loopback` on a loopback
-        /// address, and `lan` elsewhere.
+        /// Type of the network: `loopback`, `lan` or `wan`. Without it, a node takes `loopback` on
+        /// a loopback address, and `lan` elsewhere.
         "profile" => draft.config.set_profile(value.word()?);
         /// PEM file with the node's certificate and key. Its variable is `OCTOPII_NODE_IDENTITY`.
         "identity" => (draft.config.identity, draft.external) = (IdentitySource::File(value.path()?), None);
@@ -111,40 +111,47 @@ keys! { |draft, value|
     config.data_dir = value.path()?;
     /// UDP address to listen on.
     config.bind = value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4701")?;
-    /// Id of the node. Without it, the id comes from the certificate or the data directory, or is random.
+    /// Id of the node. Without it, the id comes from the certificate or the data directory, or is
+    /// random.
     config.node_id = Some(value.number(..)?);
     /// PEM file of the authority. Only the issuing node has it, and needs it at every start.
     config.authority = Some(value.path()?);
-    /// Initial members of a new cluster, the same on each member. As a variable: `1=node-1:4701, 2=node-2:4701`.
+    /// Initial members of a new cluster, the same on each member. As a variable:
+    /// `1=node-1:4701, 2=node-2:4701`.
     config.members = value.members()?;
     /// Whether the node has a log and takes part in consensus.
     config.consensus = value.flag()?;
     /// Time that `Peer::send` waits for the receiving application.
     config.call_timeout = value.time(..)?;
-    /// Received files that wait for `Peer::recv_chunk_verified`. Beyond it, the peer with the most files loses its
-    /// oldest from the queue, and the next call logs a warning. The file stays in the inbox.
+    /// Received files that wait for `Peer::recv_chunk_verified`. Beyond it, the peer with the most
+    /// files loses its oldest from the queue, and the next call logs a warning. The file stays in
+    /// the inbox.
     config.chunk_queue = value.number(COUNT)?;
-    /// What happens to a received file whose name exists in the inbox: `keep-both`, `replace`, `skip` or `refuse`.
+    /// What happens to a received file whose name exists in the inbox: `keep-both`, `replace`,
+    /// `skip` or `refuse`.
     config.existing = value.word()?;
     /// Directories that peers can [fetch from](../guides/fetching.md).
     config.share = value.list().into_iter().map(expand_home).collect();
     /// Address at which the other members reach this node, such as a host name or a forwarded port.
     settings.advertise = Some(value.parse()?);
-    /// Never form a cluster. Set it in a service once the cluster exists, so that a node with an empty disk cannot
-    /// start another one.
+    /// Never form a cluster. Set it in a service once the cluster exists, so that a node with an
+    /// empty disk cannot start another one.
     settings.no_form = value.flag()?;
 
-    /// TCP address to listen on. The option is `--http`. Any address but loopback needs a certificate and a key.
+    /// TCP address to listen on. The option is `--http`. Any address but loopback needs a
+    /// certificate and a key.
     settings.http.bind = Some(value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4780")?);
     /// PEM file with the certificate chain for TLS.
     settings.http.certificate = Some(value.path()?);
     /// PEM file with the private key for TLS.
     settings.http.key = Some(value.path()?);
-    /// File with a token for this process alone, which cannot use the store. The node creates a missing file.
+    /// File with a token for this process alone, which cannot use the store. The node creates a
+    /// missing file.
     settings.http.token_file = Some(value.path()?);
     /// Further names that the header `Host` may contain, such as the name of a proxy.
     settings.http.hosts = value.list();
-    /// Open connections with a token. Each takes a file descriptor, so a [low limit of open files](../operations/troubleshooting.md#open-files) allows fewer.
+    /// Open connections with a token. Each takes a file descriptor, so a [low limit of open
+    /// files](../operations/troubleshooting.md#open-files) allows fewer.
     settings.http.connections = value.number(COUNT)?;
 
     /// Handshakes in progress.
@@ -175,8 +182,8 @@ keys! { |draft, value|
     config.limits.send_window = value.size(LEAST_SIZE..)?;
 
     // `EndpointSettings::apply` checks these, also for settings from code.
-    /// Largest UDP payload, instead of the [profile's](configuration.md#network-profiles). Use 8,952 on both sides
-    /// for jumbo frames.
+    /// Largest UDP payload, instead of the [profile's](configuration.md#network-profiles). Use
+    /// 8,952 on both sides for jumbo frames.
     settings.endpoint.mtu = Some(value.size(..)?);
     /// Congestion control: `cubic` or `new-reno`. Both tolerate 2 % of random loss.
     settings.endpoint.congestion = Some(value.congestion()?);
@@ -186,21 +193,26 @@ keys! { |draft, value|
     settings.endpoint.keep_alive = Some(value.time(..)?);
     /// Silence after which a connection counts as lost. The lower value of both sides applies.
     settings.endpoint.idle_timeout = Some(value.time(..)?);
-    /// Time without streams after which the node closes a connection. Without it, connections stay open.
+    /// Time without streams after which the node closes a connection. Without it, connections stay
+    /// open.
     settings.endpoint.close_unused = Some(value.time(..)?);
-    /// Also accept connections [over TCP](../operations/without-udp.md), at the same address. The option is `--tcp`.
+    /// Also accept connections [over TCP](../operations/without-udp.md), at the same address. The
+    /// option is `--tcp`.
     settings.endpoint.tcp = value.flag()?;
-    /// What carries the connections that this node dials: `udp`, `tcp`, or `auto` for TCP while UDP does not work.
+    /// What carries the connections that this node dials: `udp`, `tcp`, or `auto` for TCP while UDP
+    /// does not work.
     settings.endpoint.transport = value.word()?;
-    /// Let a large transfer on a fast local network [continue over TCP](../operations/fast-networks.md).
+    /// Let a large transfer on a fast local network [continue over
+    /// TCP](../operations/fast-networks.md).
     settings.endpoint.bulk_tcp = value.flag()?;
 
-    /// Interval between the leader's heartbeats, and time limit of one heartbeat. Choose at least twice the round
-    /// trip.
+    /// Interval between the leader's heartbeats, and time limit of one heartbeat. Choose at least
+    /// twice the round trip.
     config.raft.heartbeat_interval = value.time(..)?;
     /// Shortest random delay before a follower starts an election.
     config.raft.election_timeout_min = value.time(..)?;
-    /// Longest random delay before an election. The members replace a silent leader after this time plus the random delay.
+    /// Longest random delay before an election. The members replace a silent leader after this time
+    /// plus the random delay.
     config.raft.election_timeout_max = value.time(..)?;
     /// Time limit of proposals, queries and membership changes.
     config.raft.request_timeout = value.time(..)?;
@@ -218,8 +230,8 @@ keys! { |draft, value|
     config.raft.keep_bytes = value.size(..)?;
     /// Log that the leader keeps for a member that catches up.
     config.raft.catch_up_bytes = value.size(..)?;
-    /// Cache of a state machine on disk. It keeps no value above `cache_bytes / (5 × cores)`, with the cores
-    /// rounded up to a power of two, at most 64.
+    /// Cache of a state machine on disk. It keeps no value above `cache_bytes / (5 × cores)`, with
+    /// the cores rounded up to a power of two, at most 64.
     config.raft.cache_bytes = value.size(..)?;
     /// Changes that the key-value store keeps for watches.
     config.raft.history_bytes = value.size(..)?;
@@ -237,14 +249,14 @@ keys! { |draft, value|
     /// Size of the largest entry.
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
-    /// Watches on one node. The watches of one client for the same keys count once. Each KiB in the bounds of a
-    /// range counts as one more.
+    /// Watches on one node. The watches of one client for the same keys count once. Each KiB in the
+    /// bounds of a range counts as one more.
     settings.watches.max = value.number(COUNT)?;
     /// Changes that wait in the watching process for the reader of one watch.
     settings.watches.buffer = value.size(..=1 << 30)?;
 
-    /// Directory in which a member keeps the versions of [releases](releases.md), for example on another disk. Without it:
-    /// `releases` in the data directory.
+    /// Directory in which a member keeps the versions of [releases](releases.md), for example on
+    /// another disk. Without it: `releases` in the data directory.
     settings.releases.dir = Some(value.path()?);
 
     /// Calls in progress, of all peers.
@@ -255,8 +267,8 @@ keys! { |draft, value|
     config.rpc.max_request = value.size(MESSAGE)?;
     /// Memory for the requests over 4 KiB, of all peers.
     config.rpc.request_memory = value.size(MEMORY)?;
-    /// Memory for the requests over 4 KiB, of one peer. A request that is still arriving uses this memory, but does
-    /// not count as a call.
+    /// Memory for the requests over 4 KiB, of one peer. A request that is still arriving uses this
+    /// memory, but does not count as a call.
     config.rpc.request_memory_per_peer = value.size(MEMORY)?;
     /// Time in which a request or a message of a stream must arrive.
     config.rpc.request_timeout = value.time(TIMEOUT)?;
@@ -279,7 +291,8 @@ keys! { |draft, value|
     settings.client.retry.initial_backoff = value.time(..)?;
     /// Longest pause between two attempts.
     settings.client.retry.max_backoff = value.time(..)?;
-    /// Retries that the client can save up. Each retry spends one, so retries cannot flood a failing peer.
+    /// Retries that the client can save up. Each retry spends one, so retries cannot flood a
+    /// failing peer.
     settings.client.retry.budget = value.number(..)?;
     /// Retries that each successful call adds to the budget.
     settings.client.retry.deposit = value.fraction()?;
@@ -297,12 +310,13 @@ keys! { |draft, value|
     config.transfer.max_incoming = value.number(COUNT)?;
     /// All content that the node is receiving into memory.
     config.transfer.max_memory = value.size(..=1 << 40)?;
-    /// Disk space that received files leave to the log and the snapshots. Before the first table, you can also
-    /// write `min_free_space`.
+    /// Disk space that received files leave to the log and the snapshots. Before the first table,
+    /// you can also write `min_free_space`.
     config.transfer.min_free_space = value.size(..)?;
     /// Size of a file with holes that would not fit on the disk without its holes.
     config.transfer.max_sparse_size = value.size(..)?;
-    /// Time without data after which a transfer fails. A stream can pause longer between its blocks.
+    /// Time without data after which a transfer fails. A stream can pause longer between its
+    /// blocks.
     config.transfer.idle_timeout = value.time(TIMEOUT)?;
     /// Time in which the offer of a transfer must arrive.
     config.transfer.offer_timeout = value.time(TIMEOUT)?;
@@ -310,7 +324,8 @@ keys! { |draft, value|
     config.transfer.max_finished = value.number(COUNT)?;
     /// Whether senders may compress.
     config.transfer.decompress = value.flag()?;
-    /// Directory for the state that resumes transfers, instead of `transfers/` in the data directory.
+    /// Directory for the state that resumes transfers, instead of `transfers/` in the data
+    /// directory.
     config.transfer.state_dir = Some(value.path()?);
     /// Time for which the partial file of an interrupted transfer stays.
     config.transfer.partial_file_ttl = value.time(Duration::from_secs(1)..=YEAR)?;
@@ -323,7 +338,8 @@ keys! { |draft, value|
 impl Key {
     /// Returns the name of the variable for a key.
     pub(super) fn variable(name: &str) -> String {
-        // `OCTOPII_IDENTITY` is for client commands, so that the identity of an operator never reaches a node.
+        // `OCTOPII_IDENTITY` is for client commands, so that the identity of an operator never
+        // reaches a node.
         let name = if name == "identity" { "node_identity" } else { name };
         format!("OCTOPII_{}", name.replace('.', "_").to_ascii_uppercase())
     }
@@ -354,8 +370,8 @@ impl External {
         let cluster = self.cluster.ok_or_else(|| missing("cluster"))?;
         let names = self.names.ok_or_else(|| missing("names"))?;
         let patterns = names.iter().map(|pattern| (pattern, self.role.unwrap_or(PeerRole::Member)));
-        let names =
-            NameRules::new(&cluster, patterns).map_err(|e| format!("external_identity.names: {e}"))?;
+        let names = NameRules::new(&cluster, patterns)
+            .map_err(|e| format!("external_identity.names: {e}"))?;
         Ok(ExternalIdentity { certificate, key, roots, names })
     }
 }
@@ -416,8 +432,8 @@ impl Value {
     }
 
     fn size<T: TryFrom<u64>>(&self, range: impl RangeBounds<u64>) -> Result<T, String> {
-        let size =
-            parse_size(self.text()?).ok_or_else(|| self.expected("a size, such as 4096 or \"1.5 MiB\""))?;
+        let size = parse_size(self.text()?)
+            .ok_or_else(|| self.expected("a size, such as 4096 or \"1.5 MiB\""))?;
         narrow(within(size, range, " bytes")?)
     }
 
@@ -437,8 +453,10 @@ impl Value {
 
     fn members(&self) -> Result<BTreeMap<NodeId, Address>, String> {
         let member = |item: String| {
-            let (id, addr) = item.split_once('=').ok_or("expected members such as 1=10.0.0.1:4701")?;
-            let id = id.trim().parse().map_err(|_| format!("{id:?} is not a node id (a number)"))?;
+            let (id, addr) =
+                item.split_once('=').ok_or("expected members such as 1=10.0.0.1:4701")?;
+            let id =
+                id.trim().parse().map_err(|_| format!("{id:?} is not a node id (a number)"))?;
             Ok((id, Self::Text(addr.to_owned()).parse()?))
         };
         self.list().into_iter().map(member).collect()
@@ -449,10 +467,18 @@ impl Value {
     }
 }
 
-fn within<T: PartialOrd + Debug>(value: T, range: impl RangeBounds<T>, unit: &str) -> Result<T, String> {
+fn within<T: PartialOrd + Debug>(
+    value: T,
+    range: impl RangeBounds<T>,
+    unit: &str,
+) -> Result<T, String> {
     match (range.start_bound(), range.end_bound()) {
-        (Bound::Included(least), _) if value < *least => Err(format!("must be at least {least:?}{unit}")),
-        (_, Bound::Included(most)) if value > *most => Err(format!("must be at most {most:?}{unit}")),
+        (Bound::Included(least), _) if value < *least => {
+            Err(format!("must be at least {least:?}{unit}"))
+        }
+        (_, Bound::Included(most)) if value > *most => {
+            Err(format!("must be at most {most:?}{unit}"))
+        }
         _ => Ok(value),
     }
 }

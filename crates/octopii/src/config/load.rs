@@ -14,28 +14,31 @@ use super::{Config, ConfigError, Settings};
 const MAX_FILE: u64 = 1 << 20;
 
 impl Config {
-    /// Reads a TOML file and the environment variables. Variables override the file. Without a file, reads
-    /// only the environment.
+    /// Reads a TOML file and the environment variables. Variables override the file. Without a
+    /// file, reads only the environment.
     ///
-    /// Each key has the name of its field, such as `bind`, or `cache_bytes` in the table `[raft]`. Its variable
-    /// is `OCTOPII_BIND` or `OCTOPII_RAFT_CACHE_BYTES`. Times and sizes have the forms of
-    /// [`parse_duration`](crate::parse_duration) and [`parse_size`](crate::parse_size). These keys differ:
+    /// Each key has the name of its field, such as `bind`, or `cache_bytes` in the table `[raft]`.
+    /// Its variable is `OCTOPII_BIND` or `OCTOPII_RAFT_CACHE_BYTES`. Times and sizes have the forms
+    /// of [`parse_duration`](crate::parse_duration) and [`parse_size`](crate::parse_size). These
+    /// keys differ:
     ///
     /// - `identity` is the path of a PEM file. Its variable is `OCTOPII_NODE_IDENTITY`, because
     ///   `OCTOPII_IDENTITY` is for client commands.
-    /// - `[external_identity]` has `certificate`, `key` and `roots` (paths of PEM files), `cluster` (its name),
-    ///   `names` (patterns, see [`NameRules`](crate::identity::NameRules)) and `role` (for names without a role).
+    /// - `[external_identity]` has `certificate`, `key` and `roots` (paths of PEM files), `cluster`
+    ///   (its name), `names` (patterns, see [`NameRules`](crate::identity::NameRules)) and `role`
+    ///   (for names without a role).
     /// - `[members]` is a table of node ids and addresses, such as `1 = "node-1.example.com:4701"`.
     ///
-    /// The file can also contain the fields of [`Settings`]. This function checks them, but they take effect
-    /// only through [`NodeBuilder::settings`](crate::NodeBuilder::settings).
+    /// The file can also contain the fields of [`Settings`]. This function checks them, but they
+    /// take effect only through [`NodeBuilder::settings`](crate::NodeBuilder::settings).
     ///
     /// Unknown keys are errors. So is a `durability` other than `"synced"`.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
         Ok(Self::load_with_settings(file)?.0)
     }
 
-    /// Combines [`load`](Self::load) and [`Settings::load`]. Reads the file only once, so it can be a pipe.
+    /// Combines [`load`](Self::load) and [`Settings::load`]. Reads the file only once, so it can be
+    /// a pipe.
     pub fn load_with_settings(file: Option<&Path>) -> Result<(Self, Settings), ConfigError> {
         let variable = |name: &str| std::env::var_os(name);
         let Some(path) = file else { return combine("", "the environment", variable) };
@@ -47,7 +50,8 @@ impl Config {
 }
 
 impl Settings {
-    /// Reads the settings from the same file and variables as [`Config::load`]. Both functions check all keys.
+    /// Reads the settings from the same file and variables as [`Config::load`]. Both functions
+    /// check all keys.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
         Ok(Config::load_with_settings(file)?.1)
     }
@@ -72,11 +76,15 @@ pub(super) fn combine(
     variable: impl Fn(&str) -> Option<OsString>,
 ) -> Result<(Config, Settings), ConfigError> {
     let invalid = |origin: &str, reason| ConfigError::Invalid { origin: origin.to_owned(), reason };
-    let in_file = |(span, message): (Range<usize>, String)| invalid(origin, describe(text, span, &message));
+    let in_file =
+        |(span, message): (Range<usize>, String)| invalid(origin, describe(text, span, &message));
     let file = DeTable::parse(text).map_err(|e| {
         // The message must not quote a token or a key.
-        match octopii_vfs::describe_content(text.as_bytes()).filter(|found| *found != "plain text") {
-            Some(found) => invalid(origin, format!("it is not a configuration, and seems to be {found}")),
+        match octopii_vfs::describe_content(text.as_bytes()).filter(|found| *found != "plain text")
+        {
+            Some(found) => {
+                invalid(origin, format!("it is not a configuration, and seems to be {found}"))
+            }
             None => in_file((e.span().unwrap_or_default(), e.message().to_owned())),
         }
     })?;
@@ -88,7 +96,8 @@ pub(super) fn combine(
         let name = Key::variable(name);
         // Templates of services leave unused variables empty.
         if let Some((key, value)) = key.zip(variable(&name).filter(|value| !value.is_empty())) {
-            let value = value.into_string().map_err(|_| invalid(&name, "it is not UTF-8".to_owned()))?;
+            let value =
+                value.into_string().map_err(|_| invalid(&name, "it is not UTF-8".to_owned()))?;
             entries.push(Entry { key, value: Value::Text(value), source: Source::Variable(name) });
         }
     }
@@ -121,7 +130,8 @@ fn position(name: &str) -> Option<usize> {
     KEYS.iter().position(|key| key.name == name)
 }
 
-/// Adds the values of a table, whose keys begin with `prefix`. An error has its position in the file.
+/// Adds the values of a table, whose keys begin with `prefix`. An error has its position in the
+/// file.
 fn collect(
     table: &DeTable<'_>,
     prefix: &str,
@@ -137,13 +147,17 @@ fn collect(
                 return Err((span, format!("{} is set twice", KEYS[key].name)));
             }
             (Some(key), found) => {
-                let scalar =
-                    |value| scalar(value).map_err(|(span, reason)| (span, format!("{name}: {reason}")));
+                let scalar = |value| {
+                    scalar(value).map_err(|(span, reason)| (span, format!("{name}: {reason}")))
+                };
                 let value = match found {
-                    DeValue::Array(items) => Value::List(items.iter().map(scalar).collect::<Result<_, _>>()?),
+                    DeValue::Array(items) => {
+                        Value::List(items.iter().map(scalar).collect::<Result<_, _>>()?)
+                    }
                     DeValue::Table(members) if name == "members" => {
-                        let member =
-                            |(id, addr): (&Spanned<_>, _)| Ok(format!("{}={}", id.get_ref(), scalar(addr)?));
+                        let member = |(id, addr): (&Spanned<_>, _)| {
+                            Ok(format!("{}={}", id.get_ref(), scalar(addr)?))
+                        };
                         Value::List(members.iter().map(member).collect::<Result<_, _>>()?)
                     }
                     _ => Value::Text(scalar(value)?),
@@ -151,7 +165,9 @@ fn collect(
                 entries.push(Entry { key, value, source: Source::File(span) });
             }
             (None, DeValue::Table(table)) if is_table => collect(table, &inside, entries)?,
-            (None, _) if is_table => return Err((span, format!("`{name}` is a table: write [{name}]"))),
+            (None, _) if is_table => {
+                return Err((span, format!("`{name}` is a table: write [{name}]")));
+            }
             (None, _) => return Err((span, unknown(prefix, field.get_ref()))),
         }
     }
@@ -167,11 +183,14 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, (Range<usize>, String)
             .map_err(|e| (value.span(), e.to_string())),
         DeValue::Float(number) => Ok(number.as_str().to_owned()),
         DeValue::Boolean(flag) => Ok(flag.to_string()),
-        other => Err((value.span(), format!("expected a text or a number, found: {}", other.type_str()))),
+        other => {
+            Err((value.span(), format!("expected a text or a number, found: {}", other.type_str())))
+        }
     }
 }
 
-/// Describes an unknown key. Names its table if it is in the wrong one, and the known keys otherwise.
+/// Describes an unknown key. Names its table if it is in the wrong one, and the known keys
+/// otherwise.
 fn unknown(prefix: &str, field: &str) -> String {
     let tables = KEYS.iter().filter_map(|key| match key.name.rsplit_once('.') {
         Some((table, name)) => (name == field).then(|| format!("in `[{table}]`")),
@@ -195,5 +214,10 @@ fn describe(text: &str, span: Range<usize>, message: &str) -> String {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     };
-    format!("line {}, `{}`: {}", number + 1, shorten(line, 80), shorten(&message.replace('\n', " "), 600))
+    format!(
+        "line {}, `{}`: {}",
+        number + 1,
+        shorten(line, 80),
+        shorten(&message.replace('\n', " "), 600)
+    )
 }

@@ -9,10 +9,12 @@ use octopii_transport::internal::BulkRoute;
 use octopii_transport::{Address, Congestion, Endpoint, EndpointOptions, Transport};
 use octopii_wal::Options as WalOptions;
 
-/// Further settings of a node, beside its [`Config`](crate::Config). Later releases add their settings here.
+/// Further settings of a node, beside its [`Config`](crate::Config). Later releases add their
+/// settings here.
 ///
 /// Start with the default and change its fields, or read the file of the configuration with
-/// [`load`](Self::load). Give the result to [`NodeBuilder::settings`](crate::NodeBuilder::settings).
+/// [`load`](Self::load). Give the result to
+/// [`NodeBuilder::settings`](crate::NodeBuilder::settings).
 ///
 /// ```no_run
 /// use std::path::Path;
@@ -29,15 +31,19 @@ use octopii_wal::Options as WalOptions;
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Settings {
-    /// Address at which the other members reach this node, such as a host name or a forwarded port. The node joins
-    /// or forms its cluster with it. If the membership contains another address, the node moves itself.
+    /// Address at which the other members reach this node, such as a host name or a forwarded port.
+    /// The node joins or forms its cluster with it. If the membership contains another address, the
+    /// node moves itself.
     ///
-    /// Default: the address in [`Config::members`](crate::Config::members), or the IP address that a joining node calls from.
+    /// Default: the address in [`Config::members`](crate::Config::members), or the IP address that
+    /// a joining node calls from.
     pub advertise: Option<Address>,
-    /// Whether the node must never form a cluster, even with [`Config::members`](crate::Config::members). Without a join token, it then does not
-    /// start on a new data directory. Set it in a service, once the cluster exists. Default: false.
+    /// Whether the node must never form a cluster, even with
+    /// [`Config::members`](crate::Config::members). Without a join token, it then does not start on
+    /// a new data directory. Set it in a service, once the cluster exists. Default: false.
     pub no_form: bool,
-    /// Limits and retry policy of [`OctopiiNode::rpc`](crate::OctopiiNode::rpc). Consensus does not use them.
+    /// Limits and retry policy of [`OctopiiNode::rpc`](crate::OctopiiNode::rpc). Consensus does not
+    /// use them.
     pub client: ClientOptions,
     /// Datagram size, congestion control and timeouts of connections.
     pub endpoint: EndpointSettings,
@@ -55,7 +61,8 @@ pub struct Settings {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReleaseSettings {
-    /// Directory for all versions, for example on another disk. Each member needs its own. Default: `releases` in the data directory.
+    /// Directory for all versions, for example on another disk. Each member needs its own. Default:
+    /// `releases` in the data directory.
     pub dir: Option<PathBuf>,
 }
 
@@ -63,11 +70,12 @@ pub struct ReleaseSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchSettings {
-    /// Maximum number of watches that a node serves, for all clients together. It refuses further ones. Watches of
-    /// one client for the same keys count once. Each KiB in the bounds of a range counts as one more. Default: 250,000.
+    /// Maximum number of watches that a node serves, for all clients together. It refuses further
+    /// ones. Watches of one client for the same keys count once. Each KiB in the bounds of a range
+    /// counts as one more. Default: 250,000.
     pub max: usize,
-    /// Bytes of changes that can wait for the reader of a watch. Beyond that, the watch drops them, and reads them from
-    /// the history of a node later. Default: 64 KiB.
+    /// Bytes of changes that can wait for the reader of a watch. Beyond that, the watch drops them,
+    /// and reads them from the history of a node later. Default: 64 KiB.
     pub buffer: usize,
 }
 
@@ -81,19 +89,21 @@ impl Default for WatchSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HttpSettings {
-    /// TCP address to listen on. Any address but loopback needs a certificate and a key. Default: none.
+    /// TCP address to listen on. Any address but loopback needs a certificate and a key. Default:
+    /// none.
     pub bind: Option<SocketAddr>,
     /// PEM file with the certificate chain for TLS. Default: none.
     pub certificate: Option<PathBuf>,
     /// PEM file with the private key for TLS. Default: none.
     pub key: Option<PathBuf>,
-    /// File with a bearer token for this node alone, which cannot use the store. The server creates a missing file.
-    /// Default: none, or `http-token` in the data directory of a node without consensus.
+    /// File with a bearer token for this node alone, which cannot use the store. The server creates
+    /// a missing file. Default: none, or `http-token` in the data directory of a node without
+    /// consensus.
     pub token_file: Option<PathBuf>,
     /// Further names in the header `Host`, such as that of a proxy. Default: none.
     pub hosts: Vec<String>,
-    /// Maximum number of connections. Each takes a file descriptor, which the log and the store need too, so a low limit of
-    /// open files allows fewer. Default: 512.
+    /// Maximum number of connections. Each takes a file descriptor, which the log and the store
+    /// need too, so a low limit of open files allows fewer. Default: 512.
     pub connections: usize,
 }
 
@@ -115,29 +125,32 @@ impl Default for HttpSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndpointSettings {
-    /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Use 8,952 on both sides
-    /// for jumbo frames of 9,000 bytes.
+    /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Use 8,952 on
+    /// both sides for jumbo frames of 9,000 bytes.
     pub mtu: Option<u16>,
     /// Congestion control algorithm.
     pub congestion: Option<Congestion>,
     /// Timeout of a dial. At least 100 ms.
     pub connect_timeout: Option<Duration>,
-    /// Interval of pings on a connection without other traffic. At least 10 ms, and less than `idle_timeout`.
+    /// Interval of pings on a connection without other traffic. At least 10 ms, and less than
+    /// `idle_timeout`.
     pub keep_alive: Option<Duration>,
-    /// Time without packets from the peer after which a connection is lost. The lower value of both sides
-    /// applies. At least 100 ms.
+    /// Time without packets from the peer after which a connection is lost. The lower value of both
+    /// sides applies. At least 100 ms.
     pub idle_timeout: Option<Duration>,
-    /// Closes a connection after this time without open streams. At least 100 ms. With every profile,
-    /// connections stay open.
+    /// Closes a connection after this time without open streams. At least 100 ms. With every
+    /// profile, connections stay open.
     pub close_unused: Option<Duration>,
     /// Whether a node also accepts connections over TCP, at the same address. Default: false.
     pub tcp: bool,
     /// What carries the connections that the node or the client dials.
     pub transport: Transport,
-    /// Whether a large transfer on a short and fast path can continue on a TCP connection of its own, which costs less
-    /// CPU time. It needs [`Transport::Auto`], and [`tcp`](Self::tcp) on one of the two nodes. Default: true.
+    /// Whether a large transfer on a short and fast path can continue on a TCP connection of its
+    /// own, which costs less CPU time. It needs [`Transport::Auto`], and [`tcp`](Self::tcp) on one
+    /// of the two nodes. Default: true.
     pub bulk_tcp: bool,
-    /// Whether the node opens a port for such a connection, for a moment. For a short-lived command.
+    /// Whether the node opens a port for such a connection, for a moment. For a short-lived
+    /// command.
     #[doc(hidden)]
     pub listens_for_bulk: bool,
 }
@@ -164,7 +177,8 @@ impl Default for EndpointSettings {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalSettings {
-    /// Size of a segment file, from 32 KiB to 1 GiB. With less than 1 GiB of free space, the default is 4 MiB.
+    /// Size of a segment file, from 32 KiB to 1 GiB. With less than 1 GiB of free space, the
+    /// default is 4 MiB.
     pub segment_size: Option<u64>,
     /// Bytes that can wait for the disk.
     pub max_pending_bytes: Option<usize>,

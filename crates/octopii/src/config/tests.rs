@@ -15,8 +15,9 @@ fn read(text: &str) -> Result<(Config, Settings), ConfigError> {
 }
 
 fn read_with(text: &str, variables: &[(&str, &str)]) -> Result<(Config, Settings), ConfigError> {
-    let variable =
-        |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
+    let variable = |name: &str| {
+        variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into())
+    };
     load::combine(text, "octopii.toml", variable)
 }
 
@@ -48,7 +49,8 @@ fn earlier_spellings_keep_their_meaning() {
     for key in ["min_free_space", "leave_free", "transfer.min_free_space"] {
         assert_eq!(read(&format!("{key} = 0x10_00")).expect(key).0.transfer.min_free_space, 4096);
     }
-    let (config, _) = read("node_id = 18446744073709551615\nshare = ['a, b ']\nmembers = {}").expect("valid");
+    let (config, _) =
+        read("node_id = 18446744073709551615\nshare = ['a, b ']\nmembers = {}").expect("valid");
     assert_eq!((config.node_id, config.share), (Some(u64::MAX), vec!["a, b ".into()]));
 }
 
@@ -76,7 +78,10 @@ fn every_setting_reaches_its_option() {
         close_unused = "4m"
     "#;
     let (_, settings) = read(text).expect("valid");
-    assert_eq!((settings.advertise, settings.no_form), ("node-2.example.com:4701".parse().ok(), true));
+    assert_eq!(
+        (settings.advertise, settings.no_form),
+        ("node-2.example.com:4701".parse().ok(), true)
+    );
     let ClientOptions { max_response, lanes, retry } = settings.client;
     assert_eq!((max_response, lanes, retry.max_attempts, retry.budget), (70_000, false, 2, 5));
     assert_eq!((retry.initial_backoff.as_millis(), retry.max_backoff.as_secs()), (3, 4));
@@ -121,7 +126,10 @@ fn documented_settings_are_read() {
     assert_eq!(config.call_timeout, Duration::from_secs(3));
     assert_eq!(config.raft.heartbeat_interval, Duration::from_millis(20));
     let far = RaftConfig::default().with_profile(Profile::Wan);
-    assert_eq!(config.raft.election_timeout_max, far.election_timeout_max, "differs from the profile");
+    assert_eq!(
+        config.raft.election_timeout_max, far.election_timeout_max,
+        "differs from the profile"
+    );
     assert_eq!((config.raft.snapshot_every, config.raft.voters), (100, 5));
     let (config, _) = read_with(text, &[("OCTOPII_BIND", "127.0.0.1:6001")]).expect("valid");
     assert_eq!(config.bind.port(), 6001);

@@ -24,8 +24,9 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 
 /// Parses a number of bytes, such as `4096`, `1.5G`, `64 MiB` or `10MB`. A rate can end with `/s`.
 ///
-/// As in rsync and dd, `k`, `M`, `G` and `KiB`, `MiB`, `GiB` are powers of 1024, and `kB`, `MB`, `GB` are powers
-/// of 1000. Returns `None` if the text is invalid or ambiguous. `10Mb` could be bits, and `1.024` a thousand.
+/// As in rsync and dd, `k`, `M`, `G` and `KiB`, `MiB`, `GiB` are powers of 1024, and `kB`, `MB`,
+/// `GB` are powers of 1000. Returns `None` if the text is invalid or ambiguous. `10Mb` could be
+/// bits, and `1.024` a thousand.
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let text = text.strip_prefix('+').unwrap_or(text);
@@ -37,7 +38,9 @@ pub fn parse_size(text: &str) -> Option<u64> {
         return None;
     }
     let units = parse_size::Config::new();
-    if unit.ends_with(['b', 'B']) { units.with_decimal() } else { units.with_binary() }.parse_size(&text).ok()
+    if unit.ends_with(['b', 'B']) { units.with_decimal() } else { units.with_binary() }
+        .parse_size(&text)
+        .ok()
 }
 
 /// Splits a list at commas and line breaks. Ignores spaces around an item, and empty items.
@@ -45,8 +48,8 @@ pub fn parse_list(text: &str) -> impl Iterator<Item = &str> {
     text.split([',', '\n']).map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Replaces `~` at the start of a path by the home directory. No shell does that in a file, in the variables of a
-/// service, or after `--option=`.
+/// Replaces `~` at the start of a path by the home directory. No shell does that in a file, in the
+/// variables of a service, or after `--option=`.
 ///
 /// A path that exists as it is written stays unchanged, so a node keeps the data that it has there.
 pub fn expand_home(path: impl Into<PathBuf>) -> PathBuf {
@@ -69,13 +72,17 @@ fn has_plain_numbers(text: &str) -> bool {
         && !pairs.any(|(left, right)| left.ends_with(is_numeric) && right.starts_with(is_numeric))
 }
 
-/// Parses any text as each kind of value. Returns how many of a time and a size it is. Not a part of the API.
+/// Parses any text as each kind of value. Returns how many of a time and a size it is. Not a part
+/// of the API.
 ///
 /// # Panics
 ///
 /// If a result does not parse again, or depends on the spaces around the text.
 #[cfg(any(test, feature = "fuzzing"))]
-#[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
+#[cfg_attr(
+    not(feature = "fuzzing"),
+    expect(unreachable_pub, reason = "only the feature exports it")
+)]
 pub fn parse_values(text: &str) -> usize {
     let time = parse_duration(text);
     let size = parse_size(text);
@@ -124,7 +131,9 @@ mod tests {
                 assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)), "{text:?}");
             }
         }
-        for text in ["", "s", "-1s", "5M", "1h30", "1 30s", "1,5s", "1:30", "18446744073709551615s 1000ms"] {
+        for text in
+            ["", "s", "-1s", "5M", "1h30", "1 30s", "1,5s", "1:30", "18446744073709551615s 1000ms"]
+        {
             assert_eq!(parse_duration(text), None, "{text:?}");
         }
     }
@@ -142,8 +151,18 @@ mod tests {
                 assert_eq!(parse_size(text), Some(bytes), "{text:?}");
             }
         }
-        for text in ["", "M", "-1", "10Mb", "10Mbit", "1.024", "1,5G", "1 5G", "17E", "184467440737095516155"]
-        {
+        for text in [
+            "",
+            "M",
+            "-1",
+            "10Mb",
+            "10Mbit",
+            "1.024",
+            "1,5G",
+            "1 5G",
+            "17E",
+            "184467440737095516155",
+        ] {
             assert_eq!(parse_size(text), None, "{text:?}");
         }
     }

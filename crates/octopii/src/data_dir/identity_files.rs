@@ -31,11 +31,15 @@ pub(crate) fn write_identity(
     path: &Path,
     identity: &Identity,
 ) -> Result<(), DataDirError> {
-    write_file_durable(&**vfs, path, identity.to_pem().as_bytes()).map_err(|source| io_error(path, source))
+    write_file_durable(&**vfs, path, identity.to_pem().as_bytes())
+        .map_err(|source| io_error(path, source))
 }
 
 /// Reads an identity that an external authority has issued.
-pub(crate) fn read_external(vfs: &dyn Vfs, files: &ExternalIdentity) -> Result<Identity, DataDirError> {
+pub(crate) fn read_external(
+    vfs: &dyn Vfs,
+    files: &ExternalIdentity,
+) -> Result<Identity, DataDirError> {
     const KEY: &str = "an intact key for TLS, without a password";
     let read = |path: &Path, part, expected| {
         let missing = || io::Error::new(io::ErrorKind::NotFound, "no such file");
@@ -55,14 +59,21 @@ pub(crate) fn read_external(vfs: &dyn Vfs, files: &ExternalIdentity) -> Result<I
     })
 }
 
-/// Reads an authority from a PEM file. Returns `None` if the file does not exist. Checks the permissions like
-/// [`read_identity`].
-pub fn read_authority(vfs: &dyn Vfs, path: &Path) -> Result<Option<ClusterAuthority>, DataDirError> {
+/// Reads an authority from a PEM file. Returns `None` if the file does not exist. Checks the
+/// permissions like [`read_identity`].
+pub fn read_authority(
+    vfs: &dyn Vfs,
+    path: &Path,
+) -> Result<Option<ClusterAuthority>, DataDirError> {
     read_key(vfs, path, ClusterAuthority::from_pem)
 }
 
 /// Reads and parses a private file with a key. Returns `None` if the file does not exist.
-pub(super) fn read_key<T>(vfs: &dyn Vfs, path: &Path, parse: Parse<T>) -> Result<Option<T>, DataDirError> {
+pub(super) fn read_key<T>(
+    vfs: &dyn Vfs,
+    path: &Path,
+    parse: Parse<T>,
+) -> Result<Option<T>, DataDirError> {
     let parsed = read_secret(vfs, path)?.map(|text| parse(&text)).transpose();
     parsed.map_err(|source| DataDirError::Identity { path: path.to_owned(), source })
 }
@@ -74,7 +85,10 @@ pub(crate) fn authority_at(vfs: &dyn Vfs, path: &Path) -> Result<ClusterAuthorit
     let missing = || {
         io_error(
             path,
-            io::Error::new(io::ErrorKind::NotFound, "no such file; create one with `octopii cluster init`"),
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                "no such file; create one with `octopii cluster init`",
+            ),
         )
     };
     read_authority(vfs, path)?.ok_or_else(missing)
@@ -90,8 +104,8 @@ pub(crate) fn read_text(vfs: &dyn Vfs, path: &Path) -> Result<Option<String>, Da
     }
 }
 
-/// Reads a text file that contains one of Octopii's private keys. Fails if another user could have read or
-/// written it.
+/// Reads a text file that contains one of Octopii's private keys. Fails if another user could have
+/// read or written it.
 pub(crate) fn read_secret(vfs: &dyn Vfs, path: &Path) -> Result<Option<String>, DataDirError> {
     let failed = |source| io_error(path, source);
     let Some((text, file)) = open_text(vfs, path).map_err(failed)? else { return Ok(None) };
@@ -101,18 +115,25 @@ pub(crate) fn read_secret(vfs: &dyn Vfs, path: &Path) -> Result<Option<String>, 
     Ok(Some(text))
 }
 
-/// Removes the access of other users to a key file that lies inside `data_dir`. Container platforms grant such
-/// access to whole volumes. Does nothing for any other file.
+/// Removes the access of other users to a key file that lies inside `data_dir`. Container platforms
+/// grant such access to whole volumes. Does nothing for any other file.
 pub(crate) fn protect_own_key(vfs: &dyn Vfs, data_dir: &Path, path: &Path) {
     let protect = || {
         let path = vfs.canonicalize(path)?;
-        if !path.starts_with(vfs.canonicalize(data_dir)?) || vfs.metadata(&path)?.kind != FileKind::File {
+        if !path.starts_with(vfs.canonicalize(data_dir)?)
+            || vfs.metadata(&path)?.kind != FileKind::File
+        {
             return Ok(());
         }
         let file = vfs.open(&path, OpenMode::Read)?;
-        if let (Err(_), Some(mode)) = (file.check_private(), file.mode()?.filter(|mode| mode & 0o077 != 0)) {
+        if let (Err(_), Some(mode)) =
+            (file.check_private(), file.mode()?.filter(|mode| mode & 0o077 != 0))
+        {
             file.set_attributes(mode & 0o700, None)?;
-            tracing::warn!("{} had the mode {mode:03o}; now only its owner has access", path.display());
+            tracing::warn!(
+                "{} had the mode {mode:03o}; now only its owner has access",
+                path.display()
+            );
         }
         io::Result::Ok(())
     };
@@ -140,7 +161,12 @@ pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), Dat
 }
 
 /// Fails with a description of `text`, unless it contains `part`.
-fn require(path: &Path, text: &str, part: &str, expected: &'static str) -> Result<(), DataDirError> {
+fn require(
+    path: &Path,
+    text: &str,
+    part: &str,
+    expected: &'static str,
+) -> Result<(), DataDirError> {
     if text.contains(part) {
         return Ok(());
     }

@@ -9,8 +9,8 @@ use octopii_vfs::{Vfs, create_dir_all_durable, write_file_durable};
 use crate::data_dir::identity_files::{Parse, read_key};
 use crate::error::{DataDirError, io_error};
 
-/// Returns the authority that the local nodes of a user share. Reads it from `dir`, or creates it there with
-/// the file mode 0600.
+/// Returns the authority that the local nodes of a user share. Reads it from `dir`, or creates it
+/// there with the file mode 0600.
 pub fn local_authority(vfs: &dyn Vfs, dir: &Path) -> Result<ClusterAuthority, DataDirError> {
     let path = dir.join("local-authority.pem");
     read_or_create(vfs, dir, &path, ClusterAuthority::from_pem, || {
@@ -19,8 +19,8 @@ pub fn local_authority(vfs: &dyn Vfs, dir: &Path) -> Result<ClusterAuthority, Da
     })
 }
 
-/// Returns the key with which a user holds and issues tickets. Reads it from `dir`, or creates it there with
-/// the file mode 0600.
+/// Returns the key with which a user holds and issues tickets. Reads it from `dir`, or creates it
+/// there with the file mode 0600.
 pub(crate) fn user_key(vfs: &dyn Vfs, dir: &Path) -> Result<NodeKey, DataDirError> {
     read_or_create(vfs, dir, &dir.join("user-key.pem"), NodeKey::from_pem, || {
         let key = NodeKey::generate()?;
@@ -28,8 +28,8 @@ pub(crate) fn user_key(vfs: &dyn Vfs, dir: &Path) -> Result<NodeKey, DataDirErro
     })
 }
 
-/// Reads a file that the processes of a user share. If it does not exist, creates it from the text that
-/// `create` returns.
+/// Reads a file that the processes of a user share. If it does not exist, creates it from the text
+/// that `create` returns.
 fn read_or_create<T>(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -41,8 +41,8 @@ fn read_or_create<T>(
     if let Some(found) = read_key(vfs, path, parse)? {
         return Ok(found);
     }
-    // If several processes start for the first time together, one of them takes the lock and creates the
-    // file. The others wait for it.
+    // If several processes start for the first time together, one of them takes the lock and
+    // creates the file. The others wait for it.
     let lock_path = dir.join("lock");
     for _ in 0..LOCK_TRIES {
         match vfs.lock(&lock_path) {
@@ -50,9 +50,10 @@ fn read_or_create<T>(
                 if let Some(found) = read_key(vfs, path, parse)? {
                     return Ok(found);
                 }
-                let (text, created) =
-                    create().map_err(|source| DataDirError::Identity { path: path.to_owned(), source })?;
-                write_file_durable(vfs, path, text.as_bytes()).map_err(|source| io_error(path, source))?;
+                let (text, created) = create()
+                    .map_err(|source| DataDirError::Identity { path: path.to_owned(), source })?;
+                write_file_durable(vfs, path, text.as_bytes())
+                    .map_err(|source| io_error(path, source))?;
                 return Ok(created);
             }
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
@@ -67,11 +68,12 @@ fn read_or_create<T>(
     Err(io_error(&lock_path, io::ErrorKind::WouldBlock.into()))
 }
 
-/// Maximum number of attempts to take the lock. They take seconds, and the holder needs a few milliseconds.
+/// Maximum number of attempts to take the lock. They take seconds, and the holder needs a few
+/// milliseconds.
 const LOCK_TRIES: usize = 200_000;
 
-/// Returns the directory of the authority that the local nodes of a user share. This is `$OCTOPII_STATE_DIR`,
-/// `$XDG_STATE_HOME/octopii` or `~/.local/state/octopii`, in this order.
+/// Returns the directory of the authority that the local nodes of a user share. This is
+/// `$OCTOPII_STATE_DIR`, `$XDG_STATE_HOME/octopii` or `~/.local/state/octopii`, in this order.
 ///
 /// Fails if none of the variables is set, as in some services. Other users could write to any other
 /// directory.

@@ -56,8 +56,8 @@ impl LastStart {
         }
     }
 
-    /// Returns the port to try first. If `bind` is unchanged, this is the last port, because the peers may
-    /// still use it.
+    /// Returns the port to try first. If `bind` is unchanged, this is the last port, because the
+    /// peers may still use it.
     pub(crate) fn port_for(&self, bind: SocketAddr) -> u16 {
         if self.bind == bind { self.port } else { bind.port() }
     }

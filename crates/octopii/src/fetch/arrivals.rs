@@ -1,6 +1,7 @@
 //! Accepts the transfers that this node has requested, and no others.
 //!
-//! The peer is not trusted to follow the options of the request. This side enforces all that protect its files.
+//! The peer is not trusted to follow the options of the request. This side enforces all that
+//! protect its files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_transfer::{
     Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
-    ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan, TreeDestination,
-    TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
+    ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan,
+    TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
 };
 use octopii_transport::{NodeId, PeerIdentity, Rights};
 use octopii_vfs::OpenMode;
@@ -102,7 +103,9 @@ impl Expectation {
 
     /// Reports the file at `path`, which had the content already, if the offer has other metadata.
     pub(super) fn report_corrected(&self, peer: SocketAddr, path: &Path) {
-        if let Some(name) = path.file_name().filter(|_| self.expected.is_corrected.load(Ordering::Relaxed)) {
+        if let Some(name) =
+            path.file_name().filter(|_| self.expected.is_corrected.load(Ordering::Relaxed))
+        {
             self.expected.plan.report_corrected(peer, name.as_ref());
         }
     }
@@ -118,8 +121,12 @@ impl Expectation {
         let hashed = || Opened::File(Path::new(".").join(&path)).hash(vfs, &|| true).ok().flatten();
         let is_equal = found.len == size && hashed() == Some((size, digest));
         match plan.existing() {
-            Existing::Skip if !is_equal => Err(Refusal::new(FailureCode::Skipped, "the name exists")),
-            Existing::Refuse if !is_equal => Err(Refusal::new(FailureCode::Exists, "the name exists")),
+            Existing::Skip if !is_equal => {
+                Err(Refusal::new(FailureCode::Skipped, "the name exists"))
+            }
+            Existing::Refuse if !is_equal => {
+                Err(Refusal::new(FailureCode::Exists, "the name exists"))
+            }
             _ => Ok((path, is_equal)),
         }
     }
@@ -134,7 +141,8 @@ impl Drop for Expectation {
 impl Arrivals {
     /// Installs the policies for requested transfers.
     pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
-        let arrivals = Self { expected: Arc::default(), turns: Arc::default(), vfs: Arc::clone(vfs) };
+        let arrivals =
+            Self { expected: Arc::default(), turns: Arc::default(), vfs: Arc::clone(vfs) };
         transfer.receive(PURPOSE, arrivals.clone());
         transfer.receive_trees(PURPOSE, arrivals.clone());
         arrivals
@@ -165,7 +173,8 @@ impl Arrivals {
         to.split(plan, |path| self.is_directory(path))
     }
 
-    /// Returns the size of a file if it has this digest, and is durable. After any error, a transfer decides. Blocks.
+    /// Returns the size of a file if it has this digest, and is durable. After any error, a
+    /// transfer decides. Blocks.
     pub(super) fn holds(
         &self,
         path: &Path,
@@ -175,8 +184,10 @@ impl Arrivals {
         let vfs = &self.vfs;
         let path = Path::new(".").join(path);
         vfs.metadata(&path).ok().filter(|found| found.kind == FileKind::File)?;
-        let (size, _) =
-            Opened::File(path.clone()).hash(vfs, is_wanted).ok()?.filter(|(_, found)| *found == digest)?;
+        let (size, _) = Opened::File(path.clone())
+            .hash(vfs, is_wanted)
+            .ok()?
+            .filter(|(_, found)| *found == digest)?;
         vfs.open(&path, OpenMode::Read).and_then(|file| file.sync_all()).ok()?;
         vfs.sync_dir(path.parent()?).ok()?;
         Some(size)
@@ -219,16 +230,25 @@ impl Expected {
 }
 
 impl Target {
-    /// Returns the directory and the name for the content. `is_directory` tells whether the whole path is a
-    /// directory for it.
-    fn split(&self, plan: &TransferPlan, is_directory: impl FnOnce(&Path) -> bool) -> (PathBuf, OsString) {
+    /// Returns the directory and the name for the content. `is_directory` tells whether the whole
+    /// path is a directory for it.
+    fn split(
+        &self,
+        plan: &TransferPlan,
+        is_directory: impl FnOnce(&Path) -> bool,
+    ) -> (PathBuf, OsString) {
         let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
         match self.path.file_name() {
-            Some(name) if plan.name().is_none() && !ends_with_slash && !is_directory(&self.path) => {
+            Some(name)
+                if plan.name().is_none() && !ends_with_slash && !is_directory(&self.path) =>
+            {
                 let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
                 (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned())
             }
-            _ => (self.path.clone(), plan.name().as_deref().map_or_else(|| self.name.clone(), decode_name)),
+            _ => (
+                self.path.clone(),
+                plan.name().as_deref().map_or_else(|| self.name.clone(), decode_name),
+            ),
         }
     }
 }
@@ -256,7 +276,8 @@ impl ReceivePolicy for Arrivals {
     }
 
     fn compare(&self, offer: &Offer, would_correct: &dyn Fn(&Path) -> bool) {
-        if let Some(Expected { to, plan, is_corrected, .. }) = self.find(offer.id, &offer.peer).as_deref()
+        if let Some(Expected { to, plan, is_corrected, .. }) =
+            self.find(offer.id, &offer.peer).as_deref()
             && to.pipe.is_none()
             && plan.existing() == Existing::Replace
         {
@@ -283,7 +304,11 @@ impl ReceivePolicy for Arrivals {
             Location::File(path) => path,
             Location::Memory(_) => PathBuf::new(),
         };
-        self.set(offer.id, &offer.peer, ArrivalState::Stored(Arrived { path, digest, bytes, tree: None }));
+        self.set(
+            offer.id,
+            &offer.peer,
+            ArrivalState::Stored(Arrived { path, digest, bytes, tree: None }),
+        );
     }
 
     fn failed(&self, offer: &Offer, error: &TransferError) {
@@ -306,10 +331,11 @@ impl TreePolicy for Arrivals {
                 "a directory cannot be written to a pipe: fetch one of its files, or name a destination",
             ));
         }
-        // An existing directory is the copy of an earlier fetch, which this one continues or updates.
+        // An existing directory is the copy of an earlier fetch, which this one continues or
+        // updates.
         let (mut dir, mut name) = to.split(plan, |_| false);
-        // The peer decides whether it sends a file or a directory. It must not replace files in a directory that
-        // was named as the place for a file.
+        // The peer decides whether it sends a file or a directory. It must not replace files in a
+        // directory that was named as the place for a file.
         let is_place = to.split(plan, |_| true) != (dir.clone(), name.clone());
         let existing = match plan.existing() {
             Existing::Replace if is_place => Existing::KeepBoth,
@@ -335,7 +361,8 @@ impl TreePolicy for Arrivals {
                 terms.exclude = plan.exclude().clone();
                 terms.refuses_empty_source = !plan.force();
                 terms.link_dest.clone_from(plan.link_dest());
-                terms.max_delete = plan.max_delete().map(|most| most.saturating_sub(history.lock().removed));
+                terms.max_delete =
+                    plan.max_delete().map(|most| most.saturating_sub(history.lock().removed));
             }
             // The fetch was cancelled.
             None => terms.max_delete = Some(0),
@@ -392,7 +419,12 @@ impl TreePolicy for Arrivals {
         report.removed_before = totals.removed.saturating_sub(report.removed);
         let digest = report.manifest;
         let bytes = report.stored_bytes;
-        expected.advance(ArrivalState::Stored(Arrived { path, digest, bytes, tree: Some(Box::new(report)) }));
+        expected.advance(ArrivalState::Stored(Arrived {
+            path,
+            digest,
+            bytes,
+            tree: Some(Box::new(report)),
+        }));
     }
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {

@@ -21,7 +21,10 @@ pub(crate) struct Caller {
 
 impl Caller {
     /// Connects to a sharing node. Returns the address for calls, and the id of the node.
-    pub(super) async fn connect(&self, address: &Address) -> Result<(SocketAddr, NodeId), ConnectError> {
+    pub(super) async fn connect(
+        &self,
+        address: &Address,
+    ) -> Result<(SocketAddr, NodeId), ConnectError> {
         let connection = self.endpoint.connect(address).await?;
         Ok((address.ip().unwrap_or_else(|| connection.remote_addr()), connection.peer().node_id))
     }

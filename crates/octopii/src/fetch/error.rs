@@ -10,17 +10,17 @@ use octopii_transport::ConnectError;
 use super::message::refusal_of;
 use crate::released_text::quotes_escaped_name;
 
-/// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. Nothing exists under the
-/// final name.
+/// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. Nothing
+/// exists under the final name.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum FetchError {
     /// The peer cannot be reached.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The peer does not share the content with this node, or could not send it. [`Status::code`] contains the
-    /// kind of the error: `NotFound`, `PermissionDenied`, `FailedPrecondition` if the peer shares nothing, or
-    /// `Unimplemented` if its version lacks an option.
+    /// The peer does not share the content with this node, or could not send it. [`Status::code`]
+    /// contains the kind of the error: `NotFound`, `PermissionDenied`, `FailedPrecondition` if the
+    /// peer shares nothing, or `Unimplemented` if its version lacks an option.
     #[error("{peer}: {}", status.message)]
     Refused {
         /// Address of the peer.
@@ -63,22 +63,26 @@ impl FetchError {
         matches!(
             self,
             Self::Transfer(
-                TransferError::StorageFull(_) | TransferError::Store { .. } | TransferError::Unacceptable(_)
+                TransferError::StorageFull(_)
+                    | TransferError::Store { .. }
+                    | TransferError::Unacceptable(_)
             )
         )
     }
 
     /// Returns the error for an option that a peer of version 0.1.0 does not have.
     pub(super) fn unsupported(peer: SocketAddr, option: &str) -> Self {
-        let message =
-            format!("its version lacks the option `{option}`: update Octopii there, or fetch without it");
+        let message = format!(
+            "its version lacks the option `{option}`: update Octopii there, or fetch without it"
+        );
         Self::Refused { peer, status: Status::new(Code::Unimplemented, message) }
     }
 
     /// Converts a refusal of this node. Its message is for a sender.
     pub(super) fn of_refusal(mut refusal: Refusal) -> Self {
         if matches!(refusal.code, FailureCode::Exists | FailureCode::Skipped) {
-            "the destination exists, and stays as it is: choose another one".clone_into(&mut refusal.message);
+            "the destination exists, and stays as it is: choose another one"
+                .clone_into(&mut refusal.message);
         }
         Self::Transfer(TransferError::Unacceptable(refusal))
     }
@@ -93,7 +97,8 @@ impl FetchError {
                 Self::Interrupted { peer, reason: status.message }
             }
             Code::Unimplemented => {
-                let message = "this node does not support fetching: update Octopii there".to_owned();
+                let message =
+                    "this node does not support fetching: update Octopii there".to_owned();
                 Self::Refused { peer, status: Status { message, ..status } }
             }
             Code::NotFound if quotes_escaped_name(&status.message) => {

@@ -8,7 +8,8 @@ use super::pull::{
     Changes, PullEvent, PullOptions, PullRequest, Selected, Summary, WatchRequest, parse_patterns,
 };
 
-/// Decodes the bytes as each message, and converts it as its receiver does. Returns whether one was valid.
+/// Decodes the bytes as each message, and converts it as its receiver does. Returns whether one was
+/// valid.
 ///
 /// # Panics
 ///
@@ -17,8 +18,8 @@ pub fn decode_fetch_message(bytes: &[u8]) -> bool {
     let pull = Bincode::decode(bytes).is_ok_and(|request: PullRequest| {
         request.to_plan().map(|plan| plan.exclude().matches("a/b.c".as_ref(), true)).is_ok()
     });
-    let watch =
-        Bincode::decode(bytes).is_ok_and(|request: WatchRequest| parse_patterns(&request.exclude).is_ok());
+    let watch = Bincode::decode(bytes)
+        .is_ok_and(|request: WatchRequest| parse_patterns(&request.exclude).is_ok());
     let changes = Bincode::decode(bytes).ok().and_then(|changes: Changes| changes.to_dirs().ok());
     if let Some(dirs) = &changes {
         let again = Changes::of(dirs).to_dirs();
@@ -29,7 +30,9 @@ pub fn decode_fetch_message(bytes: &[u8]) -> bool {
     };
     let mut report = report();
     Summary::complete(Some(summary), &mut report);
-    assert!(report.failed >= report.omitted.max(1) && report.failures.len() as u64 <= report.failed);
+    assert!(
+        report.failed >= report.omitted.max(1) && report.failures.len() as u64 <= report.failed
+    );
     assert!(report.failures.iter().all(|entry| !entry.error.message.contains(char::is_control)));
     true
 }
@@ -41,7 +44,8 @@ pub fn fetch_messages() -> Vec<Vec<u8>> {
     dirs.add_all_below("c".as_ref());
     let (path, exclude) = ("logs/old".to_owned(), "*.tmp\n!/a/**/[b-d]\n".to_owned());
     let content = Requested::Path(path.clone());
-    let fetch = FetchRequest { transfer: [7; 16], content, compress: Some(3), rate_limit: Some(1000) };
+    let fetch =
+        FetchRequest { transfer: [7; 16], content, compress: Some(3), rate_limit: Some(1000) };
     let mut listed = octopii_transfer::Exclude::default();
     listed.select([("a/b".into(), octopii_transfer::Depth::All)]);
     let changed = Some(Changes::of(&dirs));
@@ -94,7 +98,9 @@ mod tests {
         assert_eq!(fetch_messages().len(), 4);
         for message in fetch_messages() {
             assert!(decode_fetch_message(&message));
-            for (at, byte) in (0..message.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+            for (at, byte) in
+                (0..message.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte)))
+            {
                 let mut changed = message.clone();
                 changed[at] = byte;
                 decode_fetch_message(&changed);
@@ -102,7 +108,8 @@ mod tests {
         }
     }
 
-    /// Later options follow the released ones. A peer that would ignore them could remove or replace the wrong files.
+    /// Later options follow the released ones. A peer that would ignore them could remove or
+    /// replace the wrong files.
     #[test]
     fn a_request_with_further_options_is_refused() {
         let mut request = fetch_messages().remove(0);
@@ -117,8 +124,9 @@ mod tests {
         let request: PullRequest = Bincode::decode(&message).unwrap();
         for set in 0..7 {
             let mut request = request.clone();
-            let PullOptions { no_resume, checksum, delete, dry_run, no_links, strict, archive, .. } =
-                &mut request.options;
+            let PullOptions {
+                no_resume, checksum, delete, dry_run, no_links, strict, archive, ..
+            } = &mut request.options;
             *[no_resume, checksum, delete, dry_run, no_links, strict, archive][set] ^= true;
             let plan = request.to_plan().unwrap();
             let again = PullRequest::new(plan.id().unwrap(), request.fetch.content.clone(), &plan);
@@ -128,7 +136,9 @@ mod tests {
 
     #[test]
     fn oversized_lists_are_refused() {
-        for (count, len, is_valid) in [(1, 4096, true), (1, 4097, false), (3000, 8, true), (5000, 0, false)] {
+        for (count, len, is_valid) in
+            [(1, 4096, true), (1, 4097, false), (3000, 8, true), (5000, 0, false)]
+        {
             let dirs = vec![(serde_bytes::ByteBuf::from(vec![b'a'; len]), 0_u8); count];
             let changes: Changes = Bincode::decode(&Bincode::encode(&dirs).unwrap()).unwrap();
             assert_eq!(changes.to_dirs().is_ok(), is_valid, "{count} of {len}");

@@ -1,7 +1,8 @@
 //! Finds changes behind the symbolic links that a watch follows.
 //!
-//! The system reports a change where it happens, which can be far from the link, and any link on the way can get another
-//! target. So the watch compares the metadata of everything behind links at intervals.
+//! The system reports a change where it happens, which can be far from the link, and any link on
+//! the way can get another target. So the watch compares the metadata of everything behind links at
+//! intervals.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +39,8 @@ impl LinkTargets {
             // A transfer reports what cannot be read.
             for name in view.list(&dir).into_iter().flatten() {
                 let path = dir.join(name);
-                let own = plain.attributes(&path).ok().filter(|found| found.kind != EntryKind::Link);
+                let own =
+                    plain.attributes(&path).ok().filter(|found| found.kind != EntryKind::Link);
                 let found = own.or_else(|| view.attributes(&path).ok());
                 let is_directory = found.is_some_and(|found| found.kind == EntryKind::Directory);
                 if exclude.matches(&path, is_directory) {
@@ -73,8 +75,10 @@ impl LinkTargets {
             changed.add(path.parent().unwrap_or(path));
 
             let Some(Some(now)) = now else { continue };
-            // Package stores give all files the same time, so only the inode shows that a link has a new target.
-            let looks_same = |before: &Attributes| before.len == now.len && before.modified == now.modified;
+            // Package stores give all files the same time, so only the inode shows that a link has
+            // a new target.
+            let looks_same =
+                |before: &Attributes| before.len == now.len && before.modified == now.modified;
             if now.kind == EntryKind::Directory {
                 changed.add(path);
             } else if before.is_some_and(|before| before.as_ref().is_some_and(looks_same)) {

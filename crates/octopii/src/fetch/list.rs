@@ -35,8 +35,8 @@ impl SharedFiles {
         })
     }
 
-    /// Returns the next entry, sorted by name, or `None` at the end. The first call reports whether the path
-    /// exists. Cancel-safe.
+    /// Returns the next entry, sorted by name, or `None` at the end. The first call reports whether
+    /// the path exists. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<SharedFile, FetchError>> {
         loop {
             if let Some(file) = self.page.next() {

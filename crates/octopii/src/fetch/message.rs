@@ -40,10 +40,12 @@ impl std::fmt::Display for Requested {
     }
 }
 
-/// Returns the status of a fetch that the caller itself has refused, for example because its disk is full.
+/// Returns the status of a fetch that the caller itself has refused, for example because its disk
+/// is full.
 pub(crate) fn refusal_status(refusal: &Refusal) -> Status {
     let code = refusal.code.to_u16().to_le_bytes();
-    Status::new(Code::FailedPrecondition, refusal.message.clone()).with_details(code.to_vec().into())
+    Status::new(Code::FailedPrecondition, refusal.message.clone())
+        .with_details(code.to_vec().into())
 }
 
 /// Returns the refusal in a status of [`refusal_status`].
@@ -132,8 +134,8 @@ impl FetchProgress {
 /// A file or directory that a peer shares.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedFile {
-    /// Name, without the path of its directory. The peer chooses it, so escape it before you print it.
-    /// It has the form of [`encode_name`](crate::transfer::encode_name), which a fetch takes.
+    /// Name, without the path of its directory. The peer chooses it, so escape it before you print
+    /// it. It has the form of [`encode_name`](crate::transfer::encode_name), which a fetch takes.
     pub name: String,
     /// Kind of the entry.
     pub kind: SharedKind,

@@ -1,4 +1,5 @@
-//! The order in which a fetch asks several peers: as given, until one does not answer. From then on, as they answer.
+//! The order in which a fetch asks several peers: as given, until one does not answer. From then
+//! on, as they answer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,7 +26,11 @@ pub(super) struct Peers<'a> {
 
 impl<'a> Peers<'a> {
     pub(super) fn new(node: &'a Caller, peers: &'a [Result<Address, ConnectError>]) -> Self {
-        Self { node, waiting: peers.iter().map(|peer| reach(node, peer).boxed()).collect(), is_patient: true }
+        Self {
+            node,
+            waiting: peers.iter().map(|peer| reach(node, peer).boxed()).collect(),
+            is_patient: true,
+        }
     }
 
     pub(super) async fn next(&mut self) -> Option<Reached<'a>> {
@@ -50,8 +55,10 @@ async fn reach<'a>(node: &Caller, peer: &'a Result<Address, ConnectError>) -> Re
     };
     let connected = node.endpoint.connect(address).await;
     if let Ok(connection) = &connected {
-        // A connection outlives a killed peer. Only the time counts here: the fetch itself reports what is wrong.
-        let _ = node.rpc.call_on(connection, crate::service::ECHO, Bytes::new(), ECHO_TIMEOUT).await;
+        // A connection outlives a killed peer. Only the time counts here: the fetch itself reports
+        // what is wrong.
+        let _ =
+            node.rpc.call_on(connection, crate::service::ECHO, Bytes::new(), ECHO_TIMEOUT).await;
     }
     (address.to_string(), connected.map(|_| address))
 }

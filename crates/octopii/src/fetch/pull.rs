@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::internal::{MIXED, OWN_COPY};
 use octopii_transfer::{
-    Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan, TreeReport,
+    Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan,
+    TreeReport,
 };
 use octopii_vfs::ChangedDirs;
 use serde::{Deserialize, Serialize};
@@ -44,9 +45,11 @@ pub(crate) struct PullRequest {
     pub(crate) options: PullOptions,
 }
 
-/// The options of a plan that the sharing node acts on. The default is the behaviour of `octopii.fetch`.
+/// The options of a plan that the sharing node acts on. The default is the behaviour of
+/// `octopii.fetch`.
 ///
-/// The encoding is released. A further option needs a method of its own, so that no release ignores it.
+/// The encoding is released. A further option needs a method of its own, so that no release ignores
+/// it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PullOptions {
     pub(crate) no_resume: bool,
@@ -80,7 +83,10 @@ impl PullRequest {
             selected: Selected::of(plan.exclude()),
             changed: plan.changed().as_ref().map(Changes::of),
         };
-        Self { fetch: FetchRequest { transfer: id.0.to_le_bytes(), content, compress, rate_limit }, options }
+        Self {
+            fetch: FetchRequest { transfer: id.0.to_le_bytes(), content, compress, rate_limit },
+            options,
+        }
     }
 
     /// Returns the plan of the transfer that answers the request.
@@ -92,9 +98,13 @@ impl PullRequest {
             exclude.select(selected.to_paths()?);
         }
         exclude.check().map_err(|e| Status::new(Code::InvalidArgument, e.to_string()))?;
-        plan.set_purpose(PURPOSE.to_owned()).set_id(Some(TransferId(u128::from_le_bytes(fetch.transfer))));
-        plan.set_compress(fetch.compress).set_rate_limit(fetch.rate_limit.and_then(NonZeroU64::new));
-        plan.set_resume(!options.no_resume).set_archive(options.archive).set_dry_run(options.dry_run);
+        plan.set_purpose(PURPOSE.to_owned())
+            .set_id(Some(TransferId(u128::from_le_bytes(fetch.transfer))));
+        plan.set_compress(fetch.compress)
+            .set_rate_limit(fetch.rate_limit.and_then(NonZeroU64::new));
+        plan.set_resume(!options.no_resume)
+            .set_archive(options.archive)
+            .set_dry_run(options.dry_run);
         plan.set_checksum(options.checksum).set_delete(options.delete).set_strict(options.strict);
         plan.set_links(!options.no_links).set_exclude(exclude);
         plan.set_changed(options.changed.as_ref().map(Changes::to_dirs).transpose()?);
@@ -150,13 +160,16 @@ impl Selected {
     }
 
     pub(crate) fn fits(&self) -> bool {
-        let cost = |path: &[u8]| path.len() * path.split(|byte| *byte == b'/').count().div_ceil(8) + PER_PATH;
+        let cost = |path: &[u8]| {
+            path.len() * path.split(|byte| *byte == b'/').count().div_ceil(8) + PER_PATH
+        };
         self.0.iter().all(|(path, _)| path.len() <= MAX_PATH)
             && self.0.iter().map(|(path, _)| cost(path)).sum::<usize>() <= MAX_SELECTED
     }
 
     fn to_paths(&self) -> Result<Vec<(PathBuf, Depth)>, Status> {
-        let invalid = || Status::new(Code::InvalidArgument, "the list of paths is invalid or too long");
+        let invalid =
+            || Status::new(Code::InvalidArgument, "the list of paths is invalid or too long");
         if !self.fits() {
             return Err(invalid());
         }
@@ -164,7 +177,8 @@ impl Selected {
         let mut seen = BTreeSet::new();
         let paths = self.0.iter().map(|(path, depth)| {
             let path = Path::new(OsStr::from_bytes(path));
-            let is_in_order = path.parent().is_none_or(|parent| seen.contains(parent)) && seen.insert(path);
+            let is_in_order =
+                path.parent().is_none_or(|parent| seen.contains(parent)) && seen.insert(path);
             let depth = Self::DEPTHS.get(usize::from(*depth)).filter(|_| is_in_order);
             Ok((path.to_owned(), *depth.ok_or_else(invalid)?))
         });
@@ -195,15 +209,21 @@ pub(crate) struct Summary {
 
 impl Summary {
     pub(super) fn of(receipt: &Receipt) -> Self {
-        let (failed, omitted) = receipt.tree.as_ref().map_or((0, 0), |tree| (tree.failed, tree.omitted));
+        let (failed, omitted) =
+            receipt.tree.as_ref().map_or((0, 0), |tree| (tree.failed, tree.omitted));
         // A watch needs the vanished entries, so omitted links must not take their room.
-        let is_minor =
-            |entry: &&FailedEntry| is_omitted(entry) && entry.error.reason != FailureReason::Vanished;
+        let is_minor = |entry: &&FailedEntry| {
+            is_omitted(entry) && entry.error.reason != FailureReason::Vanished
+        };
         let (omissions, others): (Vec<_>, Vec<_>) = receipt.failures().iter().partition(is_minor);
         let failures = others.into_iter().chain(omissions).take(MAX_FAILURES).map(|entry| {
             let path = entry.path.as_os_str().as_bytes();
             let path = ByteBuf::from(&path[..path.len().min(MAX_PATH)]);
-            (path, entry.error.reason.to_u16(), entry.error.message.chars().take(MAX_MESSAGE).collect())
+            (
+                path,
+                entry.error.reason.to_u16(),
+                entry.error.message.chars().take(MAX_MESSAGE).collect(),
+            )
         });
         let sent_bytes = receipt.sent_bytes;
         let resumed_bytes = receipt.resumed;
@@ -222,16 +242,20 @@ impl Summary {
     /// Returns whether further warnings can have been cut off. Omitted links come last.
     pub(super) fn is_full(&self) -> bool {
         self.failures.get(MAX_FAILURES - 1).is_some_and(|(_, reason, _)| {
-            !matches!(FailureReason::from_u16(*reason), FailureReason::Link | FailureReason::UnsupportedType)
+            !matches!(
+                FailureReason::from_u16(*reason),
+                FailureReason::Link | FailureReason::UnsupportedType
+            )
         })
     }
 
-    /// Completes the report of the receiver. Without a summary, it has only the entries of the manifest,
-    /// and all stored bytes count as sent.
+    /// Completes the report of the receiver. Without a summary, it has only the entries of the
+    /// manifest, and all stored bytes count as sent.
     pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport) {
         let Some(summary) = summary else {
             report.sent_bytes = report.stored_bytes;
-            report.omitted = report.failures.iter().filter(|entry| is_omitted(entry)).count() as u64;
+            report.omitted =
+                report.failures.iter().filter(|entry| is_omitted(entry)).count() as u64;
             return;
         };
         report.sent_bytes = summary.sent_bytes;
@@ -244,7 +268,8 @@ impl Summary {
         for (path, reason, message) in failures.filter(|(path, ..)| path.len() <= MAX_PATH) {
             let path = PathBuf::from(OsString::from_vec(path.into_vec()));
             // Applications can print the message on a terminal.
-            let message: String = message.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect();
+            let message: String =
+                message.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect();
             let error = EntryError::new(FailureReason::from_u16(reason), message);
             let listed = &mut report.failures;
             if let Some(own) =
@@ -281,7 +306,8 @@ pub(crate) struct WatchRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Changes(Vec<(ByteBuf, u8)>);
 
-/// Kinds of changes: the entries of a directory, everything below it, and content with the same size and time.
+/// Kinds of changes: the entries of a directory, everything below it, and content with the same
+/// size and time.
 const ENTRIES: u8 = 0;
 const ALL_BELOW: u8 = 1;
 const REPLACED: u8 = 2;
@@ -291,8 +317,11 @@ impl Changes {
     pub(crate) fn of(dirs: &ChangedDirs) -> Self {
         let changed = dirs.iter().map(|(path, all)| (path, if all { ALL_BELOW } else { ENTRIES }));
         let changed = changed.chain(dirs.replaced().map(|path| (path, REPLACED)));
-        let changes =
-            Self(changed.map(|(path, kind)| (ByteBuf::from(path.as_os_str().as_bytes()), kind)).collect());
+        let changes = Self(
+            changed
+                .map(|(path, kind)| (ByteBuf::from(path.as_os_str().as_bytes()), kind))
+                .collect(),
+        );
         if changes.fits() {
             return changes;
         }
@@ -302,7 +331,10 @@ impl Changes {
 
     pub(crate) fn to_dirs(&self) -> Result<ChangedDirs, Status> {
         if !self.fits() {
-            return Err(Status::new(Code::InvalidArgument, "the list of changed directories is too long"));
+            return Err(Status::new(
+                Code::InvalidArgument,
+                "the list of changed directories is too long",
+            ));
         }
         let mut dirs = ChangedDirs::default();
         for (path, kind) in &self.0 {
@@ -311,7 +343,9 @@ impl Changes {
                 ENTRIES => dirs.add(path),
                 ALL_BELOW => dirs.add_all_below(path),
                 REPLACED => dirs.add_replaced(path),
-                _ => return Err(Status::new(Code::InvalidArgument, "a change has an unknown kind")),
+                _ => {
+                    return Err(Status::new(Code::InvalidArgument, "a change has an unknown kind"));
+                }
             }
         }
         Ok(dirs)

@@ -14,13 +14,15 @@ use super::message::Requested;
 
 /// A fetch of shared content. It starts when it is awaited.
 ///
-/// After `Ok`, the content is verified with SHA-256 and durable. An interrupted fetch continues when it is
-/// repeated, after a lost connection or a restart of either node. Dropping the future cancels the fetch.
+/// After `Ok`, the content is verified with SHA-256 and durable. An interrupted fetch continues
+/// when it is repeated, after a lost connection or a restart of either node. Dropping the future
+/// cancels the fetch.
 ///
-/// The options are those of a [`Transfer`](crate::transfer::Transfer). Options for directories have no effect on
-/// a file. A peer of version 0.1.0 refuses the options that it lacks.
+/// The options are those of a [`Transfer`](crate::transfer::Transfer). Options for directories have
+/// no effect on a file. A peer of version 0.1.0 refuses the options that it lacks.
 ///
-/// The peer can write only the destination. It can remove nothing there without [`delete`](Self::delete).
+/// The peer can write only the destination. It can remove nothing there without
+/// [`delete`](Self::delete).
 #[must_use = "a fetch starts when it is awaited"]
 pub struct Fetch {
     pub(super) node: Caller,
@@ -36,11 +38,13 @@ pub struct Fetch {
 pub struct Fetched {
     /// Path of the file or directory. It has a number if the name existed. Empty for a writer.
     pub path: PathBuf,
-    /// Address of the peer that has sent the content, or its last part. That of this node, if it had the digest already.
+    /// Address of the peer that has sent the content, or its last part. That of this node, if it
+    /// had the digest already.
     pub peer: SocketAddr,
     /// SHA-256 of the file, computed by this node. For a directory, the SHA-256 of its manifest.
     pub digest: Digest,
-    /// Size of the file in bytes. For a directory, the total size of the files that were transferred.
+    /// Size of the file in bytes. For a directory, the total size of the files that were
+    /// transferred.
     pub bytes: u64,
     /// Bytes of the file that this node had from earlier attempts.
     pub resumed: u64,

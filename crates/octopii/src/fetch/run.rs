@@ -55,14 +55,18 @@ impl Fetch {
     pub(super) fn check(&self) -> Result<(), TransferError> {
         self.plan.check_exclude()?;
         let fits = Selected::of(self.plan.exclude()).is_none_or(|selected| selected.fits());
-        fits.then_some(())
-            .ok_or(TransferError::InvalidOptions("the list of paths is too long for a fetch: split it"))
+        fits.then_some(()).ok_or(TransferError::InvalidOptions(
+            "the list of paths is too long for a fetch: split it",
+        ))
     }
 
     pub(super) async fn run(&self) -> Result<Fetched, FetchError> {
         self.check()?;
         let Some(limit) = self.plan.timeout() else { return self.in_turn().await };
-        self.executor().timeout(limit, self.in_turn()).await.unwrap_or(Err(FetchError::Timeout(limit)))
+        self.executor()
+            .timeout(limit, self.in_turn())
+            .await
+            .unwrap_or(Err(FetchError::Timeout(limit)))
     }
 
     pub(super) fn executor(&self) -> &Executor {
@@ -103,10 +107,19 @@ impl Fetch {
         let arrivals = self.node.arrivals.clone();
         let waiting = Arc::new(());
         let waiter = Arc::downgrade(&waiting);
-        let hashing = move || Some((arrivals.holds(&path, digest, &|| waiter.strong_count() > 0)?, path));
+        let hashing =
+            move || Some((arrivals.holds(&path, digest, &|| waiter.strong_count() > 0)?, path));
         let (bytes, path) = self.executor().blocking(hashing).await?;
         let peer = self.node.endpoint.local_addr();
-        Some(Fetched { path, peer, digest, bytes, resumed: bytes, duration: started.elapsed(), tree: None })
+        Some(Fetched {
+            path,
+            peer,
+            digest,
+            bytes,
+            resumed: bytes,
+            duration: started.elapsed(),
+            tree: None,
+        })
     }
 
     /// Asks one peer after the other, until one of them has sent the content.
@@ -173,11 +186,13 @@ impl Fetch {
         request.options.no_resume |= resuming.is_none();
         let ended = self.call(peer, request.clone(), reports).await;
         if let Some((bytes, digest)) = reports.would_send.filter(|_| self.plan.dry_run()) {
-            let comparing = executor.blocking(move || (expectation.compare(bytes, digest), expectation));
+            let comparing =
+                executor.blocking(move || (expectation.compare(bytes, digest), expectation));
             let (compared, expectation) = comparing.await;
             let (path, is_equal) = compared.map_err(FetchError::of_refusal)?;
             if is_equal && self.plan.existing() == Existing::Replace {
-                // Only an offer has the metadata. This node refuses it in a dry run, so the call fails.
+                // Only an offer has the metadata. This node refuses it in a dry run, so the call
+                // fails.
                 request.options.dry_run = false;
                 match self.call(peer, request, &mut Reports::default()).await {
                     Err(error) if error.is_interruption() => return Err(error),
@@ -205,11 +220,15 @@ impl Fetch {
         let state = state.borrow().clone();
         let Arrived { path, digest, bytes, mut tree } = match state {
             ArrivalState::Stored(arrived) => arrived,
-            // These errors only show that the peer has stopped sending. Its status contains the reason.
+            // These errors only show that the peer has stopped sending. Its status contains the
+            // reason.
             ArrivalState::Failed(error) if !is_end_of_sender(&error) => return Err(error.into()),
             _ => {
                 ended?;
-                return Err(TransferError::Protocol("the peer reports success, but has sent nothing").into());
+                return Err(TransferError::Protocol(
+                    "the peer reports success, but has sent nothing",
+                )
+                .into());
             }
         };
         if self.plan.allow_changing() && reports.summary.as_ref().is_none_or(Summary::is_full) {
@@ -241,8 +260,11 @@ impl Fetch {
             Err(status) if status.code == Code::Unimplemented => {
                 // Only the options of the caller count.
                 request.options.no_resume = !self.plan.resume();
-                if let Some(option) =
-                    self.plan.allow_changing().then_some("allow-changing").or(request.options.first_set())
+                if let Some(option) = self
+                    .plan
+                    .allow_changing()
+                    .then_some("allow-changing")
+                    .or(request.options.first_set())
                 {
                     return Err(FetchError::unsupported(peer, option));
                 }
@@ -267,7 +289,9 @@ impl Fetch {
         while let Some(response) = next_response(self.executor(), &mut responses).await? {
             match to_event(response) {
                 PullEvent::Sent(summary) => reports.summary = Some(summary),
-                PullEvent::WouldSend(size, digest) => reports.would_send = Some((size, Digest(digest))),
+                PullEvent::WouldSend(size, digest) => {
+                    reports.would_send = Some((size, Digest(digest)))
+                }
                 PullEvent::Progress(progress) => {
                     reports.latest = progress;
                     reports.verified = reports.verified.max(progress.verified);

@@ -1,7 +1,8 @@
-//! The loop that keeps a copy of a directory in sync. A watch that pushes and a watch that fetches both run it.
+//! The loop that keeps a copy of a directory in sync. A watch that pushes and a watch that fetches
+//! both run it.
 //!
-//! Every error leads to a transfer of the whole directory, which sends all differences. Nothing is stored on either
-//! side, so a restart has the same effect.
+//! Every error leads to a transfer of the whole directory, which sends all differences. Nothing is
+//! stored on either side, so a restart has the same effect.
 
 use std::mem::take;
 use std::time::Duration;
@@ -40,10 +41,11 @@ impl<E> Events<E> {
 
 /// What follows from a failed transfer.
 pub(crate) enum Failure<E> {
-    /// Only a transfer of the whole directory can succeed, for example because the copy lacks a directory. It follows
-    /// at once, without an event.
+    /// Only a transfer of the whole directory can succeed, for example because the copy lacks a
+    /// directory. It follows at once, without an event.
     NeedsAll,
-    /// The whole directory follows after a pause. Only the first of consecutive interruptions sends its event.
+    /// The whole directory follows after a pause. Only the first of consecutive interruptions sends
+    /// its event.
     Interrupted(E),
     /// The watch ends, after this event.
     Final(Option<E>),
@@ -58,7 +60,8 @@ pub(crate) trait Direction {
     const BACKOFF: Backoff;
 
     /// Transfers the directories in `due`. It can add others that have changed.
-    async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Self::Done, Failure<Self::Event>>;
+    async fn transfer(&mut self, due: &mut ChangedDirs)
+    -> Result<Self::Done, Failure<Self::Event>>;
 
     /// Waits for changed directories. Cancel-safe.
     async fn changes(&mut self) -> ChangedDirs;
@@ -71,7 +74,8 @@ pub(crate) trait Direction {
     fn event(&self, done: Self::Done, in_sync: bool) -> Self::Event;
 }
 
-/// Transfers the whole directory and then its changes, until a failure is final or nobody reads the events.
+/// Transfers the whole directory and then its changes, until a failure is final or nobody reads the
+/// events.
 pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::Sender<D::Event>) {
     // `incomplete` has the directories with failed entries. They are due again at `retry_at`.
     let mut due = ChangedDirs::all();
@@ -83,7 +87,8 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
     let mut reported = None;
     loop {
         if due.is_all() {
-            // Merged, because only these sets name files that were replaced without a new size or time.
+            // Merged, because only these sets name files that were replaced without a new size or
+            // time.
             due.merge(&take(&mut incomplete));
         }
         let done = match direction.transfer(&mut due).await {
@@ -109,8 +114,9 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
             }
         };
         interruptions = 0;
-        let (changes, failed, omitted) = D::report(&done)
-            .map_or((1, 0, 0), |report| (report.stored + report.removed, report.failed, report.omitted));
+        let (changes, failed, omitted) = D::report(&done).map_or((1, 0, 0), |report| {
+            (report.stored + report.removed, report.failed, report.omitted)
+        });
         // Later failures do not postpone the next attempt.
         if incomplete.is_empty() {
             retries = if failed > omitted { retries.saturating_add(1) } else { 0 };
@@ -129,18 +135,20 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
             biased;
             () = sleep_until(retry_at), if !incomplete.is_empty() => take(&mut incomplete),
             changed = direction.changes() => changed,
-            // A change of an excluded file can postpone a removal too, and causes no further transfer.
+            // A change of an excluded file can postpone a removal too, and causes no further
+            // transfer.
             () = sleep(Duration::from_secs(1)), if !postponed.is_empty() => ChangedDirs::default(),
         };
         due.merge(&postponed);
     }
 }
 
-/// Returns the directories in which the copy keeps entries that can have moved. The move causes another transfer, but
-/// it can have happened in other directories.
+/// Returns the directories in which the copy keeps entries that can have moved. The move causes
+/// another transfer, but it can have happened in other directories.
 fn postponed(report: &TreeReport, due: &ChangedDirs) -> ChangedDirs {
     let mut dirs = ChangedDirs::default();
-    let vanished = report.failures.iter().filter(|entry| entry.error.reason == FailureReason::Vanished);
+    let vanished =
+        report.failures.iter().filter(|entry| entry.error.reason == FailureReason::Vanished);
     vanished.filter_map(|entry| entry.path.parent()).for_each(|dir| dirs.add(dir));
     // The report lists only the first failures.
     if !dirs.is_empty() && report.failed > report.errors().count() as u64 {
@@ -196,8 +204,9 @@ mod tests {
 
     fn with_vanished_entry() -> TreeReport {
         use octopii_transfer::{Digest, EntryError, FailedEntry, TransferId};
-        let failures = [("a/moved", FailureReason::Vanished), ("b/link", FailureReason::Link)]
-            .map(|(path, reason)| FailedEntry { path: path.into(), error: EntryError::new(reason, "") });
+        let failures = [("a/moved", FailureReason::Vanished), ("b/link", FailureReason::Link)].map(
+            |(path, reason)| FailedEntry { path: path.into(), error: EntryError::new(reason, "") },
+        );
         TreeReport {
             id: TransferId(1),
             name: "logs".into(),
@@ -254,7 +263,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn postponed_removal_needs_no_further_change() {
         let (events, mut queue) = mpsc::channel(EVENTS);
-        tokio::time::timeout(Duration::from_secs(60), keep_in_sync(Quiet(0), events)).await.unwrap_err();
+        tokio::time::timeout(Duration::from_secs(60), keep_in_sync(Quiet(0), events))
+            .await
+            .unwrap_err();
         assert_eq!(std::iter::from_fn(|| queue.try_recv().ok()).collect::<Vec<_>>(), [false, true]);
     }
 
@@ -274,7 +285,8 @@ mod tests {
     async fn failures_lead_to_the_whole_directory_and_keep_the_replaced_files() {
         let lost = |event| Err(Failure::Interrupted(event));
         let outcomes =
-            [Ok(()), Err(Failure::NeedsAll), lost("first"), lost("second"), Ok(()), lost("again")].into();
+            [Ok(()), Err(Failure::NeedsAll), lost("first"), lost("second"), Ok(()), lost("again")]
+                .into();
         let (mut due, (events, mut queue)) = (Vec::new(), mpsc::channel(EVENTS));
         keep_in_sync(Script { outcomes, due: &mut due }, events).await;
         let (part, all) = ((false, true), (true, true));

@@ -12,7 +12,8 @@ use tokio::sync::Notify;
 pub(super) enum Claim {
     /// To store at this path.
     Destination(PathBuf),
-    /// To resume the file with this digest. A second resumable transfer of some content would end the first.
+    /// To resume the file with this digest. A second resumable transfer of some content would end
+    /// the first.
     Digest([u8; 32]),
     /// The same for a shared path of a peer.
     Shared(NodeId, PathBuf),

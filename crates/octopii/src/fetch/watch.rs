@@ -1,7 +1,7 @@
 //! Keeps a local directory in sync with a shared one.
 //!
-//! One long call reports the changed directories, and an ordinary fetch gets them. After any error, a new call
-//! reports all directories as changed.
+//! One long call reports the changed directories, and an ordinary fetch gets them. After any error,
+//! a new call reports all directories as changed.
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,8 @@ use super::request::{Fetch, Fetched};
 use super::run::{LONGEST, next_response};
 use super::sync::{Direction, Events, Failure, keep_in_sync};
 
-/// Keeps a local directory in sync with a shared one, until it is dropped. Returned by [`Fetch::watch`].
+/// Keeps a local directory in sync with a shared one, until it is dropped. Returned by
+/// [`Fetch::watch`].
 ///
 /// Read the events: fetches stop while 64 of them wait.
 #[derive(Debug)]
@@ -34,11 +35,12 @@ pub enum FetchEvent {
     Fetched {
         /// Outcome of the fetch. Later fetches count only entries of changed directories.
         fetched: Fetched,
-        /// Whether this node has all changes, by a report of the peer from after the fetch. If not, further fetches follow.
+        /// Whether this node has all changes, by a report of the peer from after the fetch. If not,
+        /// further fetches follow.
         in_sync: bool,
     },
-    /// The peer cannot be reached, or a fetch has failed. Further attempts follow until one succeeds. They cause
-    /// no further event of this kind.
+    /// The peer cannot be reached, or a fetch has failed. Further attempts follow until one
+    /// succeeds. They cause no further event of this kind.
     #[non_exhaustive]
     Interrupted {
         /// Reason of the first failed attempt.
@@ -47,8 +49,9 @@ pub enum FetchEvent {
 }
 
 impl Fetch {
-    /// Fetches the directory, and then every change in it until the [`FetchWatch`] is dropped. If the peer is
-    /// away, the node tries until it is back. Time limit and `max_delete` apply to each fetch.
+    /// Fetches the directory, and then every change in it until the [`FetchWatch`] is dropped. If
+    /// the peer is away, the node tries until it is back. Time limit and `max_delete` apply to each
+    /// fetch.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
@@ -66,7 +69,8 @@ impl Fetch {
                 (path.clone(), peer.clone()?)
             }
             _ => {
-                let message = "only a directory can be watched, without a digest, a pipe or a dry run";
+                let message =
+                    "only a directory can be watched, without a digest, a pipe or a dry run";
                 return Err(TransferError::InvalidOptions(message).into());
             }
         };
@@ -89,8 +93,8 @@ impl Fetch {
 impl FetchWatch {
     /// Waits for the next event. Cancel-safe.
     ///
-    /// An error ends the watch: the first fetch has failed, and another attempt would not help. Returns `None`
-    /// after it, and after the node has shut down.
+    /// An error ends the watch: the first fetch has failed, and another attempt would not help.
+    /// Returns `None` after it, and after the node has shut down.
     pub async fn next(&mut self) -> Option<Result<FetchEvent, FetchError>> {
         self.0.queue.recv().await
     }
@@ -122,7 +126,8 @@ impl Direction for Pull {
                 if matches!(self.fetch.plan.existing(), Existing::Skip | Existing::Refuse) {
                     self.fetch.plan.set_existing(Existing::KeepBoth);
                 }
-                // Reports so far can be older than a change. The next one is as new as a report can be.
+                // Reports so far can be older than a change. The next one is as new as a report can
+                // be.
                 if !self.has_changes()
                     && let Some((_, call)) = &mut self.call
                 {
@@ -149,7 +154,8 @@ impl Direction for Pull {
         })
     }
 
-    /// After an error of the call, everything counts as changed. The next transfer fails with that error.
+    /// After an error of the call, everything counts as changed. The next transfer fails with that
+    /// error.
     async fn changes(&mut self) -> ChangedDirs {
         while let (Ok(true), Some((_, call))) =
             (self.reported.as_ref().map(ChangedDirs::is_empty), &mut self.call)
@@ -162,7 +168,8 @@ impl Direction for Pull {
 
     fn has_changes(&mut self) -> bool {
         while self.reported.is_ok()
-            && let Some(report) = self.call.as_mut().and_then(|(_, call)| call.next().now_or_never())
+            && let Some(report) =
+                self.call.as_mut().and_then(|(_, call)| call.next().now_or_never())
         {
             self.add(report.transpose());
         }
@@ -184,7 +191,8 @@ impl Pull {
             let (peer, _) = self.fetch.node.connect(&self.address).await?;
             let call = self.fetch.node.rpc.server_stream(peer, WATCH, &self.request, LONGEST).await;
             self.call = Some((peer, call.map_err(|status| call_error(peer, status))?));
-            // The first report shows that the peer watches the directory, so the fetch misses no change.
+            // The first report shows that the peer watches the directory, so the fetch misses no
+            // change.
             due.merge(&self.changes().await);
         }
         self.reported.as_ref().map_err(Clone::clone)?;

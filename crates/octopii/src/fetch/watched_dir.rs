@@ -61,7 +61,9 @@ impl Unsent {
     pub(crate) async fn settled(&self) {
         self.changed().await;
         let started = Instant::now();
-        while started.elapsed() < LONGEST_WAIT && timeout(QUIET, self.added.notified()).await.is_ok() {}
+        while started.elapsed() < LONGEST_WAIT
+            && timeout(QUIET, self.added.notified()).await.is_ok()
+        {}
     }
 }
 
@@ -79,12 +81,24 @@ pub(crate) struct WatchedDir {
 }
 
 impl WatchedDir {
-    pub(crate) fn new(path: PathBuf, exclude: Exclude, links: CopyLinks, executor: Executor) -> Self {
-        Self { path, exclude, links, executor, read_until: watch::Sender::default(), asked: Notify::new() }
+    pub(crate) fn new(
+        path: PathBuf,
+        exclude: Exclude,
+        links: CopyLinks,
+        executor: Executor,
+    ) -> Self {
+        Self {
+            path,
+            exclude,
+            links,
+            executor,
+            read_until: watch::Sender::default(),
+            asked: Notify::new(),
+        }
     }
 
-    /// Waits until all changes so far were passed on. While the directory cannot be watched, they are unknown.
-    /// Cancel-safe.
+    /// Waits until all changes so far were passed on. While the directory cannot be watched, they
+    /// are unknown. Cancel-safe.
     pub(crate) async fn caught_up(&self) {
         let now = Some(Instant::now());
         self.asked.notify_one();
@@ -97,9 +111,13 @@ impl WatchedDir {
         self.read_until.borrow().is_some()
     }
 
-    /// Adds the changes in the directory to all `unsent`. Reports errors with `fail`, and continues when the
-    /// directory can be watched again. Everything counts as changed then.
-    pub(crate) async fn watch(&self, unsent: &[impl AsRef<Unsent>], fail: impl Fn(io::Error)) -> Infallible {
+    /// Adds the changes in the directory to all `unsent`. Reports errors with `fail`, and continues
+    /// when the directory can be watched again. Everything counts as changed then.
+    pub(crate) async fn watch(
+        &self,
+        unsent: &[impl AsRef<Unsent>],
+        fail: impl Fn(io::Error),
+    ) -> Infallible {
         let mut failures = 0;
         let mut missed = ChangedDirs::all();
         loop {
@@ -138,7 +156,8 @@ impl WatchedDir {
         unsent.iter().for_each(|unsent| unsent.as_ref().add(missed));
         loop {
             let _ = timeout(BETWEEN_READS, self.asked.notified()).await;
-            // The system reports neither a mount on the directory nor a directory above it that has moved.
+            // The system reports neither a mount on the directory nor a directory above it that has
+            // moved.
             if checked.elapsed() >= BETWEEN_CHECKS {
                 let path = self.path.clone();
                 if self.executor.blocking(move || id_of(&path)).await.ok() != Some(id) {
@@ -238,7 +257,11 @@ mod tests {
             () = unsent.settled() => {}
             () = writing => {}
         }
-        assert!((LONGEST_WAIT..LONGEST_WAIT + QUIET).contains(&started.elapsed()), "{:?}", started.elapsed());
+        assert!(
+            (LONGEST_WAIT..LONGEST_WAIT + QUIET).contains(&started.elapsed()),
+            "{:?}",
+            started.elapsed()
+        );
         assert_eq!(unsent.take(), changed);
         assert!(unsent.is_empty());
     }

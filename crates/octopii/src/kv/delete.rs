@@ -1,6 +1,7 @@
 //! Removal of any number of keys.
 //!
-//! The client divides a large deletion. Each step is an ordinary transaction, so older members apply it too.
+//! The client divides a large deletion. Each step is an ordinary transaction, so older members
+//! apply it too.
 
 use octopii_raft::{KeyRange, KvQuery, KvResponse};
 use octopii_rpc::{Code, Status};
@@ -22,16 +23,19 @@ pub struct Deleted {
 impl Kv {
     /// Removes the keys with a prefix, or in a [`KeyRange`], in any number.
     ///
-    /// The removal is atomic if the keys fit into one [transaction](super::Transaction). Otherwise, it logs a warning
-    /// and proceeds in steps, in the order of the keys. Readers then see the states in between, and a key that is
-    /// written meanwhile can stay.
+    /// The removal is atomic if the keys fit into one [transaction](super::Transaction). Otherwise,
+    /// it logs a warning and proceeds in steps, in the order of the keys. Readers then see the
+    /// states in between, and a key that is written meanwhile can stay.
     ///
     /// After an error or a cancellation, some keys can be gone. Call it again to remove the others.
     pub async fn delete_range(&self, keys: impl Into<KeyRange>) -> Result<Deleted, Status> {
         let keys = keys.into();
         match self.transaction().delete_range(keys.clone()).commit().await {
-            Ok(done) => return Ok(Deleted { revision: done.revision, deleted: done.deleted, steps: 1 }),
-            // The cluster rejects too many keys. For any other cause, it rejects the first step too.
+            Ok(done) => {
+                return Ok(Deleted { revision: done.revision, deleted: done.deleted, steps: 1 });
+            }
+            // The cluster rejects too many keys. For any other cause, it rejects the first step
+            // too.
             Err(status) if status.code == Code::FailedPrecondition => {}
             Err(status) => return Err(status),
         }
@@ -49,7 +53,8 @@ impl Kv {
             if done.steps == 0 && step_end.is_some() {
                 tracing::warn!("too many keys for one transaction: removing them in steps");
             }
-            let step = KeyRange { start: rest.start, end: step_end.clone().or_else(|| rest.end.clone()) };
+            let step =
+                KeyRange { start: rest.start, end: step_end.clone().or_else(|| rest.end.clone()) };
             let committed = self.transaction().delete_range(step).commit().await?;
             done.revision = committed.revision;
             done.deleted += committed.deleted;
@@ -61,8 +66,9 @@ impl Kv {
 
     /// Returns the end of the first page of `keys`, or `None` if there is no further page.
     ///
-    /// A page is at most a quarter of the limit of a transaction, which leaves room for keys that are added meanwhile.
-    /// It also counts the values, because members of an earlier release read them during its removal.
+    /// A page is at most a quarter of the limit of a transaction, which leaves room for keys that
+    /// are added meanwhile. It also counts the values, because members of an earlier release read
+    /// them during its removal.
     async fn page_end(&self, keys: &KeyRange) -> Result<Option<Vec<u8>>, Status> {
         match self.query_encoded(keys.page_end_query()).await.map(|reply| reply.response) {
             Ok(KvResponse::Value(end)) => return Ok(end),
@@ -70,7 +76,8 @@ impl Kv {
             // A node of an earlier release can only return the page itself.
             _ => {}
         }
-        let page = KvQuery::Range { start: keys.start.clone(), end: keys.end.clone(), limit: u32::MAX };
+        let page =
+            KvQuery::Range { start: keys.start.clone(), end: keys.end.clone(), limit: u32::MAX };
         let KvResponse::Entries { entries, more } = self.query(&page).await?.response else {
             return Err(other_machine());
         };
@@ -81,8 +88,10 @@ impl Kv {
 /// Returns the error of a later step. Its code must not claim that nothing has changed.
 fn interrupted(status: &Status, deleted: u64) -> Status {
     let code = if status.code.is_outcome_unknown() { status.code } else { Code::Unknown };
-    let message =
-        format!("at least {deleted} keys are removed, repeat the removal for the others: {}", status.message);
+    let message = format!(
+        "at least {deleted} keys are removed, repeat the removal for the others: {}",
+        status.message
+    );
     Status::new(code, message).nested()
 }
 

@@ -21,25 +21,32 @@ pub(super) struct Holder {
 }
 
 impl OctopiiNode {
-    /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster stores only the hash of the secret.
-    /// If the future is dropped, the token may exist, but nobody has its secret.
-    pub async fn create_http_token(&self, request: &HttpTokenRequest) -> Result<(String, HttpToken), Status> {
+    /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster stores
+    /// only the hash of the secret. If the future is dropped, the token may exist, but nobody has
+    /// its secret.
+    pub async fn create_http_token(
+        &self,
+        request: &HttpTokenRequest,
+    ) -> Result<(String, HttpToken), Status> {
         let (secret, token) = request.generate()?;
         self.consensus()?.create_http_token(token.clone(), now()).await?;
         Ok((secret, token))
     }
 
-    /// Revokes the HTTP token with this id. Returns whether it existed. If the future is dropped, call this again.
+    /// Revokes the HTTP token with this id. Returns whether it existed. If the future is dropped,
+    /// call this again.
     pub async fn revoke_http_token(&self, id: u64) -> Result<bool, Status> {
         Ok(self.consensus()?.revoke_http_token(id).await?)
     }
 
     /// Returns the HTTP token with this secret. It may have expired. Cancel-safe.
     ///
-    /// The node answers from its own state, so a known token also works without a quorum. Before it returns `None`, it catches
-    /// up with the cluster, because the token can be new.
+    /// The node answers from its own state, so a known token also works without a quorum. Before it
+    /// returns `None`, it catches up with the cluster, because the token can be new.
     pub async fn find_http_token(&self, secret: &str) -> Result<Option<HttpToken>, Status> {
-        let Some(consensus) = self.consensus().ok().filter(|_| is_secret(secret)) else { return Ok(None) };
+        let Some(consensus) = self.consensus().ok().filter(|_| is_secret(secret)) else {
+            return Ok(None);
+        };
         let hash = Digest::of(secret.as_bytes()).0;
         let finding = async {
             if let Some(token) = consensus.find_http_token(hash).await? {
@@ -55,12 +62,13 @@ impl OctopiiNode {
         }
     }
 
-    /// Returns a handle that changes the store for the holder of a token: with transactions, and with leases and locks by id.
-    /// The store refuses a change with a [`TokenRefusal`](super::TokenRefusal) if the token is revoked, or does not own a lease.
+    /// Returns a handle that changes the store for the holder of a token: with transactions, and
+    /// with leases and locks by id. The store refuses a change with a
+    /// [`TokenRefusal`](super::TokenRefusal) if the token is revoked, or does not own a lease.
     /// **The caller must check the expiry, the prefixes and whether the token can write.**
     ///
-    /// With an `idempotency_key`, use the handle for one change. For at least five minutes, the same change with the same
-    /// token and key returns the first result, at any node.
+    /// With an `idempotency_key`, use the handle for one change. For at least five minutes, the
+    /// same change with the same token and key returns the first result, at any node.
     pub fn kv_for_token(&self, token: &HttpToken, idempotency_key: Option<Vec<u8>>) -> Kv {
         Kv {
             store: Store::Node(self.clone()),
@@ -76,16 +84,23 @@ impl OctopiiNode {
 }
 
 impl Holder {
-    pub(super) async fn propose(&self, node: &OctopiiNode, command: Bytes) -> Result<Bytes, Status> {
+    pub(super) async fn propose(
+        &self,
+        node: &OctopiiNode,
+        command: Bytes,
+    ) -> Result<Bytes, Status> {
         let idempotency = self.idempotency_key.as_ref().map(|key| Idempotency::new(key, &command));
         Ok(node.consensus()?.propose_for_token(self.token, idempotency, command).await??)
     }
 }
 
 impl Kv {
-    /// Returns whether this handle can renew a lease without the log. Otherwise, the store must check the owner.
+    /// Returns whether this handle can renew a lease without the log. Otherwise, the store must
+    /// check the owner.
     pub(super) async fn may_renew_in_memory(&self, lease: u64) -> Result<bool, Status> {
-        let (Store::Node(node), Some(holder)) = (&self.store, &self.holder) else { return Ok(true) };
+        let (Store::Node(node), Some(holder)) = (&self.store, &self.holder) else {
+            return Ok(true);
+        };
         let owner = node.consensus().map_err(nested_query_status)?.lease_owner(lease).await;
         Ok(owner.map_err(nested_query_status)? == Some(holder.token))
     }

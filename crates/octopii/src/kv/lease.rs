@@ -15,27 +15,32 @@ use crate::service::renewals::Renewals;
 impl Kv {
     /// Creates a lease with a time to live from 100 ms to 24 h, and renews it in the background.
     ///
-    /// Choose several seconds: no renewal is possible during an election. If the future is dropped, a lease that it has
-    /// created ends after `ttl`.
+    /// Choose several seconds: no renewal is possible during an election. If the future is dropped,
+    /// a lease that it has created ends after `ttl`.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
         let asked = self.executor().now();
         Ok(Lease::keep(self, self.grant_lease(ttl).await?, ttl, asked))
     }
 
     /// Creates a lease with a time to live from 100 ms to 24 h, and returns its id. The caller must
-    /// [renew](Self::renew_lease) it. If the future is dropped, a lease that it has created ends after `ttl`.
+    /// [renew](Self::renew_lease) it. If the future is dropped, a lease that it has created ends
+    /// after `ttl`.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, Status> {
         Ok(self.propose(&KvCommand::GrantLease(ttl)).await?.revision)
     }
 
-    /// Renews the lease with this id. It then lasts for its time to live, counted from the start of this call. Fails with
-    /// [`Code::FailedPrecondition`] if the lease has ended. If the future is dropped, the lease may be renewed.
+    /// Renews the lease with this id. It then lasts for its time to live, counted from the start of
+    /// this call. Fails with [`Code::FailedPrecondition`] if the lease has ended. If the future is
+    /// dropped, the lease may be renewed.
     ///
-    /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1, they write nothing to disk.
+    /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1,
+    /// they write nothing to disk.
     pub async fn renew_lease(&self, id: u64) -> Result<(), Status> {
         let kv = self.clone();
         let send = move |leases| async move { kv.renew_in_memory(leases).await };
-        if !self.may_renew_in_memory(id).await? || !self.renewals().renew(self.executor(), id, send).await? {
+        if !self.may_renew_in_memory(id).await?
+            || !self.renewals().renew(self.executor(), id, send).await?
+        {
             self.propose(&KvCommand::RenewLease(id)).await?;
         }
         Ok(())
@@ -83,13 +88,19 @@ impl Lease {
         self.id
     }
 
-    /// Sets `key` until this lease ends, and returns the revision of the change. As cancel-safe as [`Kv::put`].
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<u64, Status> {
+    /// Sets `key` until this lease ends, and returns the revision of the change. As cancel-safe as
+    /// [`Kv::put`].
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<u64, Status> {
         Ok(self.kv.transaction().put_leased(key, value, self.id).commit().await?.revision)
     }
 
-    /// Waits until the lease has ended or is about to end, because no renewal has succeeded in time. Also returns
-    /// when the node is shut down or the client is closed, which ends the renewals. Cancel-safe.
+    /// Waits until the lease has ended or is about to end, because no renewal has succeeded in
+    /// time. Also returns when the node is shut down or the client is closed, which ends the
+    /// renewals. Cancel-safe.
     pub async fn lost(&self) {
         // This returns when the channel is closed.
         let _ = self.end.clone().wait_for(|_| false).await;
@@ -103,7 +114,8 @@ impl Lease {
         }
     }
 
-    /// Ends the lease now. After an error or a dropped future, it ends after its time to live at the latest.
+    /// Ends the lease now. After an error or a dropped future, it ends after its time to live at
+    /// the latest.
     pub async fn revoke(self) -> Result<(), Status> {
         self.kv.revoke_lease(self.id).await
     }
@@ -129,14 +141,20 @@ impl Drop for Lease {
     }
 }
 
-/// Returns the time at which the holder gives up a lease. It counts from the start of the request, and keeps a
-/// margin, so that the holder can stop its work before the leader ends the lease.
+/// Returns the time at which the holder gives up a lease. It counts from the start of the request,
+/// and keeps a margin, so that the holder can stop its work before the leader ends the lease.
 fn safe_end(asked: Instant, ttl: Duration) -> Instant {
     asked + ttl - ttl / 10
 }
 
 /// Renews a lease until that fails.
-async fn keep_alive(kv: &Kv, id: u64, ttl: Duration, mut renewed: Instant, end: watch::Sender<Instant>) {
+async fn keep_alive(
+    kv: &Kv,
+    id: u64,
+    ttl: Duration,
+    mut renewed: Instant,
+    end: watch::Sender<Instant>,
+) {
     loop {
         sleep_until(kv.renewals().align(renewed + ttl / 3, ttl / 6)).await;
         let renewing = async {

@@ -13,14 +13,19 @@ use crate::service::nested_query_status;
 use crate::service::streams::{LIST, LIST_FIRST, convert, keep_alive};
 
 impl Kv {
-    /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision. Cancel-safe.
+    /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision.
+    /// Cancel-safe.
     pub async fn list(&self, keys: impl Into<KeyRange>) -> Result<List, Status> {
         self.list_first(keys, usize::MAX).await
     }
 
-    /// Like [`list`](Self::list), but ends after `limit` keys. The node reads no further ones, so use this to take the first
-    /// job from a queue.
-    pub async fn list_first(&self, keys: impl Into<KeyRange>, limit: usize) -> Result<List, Status> {
+    /// Like [`list`](Self::list), but ends after `limit` keys. The node reads no further ones, so
+    /// use this to take the first job from a queue.
+    pub async fn list_first(
+        &self,
+        keys: impl Into<KeyRange>,
+        limit: usize,
+    ) -> Result<List, Status> {
         let keys = keys.into();
         let (revision, pages) = match &self.store {
             Store::Node(node) => {
@@ -29,11 +34,15 @@ impl Kv {
                 keep_alive(Box::new(node.parts.runtime.clone()), read)
             }
             Store::Remote(client) if limit == usize::MAX => client.long_read(LIST, &keys).await?,
-            Store::Remote(client) => match client.long_read(LIST_FIRST, &(&keys, limit as u64)).await {
-                // A node of an earlier release lacks this method.
-                Err(status) if status.code == Code::Unimplemented => client.long_read(LIST, &keys).await?,
-                read => read?,
-            },
+            Store::Remote(client) => {
+                match client.long_read(LIST_FIRST, &(&keys, limit as u64)).await {
+                    // A node of an earlier release lacks this method.
+                    Err(status) if status.code == Code::Unimplemented => {
+                        client.long_read(LIST, &keys).await?
+                    }
+                    read => read?,
+                }
+            }
         };
         let pages = pages.map(|page| match decode(&page?)?.response {
             KvResponse::Found(entries) => Ok(stream::iter(entries).map(Ok)),
@@ -43,7 +52,8 @@ impl Kv {
     }
 }
 
-/// Stream of keys at one revision. Changes during the read do not appear in it. After an error, start a new list.
+/// Stream of keys at one revision. Changes during the read do not appear in it. After an error,
+/// start a new list.
 pub struct List {
     revision: u64,
     entries: BoxStream<'static, Result<KvEntry, Status>>,

@@ -18,7 +18,8 @@ use crate::client::deny_if_revoked;
 const LAST_ATTEMPT: Duration = Duration::from_secs(2);
 
 impl Kv {
-    /// Waits for the lock `name`, like [`lock_with_ttl`](Self::lock_with_ttl) with a time to live of 10 s.
+    /// Waits for the lock `name`, like [`lock_with_ttl`](Self::lock_with_ttl) with a time to live
+    /// of 10 s.
     ///
     /// ```no_run
     /// # async fn example(kv: octopii::Kv) -> Result<(), Box<dyn std::error::Error>> {
@@ -33,30 +34,41 @@ impl Kv {
         self.lock_with_ttl(name, Duration::from_secs(10)).await
     }
 
-    /// Waits for the lock `name`. If its holder is gone, the lock is free after `ttl`. The lock is the key
-    /// `locks/NAME`.
+    /// Waits for the lock `name`. If its holder is gone, the lock is free after `ttl`. The lock is
+    /// the key `locks/NAME`.
     ///
-    /// Fails if the cluster does not answer at first. After that, waits through every outage, until the client is
-    /// closed or the node is shut down. If the client's certificate is revoked or expires, the wait ends with
-    /// [`Code::PermissionDenied`].
+    /// Fails if the cluster does not answer at first. After that, waits through every outage, until
+    /// the client is closed or the node is shut down. If the client's certificate is revoked or
+    /// expires, the wait ends with [`Code::PermissionDenied`].
     ///
-    /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue, and frees a lock that it has
-    /// just got. Both happen in the background. A waiter that is gone or cut off loses its place after `ttl`, or after 10 s if that is shorter.
+    /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue,
+    /// and frees a lock that it has just got. Both happen in the background. A waiter that is gone
+    /// or cut off loses its place after `ttl`, or after 10 s if that is shorter.
     pub async fn lock_with_ttl(&self, name: &str, ttl: Duration) -> Result<Lock, Status> {
-        self.wait_for_lock(name, ttl, None).await?.ok_or_else(|| unavailable("the runtime has shut down"))
+        self.wait_for_lock(name, ttl, None)
+            .await?
+            .ok_or_else(|| unavailable("the runtime has shut down"))
     }
 
-    /// Like [`lock_with_ttl`](Self::lock_with_ttl), but waits at most `wait`, also for a cluster that does not
-    /// answer at first. An attempt that has begun can take longer. A `wait` of zero makes one attempt.
+    /// Like [`lock_with_ttl`](Self::lock_with_ttl), but waits at most `wait`, also for a cluster
+    /// that does not answer at first. An attempt that has begun can take longer. A `wait` of zero
+    /// makes one attempt.
     ///
-    /// Returns `None` if another process still has the lock, and an error if the cluster still does not answer.
-    pub async fn try_lock(&self, name: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Status> {
+    /// Returns `None` if another process still has the lock, and an error if the cluster still does
+    /// not answer.
+    pub async fn try_lock(
+        &self,
+        name: &str,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lock>, Status> {
         self.wait_for_lock(name, ttl, Some(wait)).await
     }
 
-    /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease ends during the wait,
-    /// for example in an outage. Otherwise like [`lock_with_ttl`](Self::lock_with_ttl), but a dropped future
-    /// frees a lock that it has just got only when the lease ends.
+    /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease ends
+    /// during the wait, for example in an outage. Otherwise like
+    /// [`lock_with_ttl`](Self::lock_with_ttl), but a dropped future frees a lock that it has just
+    /// got only when the lease ends.
     pub async fn lock_with(&self, name: &str, lease: Lease) -> Result<Lock, Status> {
         let token = tokio::select! {
             biased;
@@ -66,21 +78,28 @@ impl Kv {
         Ok(self.hold(name, token.ok_or_else(|| self.lease_lost())?, lease))
     }
 
-    /// Takes the lock `name` for the lease with this id, and returns the [fencing token](Lock::token). Waits in the queue
-    /// for at most `wait`, and returns `None` if another lease still has the lock. The lease has then left the queue, also
-    /// if an earlier call has put it there.
+    /// Takes the lock `name` for the lease with this id, and returns the [fencing
+    /// token](Lock::token). Waits in the queue for at most `wait`, and returns `None` if another
+    /// lease still has the lock. The lease has then left the queue, also if an earlier call has put
+    /// it there.
     ///
-    /// The caller must [renew](Self::renew_lease) the lease, also during the wait. The call fails with
-    /// [`Code::FailedPrecondition`] if the lease has ended. If the lease has the lock already, the call returns its token
-    /// again, so rivals need different leases.
+    /// The caller must [renew](Self::renew_lease) the lease, also during the wait. The call fails
+    /// with [`Code::FailedPrecondition`] if the lease has ended. If the lease has the lock already,
+    /// the call returns its token again, so rivals need different leases.
     ///
-    /// After an error or a dropped future, the lease may have the lock: call again, or end the lease.
-    pub async fn lock_by_lease(&self, name: &str, lease: u64, wait: Duration) -> Result<Option<u64>, Status> {
+    /// After an error or a dropped future, the lease may have the lock: call again, or end the
+    /// lease.
+    pub async fn lock_by_lease(
+        &self,
+        name: &str,
+        lease: u64,
+        wait: Duration,
+    ) -> Result<Option<u64>, Status> {
         self.lock_by_lease_until(name, lease, wait, std::future::pending()).await
     }
 
-    /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also ends when `stop` completes. The lease then leaves the
-    /// queue. If it has the lock by then, the call returns the token.
+    /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also ends when `stop` completes.
+    /// The lease then leaves the queue. If it has the lock by then, the call returns the token.
     pub async fn lock_by_lease_until(
         &self,
         name: &str,
@@ -99,7 +118,8 @@ impl Kv {
             state = self.wait_in_queue(name, reply, Some(end)) => state?,
             () = stop => first,
         };
-        // Even if this call has not waited, an earlier one whose node has died can have left the lease in the queue.
+        // Even if this call has not waited, an earlier one whose node has died can have left the
+        // lease in the queue.
         if matches!(state, LockState::Waiting { .. } | LockState::Taken) {
             state = self.ask_queue(&leave).await?.map_or(LockState::Taken, |reply| reply.state);
         }
@@ -114,8 +134,9 @@ impl Kv {
         }
     }
 
-    /// Frees the lock `name` if the lease with this id holds it with this fencing token, and returns whether it did. The lease
-    /// continues. A delayed call cannot free a later holding, because that has another token.
+    /// Frees the lock `name` if the lease with this id holds it with this fencing token, and
+    /// returns whether it did. The lease continues. A delayed call cannot free a later holding,
+    /// because that has another token.
     pub async fn unlock(&self, name: &str, lease: u64, token: u64) -> Result<bool, Status> {
         let key = key_of(name);
         let Some(lock) = self.entry(&key).await?.1.filter(|lock| lock.modified == token) else {
@@ -124,7 +145,13 @@ impl Kv {
         if lock.lease != Some(lease) {
             return Ok(false);
         }
-        Ok(self.transaction().when_revision(&key, lock.modified).delete(&key).commit().await?.succeeded)
+        Ok(self
+            .transaction()
+            .when_revision(&key, lock.modified)
+            .delete(&key)
+            .commit()
+            .await?
+            .succeeded)
     }
 
     async fn wait_for_lock(
@@ -138,7 +165,8 @@ impl Kv {
         let mut has_warned = false;
         loop {
             let waits = wait != Some(Duration::ZERO);
-            let patience = if waits { self.time_until(end).max(LAST_ATTEMPT) } else { Duration::MAX };
+            let patience =
+                if waits { self.time_until(end).max(LAST_ATTEMPT) } else { Duration::MAX };
             let outcome = match self.within(patience, self.enter(name, ttl, waits)).await {
                 Ok(Some(candidate)) => {
                     is_patient = true;
@@ -148,14 +176,18 @@ impl Kv {
                 Ok(None) => Ok(None),
                 Err(status) => Err(status),
             };
-            let outcome = if is_patient && waits { outcome.map_err(deny_if_revoked) } else { outcome };
+            let outcome =
+                if is_patient && waits { outcome.map_err(deny_if_revoked) } else { outcome };
             let status = match outcome {
                 Err(status) if is_patient && is_outage(&status) && !self.is_closed() => status,
                 outcome => return outcome,
             };
             if !std::mem::replace(&mut has_warned, true) && !self.time_until(end).is_zero() {
                 let key = key_of(name);
-                tracing::warn!("the wait for {key} continues when the cluster answers: {}", status.message);
+                tracing::warn!(
+                    "the wait for {key} continues when the cluster answers: {}",
+                    status.message
+                );
             }
             if self.pause(end).await.is_err() || self.time_until(end).is_zero() {
                 return Err(status);
@@ -191,8 +223,9 @@ impl Kv {
         if lease.ttl < ttl {
             let asked = self.executor().now();
             let id = lease.id();
-            let reply =
-                self.ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl }).await?;
+            let reply = self
+                .ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl })
+                .await?;
             if reply.is_none_or(|reply| reply.state != LockState::Held { token }) {
                 return Err(self.lease_lost());
             }
@@ -230,8 +263,10 @@ impl Kv {
         // A runtime that has ended cancels a new task at once.
         let has_ended = self.executor().run(std::future::pending::<()>()).now_or_never().is_some();
         if has_ended || self.is_closed() {
-            return unavailable("the node has stopped or the client was closed during the wait for the lock")
-                .with_advice(octopii_rpc::Advice::Never);
+            return unavailable(
+                "the node has stopped or the client was closed during the wait for the lock",
+            )
+            .with_advice(octopii_rpc::Advice::Never);
         }
         unavailable(
             "the lease has ended during the wait for the lock: check the cluster, or raise the time to live",
@@ -239,11 +274,11 @@ impl Kv {
     }
 }
 
-/// A lock that this process holds. Dropping it frees the lock only when its lease ends, unless you call
-/// [`release_on_drop`](Self::release_on_drop).
+/// A lock that this process holds. Dropping it frees the lock only when its lease ends, unless you
+/// call [`release_on_drop`](Self::release_on_drop).
 ///
-/// A paused process can lose a lock without noticing. Protect each write with [`Transaction::when_holding`], or
-/// with the [`token`](Self::token).
+/// A paused process can lose a lock without noticing. Protect each write with
+/// [`Transaction::when_holding`], or with the [`token`](Self::token).
 #[derive(Debug)]
 pub struct Lock {
     key: String,
@@ -255,14 +290,14 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Returns the fencing token. Each later holder has a higher one, so another system can refuse all requests
-    /// with a lower token than it has seen.
+    /// Returns the fencing token. Each later holder has a higher one, so another system can refuse
+    /// all requests with a lower token than it has seen.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Waits until the lock may be lost: its lease is [lost](Lease::lost), or its key was removed or overwritten.
-    /// Cancel-safe.
+    /// Waits until the lock may be lost: its lease is [lost](Lease::lost), or its key was removed
+    /// or overwritten. Cancel-safe.
     pub async fn lost(&self) {
         let mut is_held = self.is_held.clone();
         tokio::select! {
@@ -278,11 +313,11 @@ impl Lock {
         self.is_held.has_changed().map_or(Duration::ZERO, |_| self.lease.remaining())
     }
 
-    /// Lets a drop [release](Self::release) the lock in the background. Use it in a handler, which is dropped when its caller
-    /// gives up, or when the shutdown of its node interrupts it.
+    /// Lets a drop [release](Self::release) the lock in the background. Use it in a handler, which
+    /// is dropped when its caller gives up, or when the shutdown of its node interrupts it.
     ///
-    /// The next holder can then start at once, so work that continues after the drop needs the [`token`](Self::token).
-    /// Guard your changes of the store with [`Transaction::when_holding`].
+    /// The next holder can then start at once, so work that continues after the drop needs the
+    /// [`token`](Self::token). Guard your changes of the store with [`Transaction::when_holding`].
     #[must_use = "dropping the result releases the lock"]
     pub fn release_on_drop(mut self) -> Self {
         self.revocation.get_or_insert_with(|| Departure::revoking(&self.lease.kv, self.lease.id()));
@@ -291,7 +326,8 @@ impl Lock {
 
     /// Ends the lease of the lock. The same command gives the lock to the first waiter.
     ///
-    /// It also succeeds for a lock that is lost: use [`release_checked`](Self::release_checked) to learn that.
+    /// It also succeeds for a lock that is lost: use [`release_checked`](Self::release_checked) to
+    /// learn that.
     ///
     /// After an error or a dropped future, the lock behaves as if it had been dropped.
     pub async fn release(self) -> Result<(), Status> {
@@ -300,8 +336,9 @@ impl Lock {
         Ok(())
     }
 
-    /// Like [`release`](Self::release), but returns whether the lock has lasted until now. If not, another process may have
-    /// held it meanwhile. The news of such a loss can reach [`lost`](Self::lost) after your work has ended.
+    /// Like [`release`](Self::release), but returns whether the lock has lasted until now. If not,
+    /// another process may have held it meanwhile. The news of such a loss can reach
+    /// [`lost`](Self::lost) after your work has ended.
     ///
     /// An error says nothing about the work that you have done under the lock.
     pub async fn release_checked(self) -> Result<bool, Status> {

@@ -1,7 +1,8 @@
 //! The requests with which a lease takes a lock or waits for it.
 //!
-//! A cluster with members of an earlier release rejects the commands of the queue. A waiter then watches the key of the
-//! lock, and competes for it with a transaction, like the clients of that release.
+//! A cluster with members of an earlier release rejects the commands of the queue. A waiter then
+//! watches the key of the lock, and competes for it with a transaction, like the clients of that
+//! release.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -28,7 +29,8 @@ pub(super) struct Candidate {
 }
 
 impl Kv {
-    /// Asks for the lock with a new lease. Returns `None` if the lock is taken, unless the lease `waits`.
+    /// Asks for the lock with a new lease. Returns `None` if the lock is taken, unless the lease
+    /// `waits`.
     pub(super) async fn enter(
         &self,
         name: &str,
@@ -39,14 +41,23 @@ impl Kv {
         let name = name.to_owned();
         let closing = self.delay_close();
         // The task outlives a caller that gives up, so that it can revoke the lease.
-        let entering = self.executor().spawn(async move { (kv.enter_now(name, ttl, waits).await, closing) });
-        entering.await.map_or_else(|_| Err(unavailable("the runtime has shut down")), |(entered, _)| entered)
+        let entering =
+            self.executor().spawn(async move { (kv.enter_now(name, ttl, waits).await, closing) });
+        entering
+            .await
+            .map_or_else(|_| Err(unavailable("the runtime has shut down")), |(entered, _)| entered)
     }
 
-    async fn enter_now(&self, name: String, ttl: Duration, waits: bool) -> Result<Option<Candidate>, Status> {
+    async fn enter_now(
+        &self,
+        name: String,
+        ttl: Duration,
+        waits: bool,
+    ) -> Result<Option<Candidate>, Status> {
         let revocation = |lease| Departure::revoking(self, lease);
         let asked = Instant::now();
-        let command = LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
+        let command =
+            LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
         match self.ask_queue(&command).await? {
             Some(LockReply { state: LockState::Taken, .. }) => Ok(None),
             Some(reply) => {
@@ -57,24 +68,39 @@ impl Kv {
                 let lease = self.lease(ttl).await?;
                 let revocation = revocation(lease.id());
                 let reply = self.compete(&name, lease.id(), waits).await?;
-                Ok((reply.state != LockState::Taken).then_some(Candidate { lease, reply, revocation }))
+                Ok((reply.state != LockState::Taken).then_some(Candidate {
+                    lease,
+                    reply,
+                    revocation,
+                }))
             }
         }
     }
 
     /// Asks for the lock with an existing lease.
-    pub(super) async fn acquire(&self, name: &str, lease: u64, waits: bool) -> Result<LockReply, Status> {
-        let command =
-            LockCommand::Acquire { name: name.to_owned(), lease: LockLease::Existing(lease), waits };
+    pub(super) async fn acquire(
+        &self,
+        name: &str,
+        lease: u64,
+        waits: bool,
+    ) -> Result<LockReply, Status> {
+        let command = LockCommand::Acquire {
+            name: name.to_owned(),
+            lease: LockLease::Existing(lease),
+            waits,
+        };
         match self.ask_queue(&command).await? {
             Some(reply) => Ok(reply),
             None => self.compete(name, lease, waits).await,
         }
     }
 
-    /// Returns `None` if the cluster rejects the command. If an older member is not the cause, the requests of
-    /// [`compete`](Self::compete) report it.
-    pub(super) async fn ask_queue(&self, command: &LockCommand) -> Result<Option<LockReply>, Status> {
+    /// Returns `None` if the cluster rejects the command. If an older member is not the cause, the
+    /// requests of [`compete`](Self::compete) report it.
+    pub(super) async fn ask_queue(
+        &self,
+        command: &LockCommand,
+    ) -> Result<Option<LockReply>, Status> {
         match self.propose_encoded(command.encode()).await {
             Ok(reply) => LockReply::decode(&reply).map(Some).map_err(|_| other_machine()),
             Err(status) if status.code == Code::FailedPrecondition => Ok(None),
@@ -84,7 +110,8 @@ impl Kv {
 
     async fn compete(&self, name: &str, lease: u64, waits: bool) -> Result<LockReply, Status> {
         let key = key_of(name);
-        let claim = self.transaction().when_absent(&key).put_leased(&key, "", lease).otherwise().get(&key);
+        let claim =
+            self.transaction().when_absent(&key).put_leased(&key, "", lease).otherwise().get(&key);
         let mut claim = claim.commit().await?;
         let state = match claim.entries.pop().flatten() {
             _ if claim.succeeded => LockState::Held { token: claim.revision },
@@ -95,7 +122,8 @@ impl Kv {
         Ok(LockReply::new(claim.revision, lease, state))
     }
 
-    /// Waits as long as the lease of `reply` is in the queue, but only until `end`. Returns its last state.
+    /// Waits as long as the lease of `reply` is in the queue, but only until `end`. Returns its
+    /// last state.
     pub(super) async fn wait_in_queue(
         &self,
         name: &str,
@@ -112,7 +140,8 @@ impl Kv {
             if let Some(change) = change?.filter(is_grant) {
                 return Ok(LockState::Held { token: change.revision });
             }
-            // If this node was frozen beyond the end, another node may have refused the lease meanwhile.
+            // If this node was frozen beyond the end, another node may have refused the lease
+            // meanwhile.
             if !self.time_until(end).is_zero() {
                 reply = self.acquire(name, reply.lease, true).await?;
             }
@@ -120,8 +149,8 @@ impl Kv {
         Ok(reply.state)
     }
 
-    /// Waits through outages until `key` is removed, or set outside of the revisions `known`. Returns the change, unless
-    /// the watch has missed it.
+    /// Waits through outages until `key` is removed, or set outside of the revisions `known`.
+    /// Returns the change, unless the watch has missed it.
     pub(super) async fn wait_for_change(
         &self,
         key: &[u8],
@@ -129,7 +158,9 @@ impl Kv {
     ) -> Result<Option<KvChange>, Status> {
         let mut revision = *known.end();
         loop {
-            let next = async { self.watch(KeyRange::key(key)).from(revision + 1).await.ok()?.next().await };
+            let next = async {
+                self.watch(KeyRange::key(key)).from(revision + 1).await.ok()?.next().await
+            };
             let failure: Option<WatchError> = match next.await {
                 Some(Ok(change)) => return Ok(Some(change)),
                 failed => failed.and_then(Result::err),
@@ -169,7 +200,8 @@ fn is_grant(change: &KvChange) -> bool {
     values.eq([Some(LockState::GRANTED), None])
 }
 
-/// The command with which a lease leaves a queue or a lock. Dropping this value proposes it in the background.
+/// The command with which a lease leaves a queue or a lock. Dropping this value proposes it in the
+/// background.
 #[derive(Debug)]
 pub(super) struct Departure {
     kv: Kv,
@@ -180,8 +212,11 @@ pub(super) struct Departure {
 
 impl Departure {
     pub(super) fn new(kv: &Kv, command: Bytes) -> Self {
-        let releasable =
-            if let Store::Node(node) = &kv.store { Some(node.parts.releasable.subscribe()) } else { None };
+        let releasable = if let Store::Node(node) = &kv.store {
+            Some(node.parts.releasable.subscribe())
+        } else {
+            None
+        };
         Self { kv: kv.clone(), command: Some(command), releasable }
     }
 
@@ -215,7 +250,8 @@ pub(super) fn key_of(name: &str) -> String {
 }
 
 pub(super) fn is_outage(status: &Status) -> bool {
-    matches!(status.code, Code::Unavailable | Code::ResourceExhausted) || status.code.is_outcome_unknown()
+    matches!(status.code, Code::Unavailable | Code::ResourceExhausted)
+        || status.code.is_outcome_unknown()
 }
 
 pub(super) fn unavailable(message: &str) -> Status {

@@ -19,8 +19,12 @@ impl Registry for Kv {
     fn servers(&self, prefix: &[u8]) -> BoxFuture<'static, Result<Servers, Status>> {
         let origin = format!("the prefix \"{}\"", prefix.escape_ascii());
         let (published, list) = watch::channel(Vec::new());
-        let mut registered =
-            Registered { kv: self.clone(), prefix: prefix.to_vec(), addresses: BTreeMap::new(), published };
+        let mut registered = Registered {
+            kv: self.clone(),
+            prefix: prefix.to_vec(),
+            addresses: BTreeMap::new(),
+            published,
+        };
         Box::pin(async move {
             let revision = registered.list().await?;
             registered.kv.executor().clone().spawn(registered.follow(revision));
@@ -96,7 +100,9 @@ impl Registered {
         self.addresses.remove(&key);
         match value.map(|value| String::from_utf8_lossy(&value).trim().parse()) {
             Some(Ok(address)) => _ = self.addresses.insert(key, address),
-            Some(Err(error)) => tracing::warn!(key = %key.escape_ascii(), "the key names no server: {error}"),
+            Some(Err(error)) => {
+                tracing::warn!(key = %key.escape_ascii(), "the key names no server: {error}")
+            }
             None => {}
         }
     }

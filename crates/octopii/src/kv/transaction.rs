@@ -1,6 +1,8 @@
 //! Changes of several keys at one revision.
 
-use octopii_raft::{Condition, KeyRange, KvCommand, KvEntry, KvReply, KvResponse, KvTransaction, Operation};
+use octopii_raft::{
+    Condition, KeyRange, KvCommand, KvEntry, KvReply, KvResponse, KvTransaction, Operation,
+};
 use octopii_rpc::Status;
 
 use super::{Kv, other_machine};
@@ -14,8 +16,8 @@ impl Kv {
 
 /// Conditions and operations that take effect together or not at all.
 ///
-/// If all conditions hold, the operations before [`otherwise`](Self::otherwise) run, and else those after it. A
-/// transaction has at most 4,096 steps, and reads or removes at most 4 MiB.
+/// If all conditions hold, the operations before [`otherwise`](Self::otherwise) run, and else those
+/// after it. A transaction has at most 4,096 steps, and reads or removes at most 4 MiB.
 #[derive(Debug)]
 #[must_use = "a transaction does nothing before `commit`"]
 pub struct Transaction<'a> {
@@ -59,9 +61,14 @@ impl Transaction<'_> {
         self.run(Operation::Put { key: key.as_ref().to_vec(), value: value.into(), lease: None })
     }
 
-    /// Sets `key` until the [lease](super::Lease::id) ends. If it has ended, the whole transaction is refused.
+    /// Sets `key` until the [lease](super::Lease::id) ends. If it has ended, the whole transaction
+    /// is refused.
     pub fn put_leased(self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>, lease: u64) -> Self {
-        self.run(Operation::Put { key: key.as_ref().to_vec(), value: value.into(), lease: Some(lease) })
+        self.run(Operation::Put {
+            key: key.as_ref().to_vec(),
+            value: value.into(),
+            lease: Some(lease),
+        })
     }
 
     /// Removes `key` if it exists.
@@ -69,9 +76,11 @@ impl Transaction<'_> {
         self.delete_range(KeyRange::key(key))
     }
 
-    /// Removes all keys in a range. For more keys than a transaction takes, use [`Kv::delete_range`].
+    /// Removes all keys in a range. For more keys than a transaction takes, use
+    /// [`Kv::delete_range`].
     ///
-    /// The empty prefix removes all keys. It logs a warning, because it often comes from a variable that is not set.
+    /// The empty prefix removes all keys. It logs a warning, because it often comes from a variable
+    /// that is not set.
     pub fn delete_range(self, keys: KeyRange) -> Self {
         if keys == KeyRange::prefix("") {
             tracing::warn!(target: "octopii::advice", "the prefix is empty, so the deletion covers all keys");
@@ -89,14 +98,17 @@ impl Transaction<'_> {
         Self { is_otherwise: true, ..self }
     }
 
-    /// Runs the transaction. A condition that does not hold is no error: check [`Committed::succeeded`].
+    /// Runs the transaction. A condition that does not hold is no error: check
+    /// [`Committed::succeeded`].
     ///
-    /// If the future is dropped, the whole transaction runs [before later changes, or never](Kv#cancel-safety).
+    /// If the future is dropped, the whole transaction runs [before later changes, or
+    /// never](Kv#cancel-safety).
     pub async fn commit(self) -> Result<Committed, Status> {
         match self.kv.propose(&KvCommand::Transaction(self.steps)).await? {
-            KvReply { revision, response: KvResponse::Committed { succeeded, deleted, entries } } => {
-                Ok(Committed { revision, succeeded, deleted, entries })
-            }
+            KvReply {
+                revision,
+                response: KvResponse::Committed { succeeded, deleted, entries },
+            } => Ok(Committed { revision, succeeded, deleted, entries }),
             _ => Err(other_machine()),
         }
     }
@@ -107,7 +119,8 @@ impl Transaction<'_> {
     }
 
     fn run(mut self, operation: Operation) -> Self {
-        let operations = if self.is_otherwise { &mut self.steps.otherwise } else { &mut self.steps.then };
+        let operations =
+            if self.is_otherwise { &mut self.steps.otherwise } else { &mut self.steps.then };
         operations.push(operation);
         self
     }

@@ -27,11 +27,12 @@ const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_WHEN_FULL: Duration = Duration::from_secs(1);
 
 impl Kv {
-    /// Watches the keys with a prefix, or in a [`KeyRange`]. The watch begins with the next change, unless
-    /// [`from`](WatchRequest::from) names a revision.
+    /// Watches the keys with a prefix, or in a [`KeyRange`]. The watch begins with the next change,
+    /// unless [`from`](WatchRequest::from) names a revision.
     ///
     /// The node pushes the changes, and an idle watch costs only memory. At the limit of the node
-    /// ([`WatchSettings::max`](super::WatchSettings::max)), the first item is [`WatchError::Refused`].
+    /// ([`WatchSettings::max`](super::WatchSettings::max)), the first item is
+    /// [`WatchError::Refused`].
     pub fn watch(&self, keys: impl Into<KeyRange>) -> WatchRequest {
         WatchRequest { kv: self.clone(), keys: keys.into(), from: None }
     }
@@ -48,7 +49,8 @@ impl Kv {
 }
 
 impl OctopiiNode {
-    /// Returns the number of watches that this node serves, and of those that it has refused. Sends no requests.
+    /// Returns the number of watches that this node serves, and of those that it has refused. Sends
+    /// no requests.
     pub fn watch_stats(&self) -> WatchStats {
         self.parts.publisher.as_ref().map(Publisher::stats).unwrap_or_default()
     }
@@ -147,7 +149,9 @@ impl Cursor {
         match subscriber.next(&self.position).await {
             Delivery::Changes(changes) => return Ok(changes),
             Delivery::Interrupted(status) => return Err(WatchError::Interrupted(status)),
-            Delivery::Ended(End::Compacted { first }) => return Err(WatchError::Compacted { first }),
+            Delivery::Ended(End::Compacted { first }) => {
+                return Err(WatchError::Compacted { first });
+            }
             Delivery::Ended(End::Poll { from }) => {
                 self.from = from;
                 self.subscriber = None;
@@ -212,17 +216,19 @@ impl Source for OwnNode {
     }
 }
 
-/// Stream of changes, in order, without gaps or repetitions. The watch of a client continues on another node if its
-/// node fails.
+/// Stream of changes, in order, without gaps or repetitions. The watch of a client continues on
+/// another node if its node fails.
 pub struct KeyWatch {
     changes: BoxStream<'static, Result<KvChange, WatchError>>,
     position: Arc<AtomicU64>,
 }
 
 impl KeyWatch {
-    /// Returns a revision [from](WatchRequest::from) which a new watch misses nothing that this one has yet to return.
+    /// Returns a revision [from](WatchRequest::from) which a new watch misses nothing that this one
+    /// has yet to return.
     ///
-    /// It advances when a call of [`next`](Self::next) has to wait, also past the changes of other keys.
+    /// It advances when a call of [`next`](Self::next) has to wait, also past the changes of other
+    /// keys.
     pub fn position(&self) -> u64 {
         self.position.load(Ordering::Relaxed)
     }
@@ -245,7 +251,8 @@ impl Stream for KeyWatch {
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The store no longer has the next changes, because the watch is too far behind. The watch has ended.
+    /// The store no longer has the next changes, because the watch is too far behind. The watch has
+    /// ended.
     #[error(
         "the changes before revision {first} are compacted, or the cluster was restored: list the keys again, and \
          watch from there"
@@ -254,14 +261,15 @@ pub enum WatchError {
         /// First revision from which a watch can begin.
         first: u64,
     },
-    /// No node with a quorum has answered, or the next node is at its limit of watches. If you read on,
-    /// the watch continues without a gap.
+    /// No node with a quorum has answered, or the next node is at its limit of watches. If you read
+    /// on, the watch continues without a gap.
     #[error("the watch is interrupted: {}", .0.message)]
     Interrupted(Status),
-    /// The cluster refuses the watch. It has ended. [`Code::ResourceExhausted`] means that the node is at its limit.
-    /// [`Code::Unavailable`] means that the node of this handle has stopped or was removed, or that its client is closed.
-    /// [`Code::FailedPrecondition`] can mean that the cluster was formed anew, so that its revisions have begun again.
-    /// [`Code::PermissionDenied`] means that the certificate does not permit these keys, is revoked or has expired.
+    /// The cluster refuses the watch. It has ended. [`Code::ResourceExhausted`] means that the node
+    /// is at its limit. [`Code::Unavailable`] means that the node of this handle has stopped or was
+    /// removed, or that its client is closed. [`Code::FailedPrecondition`] can mean that the
+    /// cluster was formed anew, so that its revisions have begun again. [`Code::PermissionDenied`]
+    /// means that the certificate does not permit these keys, is revoked or has expired.
     #[error(transparent)]
     Refused(Status),
 }

@@ -1,7 +1,9 @@
-//! Judges the health of a cluster. The command, the metrics and the status page all show this verdict.
+//! Judges the health of a cluster. The command, the metrics and the status page all show this
+//! verdict.
 //!
-//! A [`Survey`] has what the members see of each other. A scrape sends no requests, and members of earlier releases take
-//! no survey. The verdict then rests on the leader's report, which lacks the links between followers.
+//! A [`Survey`] has what the members see of each other. A scrape sends no requests, and members of
+//! earlier releases take no survey. The verdict then rests on the leader's report, which lacks the
+//! links between followers.
 
 mod rise;
 
@@ -31,7 +33,8 @@ pub struct Verdict {
     pub revoked: BTreeSet<NodeId>,
     /// Members whose store has no room.
     pub full: BTreeSet<NodeId>,
-    /// Entries that each member lacks. A leader does not know that for a member that has never answered it.
+    /// Entries that each member lacks. A leader does not know that for a member that has never
+    /// answered it.
     pub lag: BTreeMap<NodeId, u64>,
     /// Number of HTTP tokens that expire within seven days.
     pub expiring_tokens: usize,
@@ -50,8 +53,8 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Judges the answers of some nodes, without a survey. `is_down` names the members that the caller has asked in vain. A
-    /// node of an earlier release has a status, but no report.
+    /// Judges the answers of some nodes, without a survey. `is_down` names the members that the
+    /// caller has asked in vain. A node of an earlier release has a status, but no report.
     pub fn new(
         members: &[Member],
         statuses: &[&NodeStatus],
@@ -67,9 +70,12 @@ impl Verdict {
             .map(|member| member.id)
             .filter(|id| !is_down(*id) && !silent.contains(id))
             .collect();
-        let is_behind = |id: &NodeId| leader.is_some() && lag.get(id).is_none_or(|lag| *lag > MAX_LAG);
+        let is_behind =
+            |id: &NodeId| leader.is_some() && lag.get(id).is_none_or(|lag| *lag > MAX_LAG);
         let standing = Standing {
-            voters: vec![members.iter().filter(|member| member.voter).map(|member| member.id).collect()],
+            voters: vec![
+                members.iter().filter(|member| member.voter).map(|member| member.id).collect(),
+            ],
             behind: running.iter().copied().filter(is_behind).collect(),
             running,
             ..Standing::default()
@@ -110,8 +116,11 @@ impl Verdict {
         let is_member = |id: &NodeId| members.iter().any(|member| member.id == *id);
         let revoked: BTreeSet<_> =
             reports.iter().flat_map(|it| it.revoked.clone()).filter(is_member).collect();
-        let short: BTreeMap<_, _> =
-            reports.iter().flat_map(|it| it.troubles.short.clone()).filter(|(id, _)| is_member(id)).collect();
+        let short: BTreeMap<_, _> = reports
+            .iter()
+            .flat_map(|it| it.troubles.short.clone())
+            .filter(|(id, _)| is_member(id))
+            .collect();
         standing.running.retain(|id| !revoked.contains(id));
         standing.full.extend(short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id));
         // The leader cannot know whether reads work.
@@ -127,9 +136,14 @@ impl Verdict {
             format!("node {id} is revoked, so it cannot take part: `octopii cluster replace {id}`, or `octopii cluster remove {id}`")
         }));
         warnings.extend(member_warnings(&standing, &lag));
-        warnings.extend(short.iter().filter(|(id, _)| !standing.full.contains(id)).map(|(id, room)| {
-            format!("the disk of node {id} has room for only {} MiB more: free some space there", room >> 20)
-        }));
+        warnings.extend(short.iter().filter(|(id, _)| !standing.full.contains(id)).map(
+            |(id, room)| {
+                format!(
+                    "the disk of node {id} has room for only {} MiB more: free some space there",
+                    room >> 20
+                )
+            },
+        ));
         warnings.extend(certificate_warnings(&certificates));
         warnings.extend(with_tokens.into_iter().flat_map(token_warnings));
         Self {
@@ -148,14 +162,16 @@ impl Verdict {
         }
     }
 
-    /// Returns the voters that work and the number of all voters, if the former are no majority without the voter `id`.
+    /// Returns the voters that work and the number of all voters, if the former are no majority
+    /// without the voter `id`.
     pub fn lacks_quorum_without(&self, id: NodeId) -> Option<(usize, usize)> {
         let voters: BTreeSet<_> = self.standing.voters.iter().flatten().collect();
         let left = self.standing.running_voters().iter().filter(|voter| **voter != id).count();
         (voters.contains(&id) && left <= voters.len() / 2).then_some((left, voters.len()))
     }
 
-    /// Returns in a few words why members do not count, except silent ones. The most urgent reason comes first.
+    /// Returns in a few words why members do not count, except silent ones. The most urgent reason
+    /// comes first.
     pub fn ailments(&self) -> Vec<String> {
         let Standing { damaged, full, behind, cuts, unchecked, .. } = &self.standing;
         let mut ailments = Vec::new();
@@ -167,7 +183,9 @@ impl Verdict {
         ] {
             ailments.extend(ids.iter().map(|id| format!("node {id} {ailment}")));
         }
-        ailments.extend(cuts.iter().map(|Cut { from, to }| format!("node {from} does not reach node {to}")));
+        ailments.extend(
+            cuts.iter().map(|Cut { from, to }| format!("node {from} does not reach node {to}")),
+        );
         ailments.extend(unchecked.iter().map(|id| format!("node {id} has not reported its links")));
         ailments
     }
@@ -179,7 +197,8 @@ fn latest_leader<'a>(statuses: &[&'a NodeStatus]) -> Option<&'a NodeStatus> {
 }
 
 fn lag_behind(leader: &NodeStatus) -> BTreeMap<NodeId, u64> {
-    let lacks = |member: &Member| Some((member.id, leader.last_log?.saturating_sub(member.matched?)));
+    let lacks =
+        |member: &Member| Some((member.id, leader.last_log?.saturating_sub(member.matched?)));
     leader.members.iter().filter_map(lacks).collect()
 }
 
@@ -197,7 +216,8 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
         ));
     }
     for id in &standing.full {
-        warnings.push(format!("the disk of node {id} is full: free some space there, or delete keys"));
+        warnings
+            .push(format!("the disk of node {id} is full: free some space there, or delete keys"));
     }
     for id in &standing.behind {
         let entries = lag.get(id).map(|lag| format!(" by {lag} entries")).unwrap_or_default();
@@ -212,8 +232,9 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
             true => format!("node {from} and node {to} do not reach each other"),
             false => format!("node {from} does not reach node {to}"),
         };
-        warnings
-            .push(format!("{finding}: check their addresses, and the network and the firewall between them"));
+        warnings.push(format!(
+            "{finding}: check their addresses, and the network and the firewall between them"
+        ));
     }
     for id in &standing.unchecked {
         warnings.push(format!(
@@ -225,10 +246,13 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
 
 /// `certificates` has each node with the seconds that it has left, the most urgent first.
 fn certificate_warnings(certificates: &[(NodeId, u64)]) -> Vec<String> {
-    let named = certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
-        0 => format!("the certificate of node {id} has expired: issue a new one"),
-        hours => format!("the certificate of node {id} expires within {hours} h: issue a new one"),
-    });
+    let named =
+        certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
+            0 => format!("the certificate of node {id} has expired: issue a new one"),
+            hours => {
+                format!("the certificate of node {id} expires within {hours} h: issue a new one")
+            }
+        });
     let mut warnings = Vec::from_iter(named);
     if certificates.len() > NAMED_TOKENS {
         warnings.push(format!("{} certificates expire within 7 days", certificates.len()));
@@ -238,9 +262,9 @@ fn certificate_warnings(certificates: &[(NodeId, u64)]) -> Vec<String> {
 
 fn token_warnings(Report { expiring, .. }: &Report) -> Vec<String> {
     let named = expiring.iter().take(NAMED_TOKENS).map(|(left, name)| {
-        let token = name
-            .as_ref()
-            .map_or("an HTTP token".to_owned(), |(id, name)| format!("the HTTP token {id:016x} {name:?}"));
+        let token = name.as_ref().map_or("an HTTP token".to_owned(), |(id, name)| {
+            format!("the HTTP token {id:016x} {name:?}")
+        });
         format!(
             "{token} expires within {} h: replace it with `octopii http-token create`",
             left.div_ceil(3600)
@@ -265,14 +289,16 @@ impl OctopiiNode {
 }
 
 impl Client {
-    /// Returns the report of one node. A node of an earlier release answers with [`Code::Unimplemented`].
+    /// Returns the report of one node. A node of an earlier release answers with
+    /// [`Code::Unimplemented`].
     #[doc(hidden)]
     pub async fn report_of(&self, node: &Address) -> Result<Report, Status> {
         let body = self.ask_one(node, HEALTH, Bytes::new()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
-    /// Lets one node survey the members. A node of an earlier release answers with [`Code::Unimplemented`].
+    /// Lets one node survey the members. A node of an earlier release answers with
+    /// [`Code::Unimplemented`].
     #[doc(hidden)]
     pub async fn survey_at(&self, node: &Address) -> Result<Survey, Status> {
         let body = self.ask_one(node, SURVEY, Bytes::new()).await?;
@@ -287,8 +313,12 @@ mod tests {
     /// Voters 1 to 5, and the learner 6. The leader has never heard from node 6.
     fn leader(node_id: NodeId, term: u64) -> NodeStatus {
         let addr: std::net::SocketAddr = ([127, 0, 0, 1], 1).into();
-        let member =
-            |id| Member { id, addr: addr.into(), voter: id < 6, matched: (id != 6).then_some(294 + id) };
+        let member = |id| Member {
+            id,
+            addr: addr.into(),
+            voter: id < 6,
+            matched: (id != 6).then_some(294 + id),
+        };
         NodeStatus {
             node_id,
             addr,
@@ -338,8 +368,11 @@ mod tests {
     #[test]
     fn survey_decides_although_the_caller_reaches_no_leader() {
         let members = leader(1, 2).members;
-        let standing =
-            Standing { voters: vec![(1..=5).collect()], running: (1..=5).collect(), ..Standing::default() };
+        let standing = Standing {
+            voters: vec![(1..=5).collect()],
+            running: (1..=5).collect(),
+            ..Standing::default()
+        };
         let mut survey = Survey { standing, ..Survey::default() };
         let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
         assert_eq!((verdict.may_fail, verdict.silent), (Some(2), [6].into()));
@@ -348,13 +381,19 @@ mod tests {
         let verdict = Verdict::surveyed(&survey, &members, &[], &[]);
         assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
         assert!(verdict.warnings[0].starts_with("node 4 has found damage"), "{verdict:?}");
-        assert!(verdict.warnings[1].starts_with("node 2 and node 3 do not reach each other"), "{verdict:?}");
+        assert!(
+            verdict.warnings[1].starts_with("node 2 and node 3 do not reach each other"),
+            "{verdict:?}"
+        );
     }
 
     #[test]
     fn leader_of_an_earlier_release_supplies_the_lag() {
         let status = leader(1, 2);
-        assert_eq!(Verdict::surveyed(&Survey::default(), &status.members, &[&status], &[]).lag[&2], 4);
+        assert_eq!(
+            Verdict::surveyed(&Survey::default(), &status.members, &[&status], &[]).lag[&2],
+            4
+        );
     }
 
     #[test]
@@ -370,7 +409,10 @@ mod tests {
     #[test]
     fn only_a_needed_voter_ends_the_quorum() {
         let verdict = judge(&[4, 5], |_| {});
-        assert_eq!([3, 4, 6, 7].map(|id| verdict.lacks_quorum_without(id)), [Some((2, 5)), None, None, None]);
+        assert_eq!(
+            [3, 4, 6, 7].map(|id| verdict.lacks_quorum_without(id)),
+            [Some((2, 5)), None, None, None]
+        );
     }
 
     #[test]
@@ -380,8 +422,9 @@ mod tests {
 
     #[test]
     fn most_urgent_certificates_are_named() {
-        let verdict =
-            judge(&[6], |it| it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600))));
+        let verdict = judge(&[6], |it| {
+            it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600)))
+        });
         assert!(verdict.warnings[0].contains("node 9 expires within 1 h"), "{verdict:?}");
         assert!(verdict.warnings[4].contains("node 5 expires within 5 h"), "{verdict:?}");
         assert_eq!(earliest([(1, 9), (2, 5), (1, 3), (2, 7)].into_iter()), [(1, 3), (2, 5)]);
@@ -389,15 +432,22 @@ mod tests {
 
     #[test]
     fn many_tokens_are_counted_and_only_operators_learn_their_names() {
-        let tokens =
-            |it: &mut Report| it.expiring = (1..=9).map(|n| (n, Some((n, "app".to_owned())))).collect();
+        let tokens = |it: &mut Report| {
+            it.expiring = (1..=9).map(|n| (n, Some((n, "app".to_owned())))).collect()
+        };
         let named = judge(&[6], tokens);
         assert_eq!((named.expiring_tokens, named.warnings.len()), (9, 6));
-        assert!(named.warnings[0].contains("0000000000000001 \"app\" expires within 1 h"), "{named:?}");
+        assert!(
+            named.warnings[0].contains("0000000000000001 \"app\" expires within 1 h"),
+            "{named:?}"
+        );
         let hidden = judge(&[], |it| {
             tokens(it);
             *it = it.clone().for_reader(false);
         });
-        assert!(hidden.expiring_tokens == 9 && !hidden.warnings.concat().contains("app"), "{hidden:?}");
+        assert!(
+            hidden.expiring_tokens == 9 && !hidden.warnings.concat().contains("app"),
+            "{hidden:?}"
+        );
     }
 }

@@ -23,11 +23,15 @@ pub(super) struct Advertiser {
 }
 
 impl Advertiser {
-    /// Repeats the move until it is done, because the cluster may lack a quorum for a long time. Calls `delayed` after
-    /// each failure.
+    /// Repeats the move until it is done, because the cluster may lack a quorum for a long time.
+    /// Calls `delayed` after each failure.
     pub(super) async fn run(self, delayed: impl Fn()) {
         while let Err(status) = Box::pin(self.move_here()).await {
-            tracing::warn!("the cluster has not stored the address {} yet: {}", self.addr, status.message);
+            tracing::warn!(
+                "the cluster has not stored the address {} yet: {}",
+                self.addr,
+                status.message
+            );
             delayed();
             tokio::time::sleep(PAUSE).await;
         }
@@ -36,19 +40,22 @@ impl Advertiser {
     async fn move_here(&self) -> Result<(), Status> {
         let id = self.consensus.node_id();
         let status = self.consensus.status();
-        let (own, others): (Vec<_>, Vec<_>) = status.members.into_iter().partition(|member| member.id == id);
+        let (own, others): (Vec<_>, Vec<_>) =
+            status.members.into_iter().partition(|member| member.id == id);
         if own.iter().all(|member| member.addr == self.addr)
             || matches!(status.role, Role::Removed | Role::Stopped)
         {
             return Ok(());
         }
-        // The leader may send to the old address, so that this node never finds it. On the other hand, this node may be
-        // the leader, which the others cannot reach.
+        // The leader may send to the old address, so that this node never finds it. On the other
+        // hand, this node may be the leader, which the others cannot reach.
         let others: Vec<_> = others.into_iter().map(|member| member.addr).collect();
         let change = MembershipChange::Move { id, addr: self.addr.clone() };
-        let remote = pin!(ask_any_member(&self.endpoint, &self.rpc, &others, MEMBER, &change, self.timeout));
-        let local =
-            pin!(async { self.consensus.move_member(id, self.addr.clone()).await.map_err(change_status) });
+        let remote =
+            pin!(ask_any_member(&self.endpoint, &self.rpc, &others, MEMBER, &change, self.timeout));
+        let local = pin!(async {
+            self.consensus.move_member(id, self.addr.clone()).await.map_err(change_status)
+        });
         match select(local, remote).await {
             Either::Left((Ok(()), _)) | Either::Right((Ok(()), _)) => {}
             Either::Left((Err(error), remote)) => remote.await.map_err(|_| error)?,

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use octopii_raft::{AnyStateMachine, DiskStateMachine, KvStore, StateMachine};
 use octopii_rpc::Router;
 use octopii_transfer::{ReceivePolicy, Transfer, TreePolicy};
-use octopii_transport::{Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore, Tunnels};
+use octopii_transport::{
+    Admission, DatagramSocket, PeerIdentity, Resolve, RevocationStore, Tunnels,
+};
 use octopii_vfs::{RealVfs, Vfs};
 
 use crate::fetch::sharing::shares::SharedPath;
 use crate::{Config, Settings};
 
-/// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine, receive
-/// policies and replaced system interfaces.
+/// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine,
+/// receive policies and replaced system interfaces.
 pub struct NodeBuilder {
     pub(super) config: Config,
     pub(super) settings: Settings,
@@ -78,8 +80,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Keeps revocations in `store` instead of the data directory, and begins with the `stored` ones. Without a store, the node
-    /// learns them from its peers at each start, and does not report them as news.
+    /// Keeps revocations in `store` instead of the data directory, and begins with the `stored`
+    /// ones. Without a store, the node learns them from its peers at each start, and does not
+    /// report them as news.
     #[doc(hidden)]
     #[must_use]
     pub fn revocations(mut self, stored: Vec<u8>, store: Option<Arc<dyn RevocationStore>>) -> Self {
@@ -87,8 +90,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets whether `octopii send` can transfer several files to this node at the same time. Default: no, because a
-    /// policy can depend on their order or number.
+    /// Sets whether `octopii send` can transfer several files to this node at the same time.
+    /// Default: no, because a policy can depend on their order or number.
     #[doc(hidden)]
     #[must_use]
     pub fn any_order(mut self, is_allowed: bool) -> Self {
@@ -96,7 +99,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Keeps all partial files until the command asks for a sweep, for a node that ends with its command.
+    /// Keeps all partial files until the command asks for a sweep, for a node that ends with its
+    /// command.
     #[doc(hidden)]
     #[must_use]
     pub fn defer_sweeps(mut self) -> Self {
@@ -106,31 +110,34 @@ impl NodeBuilder {
 
     /// Sets the RPC handlers. Method names that begin with `octopii.` are reserved.
     ///
-    /// A built-in method replaces your handler of the same name, and the node warns about it at its start.
+    /// A built-in method replaces your handler of the same name, and the node warns about it at its
+    /// start.
     #[must_use]
     pub fn router(mut self, router: Router) -> Self {
         self.router = router;
         self
     }
 
-    /// Sets the replicated state machine, in its initial state. Use the same type and the same initial state on every
-    /// member and at every start: Octopii cannot compare them. Default:
+    /// Sets the replicated state machine, in its initial state. Use the same type and the same
+    /// initial state on every member and at every start: Octopii cannot compare them. Default:
     /// [`KvStore`].
     ///
-    /// A data directory records its kind of state machine, and a node refuses to start with another kind. The kind
-    /// can change in two ways: from a `StateMachine` to a [`Replicated`](crate::Replicated) with the same bincode,
-    /// and from either to a [`DiskStateMachine`] that implements [`import`](DiskStateMachine::import). Restart the
+    /// A data directory records its kind of state machine, and a node refuses to start with another
+    /// kind. The kind can change in two ways: from a `StateMachine` to a
+    /// [`Replicated`](crate::Replicated) with the same bincode, and from either to a
+    /// [`DiskStateMachine`] that implements [`import`](DiskStateMachine::import). Restart the
     /// members one by one.
     ///
-    /// For any other change between machines that understand the same data, such as a wrapper around [`KvStore`],
-    /// stop all members and remove the file `state/machine` on each.
+    /// For any other change between machines that understand the same data, such as a wrapper
+    /// around [`KvStore`], stop all members and remove the file `state/machine` on each.
     #[must_use]
     pub fn state_machine(mut self, machine: impl StateMachine) -> Self {
         self.state_machine = AnyStateMachine::in_memory(machine);
         self
     }
 
-    /// Sets a replicated state machine that keeps its state on disk. Use the same type on every member.
+    /// Sets a replicated state machine that keeps its state on disk. Use the same type on every
+    /// member.
     #[must_use]
     pub fn disk_state_machine(mut self, machine: impl DiskStateMachine) -> Self {
         self.state_machine = AnyStateMachine::on_disk(machine);
@@ -141,7 +148,8 @@ impl NodeBuilder {
     ///
     /// By default, the node accepts chunks with the purpose `inbox` into its inbox.
     /// [`Peer::send_chunk_verified`](crate::Peer::send_chunk_verified) and
-    /// [`OctopiiNode::transfer_chunk_to_peers`](crate::OctopiiNode::transfer_chunk_to_peers) use this purpose.
+    /// [`OctopiiNode::transfer_chunk_to_peers`](crate::OctopiiNode::transfer_chunk_to_peers) use
+    /// this purpose.
     #[must_use]
     pub fn receive(mut self, purpose: impl Into<String>, policy: impl ReceivePolicy) -> Self {
         let purpose = purpose.into();
@@ -152,8 +160,9 @@ impl NodeBuilder {
     /// Sets the policy for received directories with the given purpose.
     ///
     /// By default, the node accepts directories with the purpose `inbox` into its inbox.
-    /// [`OctopiiNode::transfer`](crate::OctopiiNode::transfer) uses this purpose. An existing directory is updated only
-    /// if it came from the same source. Otherwise the received one gets another name.
+    /// [`OctopiiNode::transfer`](crate::OctopiiNode::transfer) uses this purpose. An existing
+    /// directory is updated only if it came from the same source. Otherwise the received one gets
+    /// another name.
     #[must_use]
     pub fn receive_trees(mut self, purpose: impl Into<String>, policy: impl TreePolicy) -> Self {
         let purpose = purpose.into();
@@ -161,18 +170,21 @@ impl NodeBuilder {
         self
     }
 
-    /// Shares a directory or a file with all peers that have the [right](crate::identity::Right::FetchFiles). They can read it with
-    /// [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and [`OctopiiNode::list_shared`](crate::OctopiiNode::list_shared). By default, a node shares nothing.
+    /// Shares a directory or a file with all peers that have the
+    /// [right](crate::identity::Right::FetchFiles). They can read it with
+    /// [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and
+    /// [`OctopiiNode::list_shared`](crate::OctopiiNode::list_shared). By default, a node shares
+    /// nothing.
     ///
-    /// Peers see the directory under the last component of `path`. No path leads out of it: symbolic links in
-    /// it are never followed.
+    /// Peers see the directory under the last component of `path`. No path leads out of it:
+    /// symbolic links in it are never followed.
     #[must_use]
     pub fn share(self, path: impl Into<PathBuf>) -> Self {
         self.share_with(path, |_| true)
     }
 
-    /// Shares a directory like [`share`](Self::share), but only with the peers for which `permits` returns
-    /// true.
+    /// Shares a directory like [`share`](Self::share), but only with the peers for which `permits`
+    /// returns true.
     #[must_use]
     pub fn share_with(
         self,
@@ -182,7 +194,8 @@ impl NodeBuilder {
         self.share_path(SharedPath::new(path).permits(permits))
     }
 
-    /// Shares a file or directory like [`share`](Self::share), with the options of a [`SharedPath`].
+    /// Shares a file or directory like [`share`](Self::share), with the options of a
+    /// [`SharedPath`].
     #[must_use]
     pub fn share_path(mut self, shared: SharedPath) -> Self {
         self.shared.push(shared);
@@ -196,8 +209,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Replaces the UDP socket, for example by a simulated one. `rng_seed` is the seed for the randomness of
-    /// the QUIC protocol.
+    /// Replaces the UDP socket, for example by a simulated one. `rng_seed` is the seed for the
+    /// randomness of the QUIC protocol.
     #[must_use]
     pub fn socket(mut self, socket: Arc<dyn DatagramSocket>, rng_seed: [u8; 32]) -> Self {
         self.network.socket = Some(socket);

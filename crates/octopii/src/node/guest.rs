@@ -1,8 +1,8 @@
 //! Calls and files for callers without a certificate.
 //!
-//! A token's holder is a `Guest`. Its calls and files pass the handlers, policies and shares of the node in the
-//! same process, under an identity of its own. A connection of the node to itself would lend it the node's
-//! certificate.
+//! A token's holder is a `Guest`. Its calls and files pass the handlers, policies and shares of the
+//! node in the same process, under an identity of its own. A connection of the node to itself would
+//! lend it the node's certificate.
 
 use std::net::SocketAddr;
 
@@ -21,8 +21,8 @@ use crate::node::inbox::INBOX;
 /// Prefix of the methods of the node itself.
 const RESERVED: &str = "octopii.";
 
-/// A caller that this process has authenticated, such as the holder of an HTTP token. Handlers, receive policies and
-/// shares treat it like a peer. It never has the rights of the node.
+/// A caller that this process has authenticated, such as the holder of an HTTP token. Handlers,
+/// receive policies and shares treat it like a peer. It never has the rights of the node.
 #[derive(Debug, Clone)]
 pub struct Guest {
     pub(crate) node: OctopiiNode,
@@ -31,8 +31,8 @@ pub struct Guest {
 }
 
 impl OctopiiNode {
-    /// Returns a guest at `addr` with the role `client` or `operator`. Its node id contains the lower 48 bits of `id`, and is
-    /// far above the usual ids of nodes.
+    /// Returns a guest at `addr` with the role `client` or `operator`. Its node id contains the
+    /// lower 48 bits of `id`, and is far above the usual ids of nodes.
     pub fn guest(&self, id: u64, is_operator: bool, addr: SocketAddr) -> Guest {
         let node_id: NodeId = (1 << 62) | (1 << 50) | (id & ((1 << 48) - 1));
         let role = if is_operator { PeerRole::Operator } else { PeerRole::Client };
@@ -63,15 +63,17 @@ impl Guest {
         }
     }
 
-    /// Calls a method of the application in JSON, and returns its responses. Dropping the stream cancels the call.
+    /// Calls a method of the application in JSON, and returns its responses. Dropping the stream
+    /// cancels the call.
     pub fn call(&self, call: LocalCall) -> Result<ResponseStream<Bytes>, Status> {
         Self::check_method(&call.method)?;
         Ok(self.node.parts.server.call_local(self.peer, self.addr, call))
     }
 
-    /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a `digest`, the node discards
-    /// other content. An error in `content` ends the transfer, and leaves no file. If the inbox has this content under this name,
-    /// the result is the existing file.
+    /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a
+    /// `digest`, the node discards other content. An error in `content` ends the transfer, and
+    /// leaves no file. If the inbox has this content under this name, the result is the existing
+    /// file.
     ///
     /// If the future is dropped, the transfer continues until `content` ends.
     pub async fn upload(
@@ -84,7 +86,8 @@ impl Guest {
         self.upload_if(false, name, size, digest, content).await
     }
 
-    /// Like [`upload`](Self::upload). With `must_be_new`, it refuses an existing name under every policy.
+    /// Like [`upload`](Self::upload). With `must_be_new`, it refuses an existing name under every
+    /// policy.
     #[doc(hidden)]
     pub async fn upload_if(
         &self,
@@ -114,8 +117,8 @@ impl Guest {
         Ok(self.node.parts.shares.clone().list(self.peer, path).await?.boxed())
     }
 
-    /// Opens a shared file. It counts as a fetch, so this can wait up to 20 s for a slot. Needs a tokio runtime.
-    /// Cancel-safe.
+    /// Opens a shared file. It counts as a fetch, so this can wait up to 20 s for a slot. Needs a
+    /// tokio runtime. Cancel-safe.
     pub async fn open_shared(&self, path: String) -> Result<Download, Status> {
         self.node.parts.shares.download(self.peer, path).await
     }

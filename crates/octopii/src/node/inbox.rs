@@ -24,7 +24,12 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { received: Mutex::default(), displaced: AtomicU64::new(0), arrived: Notify::new(), limit }
+        Self {
+            received: Mutex::default(),
+            displaced: AtomicU64::new(0),
+            arrived: Notify::new(),
+            limit,
+        }
     }
 
     pub(crate) fn policy(self: &Arc<Self>, dir: PathBuf) -> InboxPolicy {
@@ -35,13 +40,16 @@ impl Inbox {
     fn push(&self, chunk: ReceivedChunk) {
         let mut received = self.received.lock();
         received.push_back(chunk);
-        // Some applications never read this queue, so it has a limit. The sender with the most chunks gives way, so that
-        // it cannot displace those of another one.
+        // Some applications never read this queue, so it has a limit. The sender with the most
+        // chunks gives way, so that it cannot displace those of another one.
         if received.len() > self.limit {
             let mut counts = BTreeMap::<NodeId, usize>::new();
-            received.iter().for_each(|chunk| *counts.entry(chunk.offer.peer.node_id).or_default() += 1);
+            received
+                .iter()
+                .for_each(|chunk| *counts.entry(chunk.offer.peer.node_id).or_default() += 1);
             let most = counts.values().max();
-            let oldest = received.iter().position(|chunk| counts.get(&chunk.offer.peer.node_id) == most);
+            let oldest =
+                received.iter().position(|chunk| counts.get(&chunk.offer.peer.node_id) == most);
             received.remove(oldest.expect("some sender has the most chunks"));
             self.displaced.fetch_add(1, Ordering::Relaxed);
         }

@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 
 use crate::OctopiiNode;
 
-/// A peer of a node. Messages, calls and transfers share one connection. The node opens it when it is first
-/// needed, and again after a loss. Cloning is cheap.
+/// A peer of a node. Messages, calls and transfers share one connection. The node opens it when it
+/// is first needed, and again after a loss. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct Peer {
     pub(crate) node: OctopiiNode,
@@ -34,8 +34,9 @@ impl Peer {
         Ok(self.identify(&self.node.parts.endpoint.connect(self.addr).await?))
     }
 
-    /// Dials the peer now, even if it has a connection, and returns its node id. Later calls and transfers use the
-    /// new connection, and those in progress continue on the old one. Dropping the future ends the dial.
+    /// Dials the peer now, even if it has a connection, and returns its node id. Later calls and
+    /// transfers use the new connection, and those in progress continue on the old one. Dropping
+    /// the future ends the dial.
     pub async fn reconnect(&self) -> Result<NodeId, ConnectError> {
         Ok(self.identify(&self.node.parts.endpoint.reconnect(self.addr).await?))
     }
@@ -44,8 +45,8 @@ impl Peer {
         *self.last_id.lock().insert(connection.peer().node_id)
     }
 
-    /// Closes the connections to the peer. Calls and transfers in progress fail or retry at once, instead of after
-    /// a timeout. The next use connects again.
+    /// Closes the connections to the peer. Calls and transfers in progress fail or retry at once,
+    /// instead of after a timeout. The next use connects again.
     pub fn disconnect(&self) {
         self.node.parts.endpoint.disconnect(self.addr);
     }
@@ -53,19 +54,24 @@ impl Peer {
     /// Sends a message of up to 1 MiB. Returns when the peer's application has taken it with
     /// [`recv`](Self::recv). Send larger data as a chunk.
     ///
-    /// Fails after [`Config::call_timeout`](crate::Config::call_timeout). [`Status::code`] then says whether
-    /// the application may have taken the message. Dropping the future withdraws a message that the
-    /// application has not taken.
+    /// Fails after [`Config::call_timeout`](crate::Config::call_timeout). [`Status::code`] then
+    /// says whether the application may have taken the message. Dropping the future withdraws a
+    /// message that the application has not taken.
     pub async fn send(&self, message: impl Into<Bytes>) -> Result<(), Status> {
-        self.node.parts.messenger.send(self.addr, message.into(), self.node.parts.config.call_timeout).await
+        self.node
+            .parts
+            .messenger
+            .send(self.addr, message.into(), self.node.parts.config.call_timeout)
+            .await
     }
 
-    /// Returns the oldest message from this peer, and waits for one if necessary. The peer's `send` completes
-    /// at this moment. Cancel-safe.
+    /// Returns the oldest message from this peer, and waits for one if necessary. The peer's `send`
+    /// completes at this moment. Cancel-safe.
     ///
-    /// The call first connects to learn the peer's node id, and fails if that is impossible. After that, it waits through
-    /// every outage and restart of the peer, also if the peer never returns: add a timeout if you need a limit. Fails with
-    /// [`ConnectError::EndpointClosed`] when this node shuts down.
+    /// The call first connects to learn the peer's node id, and fails if that is impossible. After
+    /// that, it waits through every outage and restart of the peer, also if the peer never returns:
+    /// add a timeout if you need a limit. Fails with [`ConnectError::EndpointClosed`] when this
+    /// node shuts down.
     pub async fn recv(&self) -> Result<Bytes, ConnectError> {
         let id = self.node_id().await?;
         tokio::select! {
@@ -75,8 +81,8 @@ impl Peer {
         }
     }
 
-    /// Calls a method of the peer with a typed request and response. The types must match those of the
-    /// method: `&700` is an `i32`, `&700u64` is a `u64`. Otherwise the call fails with
+    /// Calls a method of the peer with a typed request and response. The types must match those of
+    /// the method: `&700` is an `i32`, `&700u64` is a `u64`. Otherwise the call fails with
     /// [`Code::InvalidArgument`](crate::Code) before the request is sent.
     ///
     /// Dropping the future cancels the handler, which may already have had its effect.
@@ -93,8 +99,8 @@ impl Peer {
         self.node.parts.rpc.call(self.addr, method, request, deadline).await
     }
 
-    /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order). Older nodes and
-    /// silent ones count as no.
+    /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order).
+    /// Older nodes and silent ones count as no.
     #[doc(hidden)]
     pub async fn takes_any_order(&self) -> bool {
         matches!(self.call(crate::service::ANY_ORDER, &(), Duration::from_secs(5)).await, Ok(true))
@@ -107,8 +113,8 @@ impl OctopiiNode {
         Peer { node: self.clone(), addr, last_id: Arc::default() }
     }
 
-    /// Connects to the peer at an address, such as `"web1:4700"`. Fails if the peer has no certificate of the
-    /// cluster; every role is accepted.
+    /// Connects to the peer at an address, such as `"web1:4700"`. Fails if the peer has no
+    /// certificate of the cluster; every role is accepted.
     ///
     /// Resolves a host name once. The returned peer has the IP address that answered. Cancel-safe.
     pub async fn connect(
@@ -122,8 +128,8 @@ impl OctopiiNode {
         Ok(peer)
     }
 
-    /// Returns the oldest message from any peer, and waits for one if necessary. The peer's `send` completes
-    /// at this moment. Returns `None` when this node shuts down. Cancel-safe.
+    /// Returns the oldest message from any peer, and waits for one if necessary. The peer's `send`
+    /// completes at this moment. Returns `None` when this node shuts down. Cancel-safe.
     pub async fn next_message(&self) -> Option<(Peer, Bytes)> {
         tokio::select! {
             biased;

@@ -11,8 +11,8 @@ use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions,
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
 use octopii_transport::{
-    Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId, PeerRole,
-    Right, Tunnels,
+    Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId,
+    PeerRole, Right, Tunnels,
 };
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -22,7 +22,9 @@ use tokio::task::AbortHandle;
 use super::advertise::Advertiser;
 use super::builder::{NetworkInterfaces, NodeBuilder};
 use super::inbox::{INBOX, Inbox};
-use super::{CLOSE_TIMEOUT, Joined, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address};
+use super::{
+    CLOSE_TIMEOUT, Joined, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address,
+};
 use crate::certificates::http_tokens;
 use crate::certificates::issuing::{self, IssuedRecord, Issuer, TokenStore};
 use crate::certificates::joining::join_into;
@@ -46,26 +48,41 @@ const FRESH: &str = "the endpoint is new";
 const PORT_ATTEMPTS: usize = 8;
 
 impl NodeBuilder {
-    /// Starts the node on `runtime`. Returns when the port is bound and the state on disk is recovered. The
-    /// cluster may still be forming; see [`OctopiiNode::joined`].
+    /// Starts the node on `runtime`. Returns when the port is bound and the state on disk is
+    /// recovered. The cluster may still be forming; see [`OctopiiNode::joined`].
     ///
-    /// The first start of a node that is the only initial member takes 2.5 s longer, unless the node uses the local
-    /// authority. If it has lost the data of a cluster, the other members call it meanwhile, and it forms no second one.
+    /// The first start of a node that is the only initial member takes 2.5 s longer, unless the
+    /// node uses the local authority. If it has lost the data of a cluster, the other members call
+    /// it meanwhile, and it forms no second one.
     ///
-    /// Dropping the future ends the start. The port and the data directory become free a moment later, and the next start
-    /// continues with the stored data.
-    pub fn start(self, runtime: &OctopiiRuntime) -> impl Future<Output = Result<OctopiiNode, StartError>> {
+    /// Dropping the future ends the start. The port and the data directory become free a moment
+    /// later, and the next start continues with the stored data.
+    pub fn start(
+        self,
+        runtime: &OctopiiRuntime,
+    ) -> impl Future<Output = Result<OctopiiNode, StartError>> {
         let started = runtime.executor().run(start(self, runtime.clone()));
         async { started.await.unwrap_or(Err(StartError::ShuttingDown)) }
     }
 }
 
-async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
+async fn start(
+    mut builder: NodeBuilder,
+    runtime: OctopiiRuntime,
+) -> Result<OctopiiNode, StartError> {
     let executor = runtime.executor();
     let members_given = !builder.config.members.is_empty();
     let (disk, shares) = prepare(executor, &mut builder).await?;
-    let NodeBuilder { settings, router, state_machine, policies, vfs, network, takes_any_order, .. } =
-        builder;
+    let NodeBuilder {
+        settings,
+        router,
+        state_machine,
+        policies,
+        vfs,
+        network,
+        takes_any_order,
+        ..
+    } = builder;
     warn_of_reserved_names(&router);
     let mut router = Builtins::new(router);
     let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
@@ -75,30 +92,51 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
     let advertised = settings.advertise.as_ref();
-    let consensus = start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine, advertised).await?;
+    let consensus =
+        start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine, advertised).await?;
     let DiskState { config, mut data_dir, wal, issuer, .. } = disk;
     let listens = endpoint.local_addr();
     // An address at which no member reaches this node must not be used again at the next start.
-    if consensus.as_ref().is_none_or(|own| unreachable_member_address(own, listens, advertised).is_none()) {
+    if consensus
+        .as_ref()
+        .is_none_or(|own| unreachable_member_address(own, listens, advertised).is_none())
+    {
         data_dir = record_start(executor, &vfs, data_dir, &config, listens.port()).await;
     }
     let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
-    let publisher = consensus.as_ref().map(|consensus| Publisher::new(consensus, settings.watches.max));
+    let publisher =
+        consensus.as_ref().map(|consensus| Publisher::new(consensus, settings.watches.max));
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
     let transfers = Transfers::install(&transfer, &vfs, config.transfer.min_free_space);
     let replicator = consensus.clone().map(|consensus| {
-        Replicator::start(&mut router, consensus, &endpoint, &transfers, &data_dir.path, &settings.releases)
+        Replicator::start(
+            &mut router,
+            consensus,
+            &endpoint,
+            &transfers,
+            &data_dir.path,
+            &settings.releases,
+        )
     });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
     let location = identity_location(&config, &data_dir);
-    let rotation =
-        Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), location, data_dir.lease(), issuer);
+    let rotation = Rotation::new(
+        endpoint.clone(),
+        rpc.clone(),
+        Arc::clone(&vfs),
+        location,
+        data_dir.lease(),
+        issuer,
+    );
     rotation.register(&mut router);
-    router.add(service::ANY_ORDER, Right::Connect, &takes_any_order, async |takes, _, (): ()| Ok(takes));
-    let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone()).expect(FRESH);
+    router.add(service::ANY_ORDER, Right::Connect, &takes_any_order, async |takes, _, (): ()| {
+        Ok(takes)
+    });
+    let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone())
+        .expect(FRESH);
     let members = initial_members(&config, &settings, consensus.as_ref());
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
     let advertiser = advertiser(&config, &settings, consensus.as_ref(), &endpoint, &rpc);
@@ -144,7 +182,10 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
 }
 
 /// Checks the options, redeems a join token, and opens the shared paths and the data directory.
-async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(DiskState, Shares), StartError> {
+async fn prepare(
+    executor: &Executor,
+    builder: &mut NodeBuilder,
+) -> Result<(DiskState, Shares), StartError> {
     let config = builder.config.clone();
     let settings = builder.settings.clone();
     // These checks come first, so that an error costs neither the token nor the data directory.
@@ -158,7 +199,8 @@ async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(Disk
     {
         return Err(StartError::NotAdvertisable(addr.clone()));
     }
-    let options = settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
+    let options =
+        settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
     let NetworkInterfaces { socket, rng_seed, resolver, admission, .. } = builder.network.clone();
     let options = EndpointOptions { socket, rng_seed, resolver, admission, ..options };
     let vfs = Arc::clone(&builder.vfs);
@@ -169,11 +211,13 @@ async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(Disk
         if config.consensus && token.role() != PeerRole::Member {
             return Err(JoinClusterError::RoleNotPermitted { role: token.role() }.into());
         }
-        join_into(executor, &builder.vfs, &config.data_dir, token, settings.endpoint.transport).await?;
+        join_into(executor, &builder.vfs, &config.data_dir, token, settings.endpoint.transport)
+            .await?;
     }
     let vfs = Arc::clone(&builder.vfs);
     let simulated = executor.is_simulated();
-    let mut disk = executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?;
+    let mut disk =
+        executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?;
     if let Some(revocations) = builder.network.revocations.take() {
         disk.endpoint.revocations = revocations.stored;
         disk.endpoint.revocation_store = revocations.store;
@@ -189,7 +233,8 @@ async fn bind(
     via: Option<Tunnels>,
 ) -> Result<Endpoint, StartError> {
     let bind = |options| {
-        let endpoint = Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone())?;
+        let endpoint =
+            Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone())?;
         settings.select_paths(&endpoint);
         if settings.tcp { endpoint.listen_on_tcp().map(|()| endpoint) } else { Ok(endpoint) }
     };
@@ -226,7 +271,8 @@ fn start_transfers(
     (transfer, inbox)
 }
 
-/// Starts consensus if the node has a log. After an error, the port and the log are free for a corrected start.
+/// Starts consensus if the node has a log. After an error, the port and the log are free for a
+/// corrected start.
 async fn start_consensus(
     endpoint: &Endpoint,
     transfer: &Transfer,
@@ -247,7 +293,8 @@ async fn start_consensus(
     };
     let node = endpoint.node_id();
     let listens = endpoint.local_addr();
-    let elsewhere = disk.config.members.get(&node).filter(|at| !is_reachable_at(listens, at, advertised));
+    let elsewhere =
+        disk.config.members.get(&node).filter(|at| !is_reachable_at(listens, at, advertised));
     let error = match (Consensus::start(options).await, elsewhere) {
         (Ok(consensus), Some(listed)) if consensus.status().members.is_empty() => {
             consensus.shutdown().await;
@@ -272,7 +319,8 @@ fn identity_location(config: &Config, data_dir: &DataDir) -> IdentityLocation {
     }
 }
 
-/// Spawns the task that [joins](join) the cluster and advertises the node. It waits for the returned sender.
+/// Spawns the task that [joins](join) the cluster and advertises the node. It waits for the
+/// returned sender.
 fn spawn_join(
     executor: &Executor,
     consensus: Option<Consensus>,
@@ -320,7 +368,8 @@ async fn record_start(
     executor.blocking(recording).await
 }
 
-/// Returns the members with which the node forms a cluster. With `no_form`, a blank node waits to be added instead.
+/// Returns the members with which the node forms a cluster. With `no_form`, a blank node waits to
+/// be added instead.
 fn initial_members(
     config: &Config,
     settings: &Settings,
@@ -347,7 +396,8 @@ fn advertiser(
     })
 }
 
-/// Returns whether the node belongs to the nodes of one user on one machine, which are for experiments and tests.
+/// Returns whether the node belongs to the nodes of one user on one machine, which are for
+/// experiments and tests.
 fn uses_local_authority(config: &Config) -> bool {
     matches!(config.identity, IdentitySource::Auto | IdentitySource::LocalAuthority(_))
         && config.authority.is_none()
@@ -373,7 +423,8 @@ fn open_disk(
     simulated: bool,
 ) -> Result<DiskState, StartError> {
     let data_dir = DataDir::open(vfs, &mut config)?;
-    // These checks come before the first write, so that a corrected start finds the directory unchanged.
+    // These checks come before the first write, so that a corrected start finds the directory
+    // unchanged.
     if !config.members.is_empty() && !config.members.contains_key(&data_dir.node_id()) {
         return Err(StartError::NotAMember(data_dir.node_id()));
     }
@@ -384,12 +435,16 @@ fn open_disk(
     if settings.no_form && config.consensus && !has_token && !data_dir.has_log() {
         return Err(StartError::NoMemberData(config.data_dir));
     }
-    if let (Some(addr), Some(listed)) = (&settings.advertise, config.members.get_mut(&data_dir.node_id())) {
+    if let (Some(addr), Some(listed)) =
+        (&settings.advertise, config.members.get_mut(&data_dir.node_id()))
+    {
         *listed = addr.clone();
     }
     let mut data_dir = data_dir.assign_to_node(vfs)?;
     let issuer = match config.authority.as_ref().zip(data_dir.authority.take()) {
-        Some((path, authority)) => Some(issuer(vfs, &config, settings, path, authority, &data_dir)?),
+        Some((path, authority)) => {
+            Some(issuer(vfs, &config, settings, path, authority, &data_dir)?)
+        }
         None => None,
     };
     let reset_secret = data_dir.reset_secret(&**vfs)?;
@@ -408,7 +463,8 @@ fn open_disk(
         return Ok(DiskState { config, data_dir, wal: None, issuer, endpoint });
     }
     // The log frees space by whole segments.
-    let is_small = vfs.free_space(&data_dir.path).map_err(|e| io_error(&data_dir.path, e))? < 1 << 30;
+    let is_small =
+        vfs.free_space(&data_dir.path).map_err(|e| io_error(&data_dir.path, e))? < 1 << 30;
     let options = WalOptions {
         vfs: Arc::clone(vfs),
         segment_size: if is_small { 4 << 20 } else { WalOptions::default().segment_size },
@@ -443,16 +499,19 @@ fn issuer(
         None if config.bind.ip().is_unspecified() || config.bind.port() == 0 => Vec::new(),
         None => vec![config.bind.to_string()],
     };
-    let issuer = Issuer::new(authority, identity.authority_hash(), store, issued, taken_ids, addresses);
-    issuer.record_own(identity, SystemTime::now()).map_err(|source| io_error(&record_path, source))?;
+    let issuer =
+        Issuer::new(authority, identity.authority_hash(), store, issued, taken_ids, addresses);
+    issuer
+        .record_own(identity, SystemTime::now())
+        .map_err(|source| io_error(&record_path, source))?;
     Ok(issuer)
 }
 
 /// Forms the cluster with the other initial members. Repeats the attempt until all of them run.
 ///
-/// `given` is true if the configuration of this start contained the members. Members from an earlier start
-/// may belong to a cluster that formed without this node. In this case the node waits until the cluster adds
-/// it.
+/// `given` is true if the configuration of this start contained the members. Members from an
+/// earlier start may belong to a cluster that formed without this node. In this case the node waits
+/// until the cluster adds it.
 async fn join(
     consensus: Option<Consensus>,
     members: BTreeMap<NodeId, Address>,
@@ -463,7 +522,11 @@ async fn join(
         if members.is_empty() {
             // The node runs alone, waits to be added, or has been added.
             let node = consensus.node_id();
-            break if consensus.is_removed().await { Err(BootstrapError::Removed { node }) } else { Ok(()) };
+            break if consensus.is_removed().await {
+                Err(BootstrapError::Removed { node })
+            } else {
+                Ok(())
+            };
         }
         match consensus.bootstrap(members.clone()).await {
             Err(e @ (BootstrapError::Unreachable { .. } | BootstrapError::NotFormed { .. })) => {

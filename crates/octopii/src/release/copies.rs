@@ -36,9 +36,15 @@ readable! {
 }
 
 impl Releases {
-    /// Copies a version, by default the current one, into the new or empty directory `dir`, and returns its number. The
-    /// directory appears complete, verified and durable. Its files have no write bits.
-    pub async fn get(&self, name: &str, version: Option<u64>, dir: impl AsRef<Path>) -> Result<u64, Status> {
+    /// Copies a version, by default the current one, into the new or empty directory `dir`, and
+    /// returns its number. The directory appears complete, verified and durable. Its files have no
+    /// write bits.
+    pub async fn get(
+        &self,
+        name: &str,
+        version: Option<u64>,
+        dir: impl AsRef<Path>,
+    ) -> Result<u64, Status> {
         self.download(name, version, dir.as_ref().to_owned()).await
     }
 
@@ -57,9 +63,14 @@ impl Releases {
                 .transfers
                 .blocking(&self.transfers.vfs, move |vfs| vfs.canonicalize(&dir).unwrap_or(dir))
                 .await;
-            let refuse = |why| Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)));
+            let refuse = |why| {
+                Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)))
+            };
             let mounted = refuse("is a mount point: name a new directory inside it");
-            let own = dir.file_name().ok_or_else(|| refuse("has no name: name a new directory"))?.to_owned();
+            let own = dir
+                .file_name()
+                .ok_or_else(|| refuse("has no name: name a new directory"))?
+                .to_owned();
             let parent = Path::new(".").join(&dir).with_file_name("");
             let taken = refuse("exists: name a new or empty directory");
             // A later call continues in the same place. Another release has other numbers.
@@ -72,13 +83,18 @@ impl Releases {
             let open = move |vfs: &std::sync::Arc<dyn octopii_vfs::Vfs>| match vfs.metadata(&at) {
                 Ok(_) if !vfs.read_dir(&at).is_ok_and(|names| names.is_empty()) => Err(taken),
                 Ok(_) if device(&**vfs, &at) != device(&**vfs, &parent) => Err(mounted),
-                _ => Ok((Repository::create(vfs, &parent.join(below))?, Repository::open(vfs, &parent)?)),
+                _ => Ok((
+                    Repository::create(vfs, &parent.join(below))?,
+                    Repository::open(vfs, &parent)?,
+                )),
             };
             let (repository, parent) = self.transfers.blocking(&self.transfers.vfs, open).await?;
             if let Err(error) = self.copy(&repository, name, version, content).await {
                 // Only arrived files are worth keeping for the next call.
-                if let Err(e) =
-                    self.transfers.blocking(&repository, |repository| repository.remove_if_empty(None)).await
+                if let Err(e) = self
+                    .transfers
+                    .blocking(&repository, |repository| repository.remove_if_empty(None))
+                    .await
                 {
                     tracing::debug!("cannot remove an empty directory: {e}");
                 }
@@ -92,8 +108,9 @@ impl Releases {
         })
     }
 
-    /// Runs `backup` while the cluster removes no version, and then copies every version to `dir`, in the layout of a member.
-    /// Returns the number and the size of the versions, and those that have no holder.
+    /// Runs `backup` while the cluster removes no version, and then copies every version to `dir`,
+    /// in the layout of a member. Returns the number and the size of the versions, and those that
+    /// have no holder.
     #[doc(hidden)]
     pub async fn mirror<T>(
         &self,
@@ -118,7 +135,9 @@ impl Releases {
                     .transfers
                     .blocking(&self.transfers.vfs, move |vfs| Repository::create(vfs, &path))
                     .await?;
-                for (version, known) in record.versions.into_iter().filter(|(_, it)| it.is_committed) {
+                for (version, known) in
+                    record.versions.into_iter().filter(|(_, it)| it.is_committed)
+                {
                     if known.holders.is_empty() {
                         lost.push((record.name.clone(), version));
                         continue;
@@ -129,7 +148,8 @@ impl Releases {
             }
             Ok((outcome, total, lost))
         };
-        self.pinned("", self.client.change_release("", Change::Pin).await?, Box::pin(mirroring)).await
+        self.pinned("", self.client.change_release("", Change::Pin).await?, Box::pin(mirroring))
+            .await
     }
 
     async fn copy(
@@ -163,18 +183,22 @@ impl Releases {
         }
     }
 
-    /// Lets every member read its copy of a version, by default of all versions. Returns one finding for each version and
-    /// member. A member withdraws a damaged copy, and gets it again from another one.
+    /// Lets every member read its copy of a version, by default of all versions. Returns one
+    /// finding for each version and member. A member withdraws a damaged copy, and gets it again
+    /// from another one.
     pub async fn verify(&self, name: &str, version: Option<u64>) -> Result<Vec<Finding>, Status> {
         let (Known { record, .. }, view) = self.read(name, None, false).await?;
-        let committed = record.versions.iter().filter(|(_, it)| it.is_committed).map(|(version, _)| *version);
+        let committed =
+            record.versions.iter().filter(|(_, it)| it.is_committed).map(|(version, _)| *version);
         let versions: Vec<_> =
             committed.filter(|own| version.is_none_or(|version| version == *own)).collect();
         find(&record, version.or(versions.first().copied()))?;
         let mut findings = Vec::new();
         for version in versions {
-            let checks =
-                view.members.iter().map(async |member| (member.id, self.check(member, name, version).await));
+            let checks = view
+                .members
+                .iter()
+                .map(async |member| (member.id, self.check(member, name, version).await));
             for (node, checked) in join_all(checks).await {
                 let trouble = record.versions[&version].troubles.get(&node);
                 let error = match checked {
@@ -188,7 +212,11 @@ impl Releases {
     }
 
     async fn check(&self, member: &Member, name: &str, version: u64) -> Result<(), Status> {
-        match self.client.begin_work(self.client.reach(member).await?, (name, version, Work::Verify)).await? {
+        match self
+            .client
+            .begin_work(self.client.reach(member).await?, (name, version, Work::Verify))
+            .await?
+        {
             Some(call) => call.finish(None).await,
             None => Ok(()),
         }

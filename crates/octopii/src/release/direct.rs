@@ -1,6 +1,8 @@
-//! The same versions and the same switch without a cluster, for `octopii send --release`. Not a part of the API.
+//! The same versions and the same switch without a cluster, for `octopii send --release`. Not a
+//! part of the API.
 //!
-//! The sender asks each host what it has, uploads to all, and lets them switch only when all have the version.
+//! The sender asks each host what it has, uploads to all, and lets them switch only when all have
+//! the version.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -73,7 +75,8 @@ struct Host {
     exec: Hook,
 }
 
-/// Returns the methods of a host for the node `sender`. The cell must get the node before the first call.
+/// Returns the methods of a host for the node `sender`. The cell must get the node before the first
+/// call.
 pub fn serve<F>(
     node: Arc<OnceLock<OctopiiNode>>,
     sender: NodeId,
@@ -86,10 +89,14 @@ where
     let host = Arc::new(Host { node, sender, dir, site: OnceCell::new(), exec: hook(exec) });
     let mut router = Router::new();
     let other = Arc::clone(&host);
-    router.register(LOOK, move |context, content| Arc::clone(&other).look(context, content).boxed());
+    router
+        .register(LOOK, move |context, content| Arc::clone(&other).look(context, content).boxed());
     let other = Arc::clone(&host);
-    router.register(WAYS_BACK, move |context, (): ()| Arc::clone(&other).ways_back(context).boxed());
-    router.register_server_stream(WORK, move |context, work| Arc::clone(&host).work(context, work).boxed());
+    router
+        .register(WAYS_BACK, move |context, (): ()| Arc::clone(&other).ways_back(context).boxed());
+    router.register_server_stream(WORK, move |context, work| {
+        Arc::clone(&host).work(context, work).boxed()
+    });
     router
 }
 
@@ -110,7 +117,8 @@ impl Host {
             transfers,
             self.site
                 .get_or_try_init(|| {
-                    transfers.blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, NAME, false))
+                    transfers
+                        .blocking(&transfers.vfs, move |vfs| Site::open(vfs, &dir, NAME, false))
                 })
                 .await?,
         ))
@@ -122,24 +130,31 @@ impl Host {
             let repository = &site.repository;
             let versions = site.repository.versions()?;
             let is_equal = |version: &u64| {
-                let listed =
-                    repository.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
+                let listed = repository
+                    .manifest(&installed(*version))
+                    .and_then(|manifest| summarize(&manifest));
                 listed.is_ok_and(|it| it == content)
                     && repository.verify(&installed(*version), &content, Depth::Quick).is_ok()
             };
-            let equal = site.current().into_iter().chain(versions.iter().rev().copied()).find(is_equal);
+            let equal =
+                site.current().into_iter().chain(versions.iter().rev().copied()).find(is_equal);
             Ok(Found { highest: versions.last().copied().unwrap_or(0), equal })
         };
         transfers.blocking(site, look).await
     }
 
-    async fn work(self: Arc<Self>, context: Context, work: (u64, Content, bool)) -> Result<Steps, Status> {
+    async fn work(
+        self: Arc<Self>,
+        context: Context,
+        work: (u64, Content, bool),
+    ) -> Result<Steps, Status> {
         let (version, content, switches) = work;
         let (transfers, site) = self.open(&context).await?;
         if !switches {
             let own = transfers.clone();
-            let make_room =
-                move |site: &Site| own.make_room(&site.repository, &[content], whole_size(&content));
+            let make_room = move |site: &Site| {
+                own.make_room(&site.repository, &[content], whole_size(&content))
+            };
             if let Err(error) = transfers.blocking(site, make_room).await {
                 tracing::warn!("cannot make room for the version: {}", error.message);
             }
@@ -166,7 +181,10 @@ impl Host {
         let switching = Arc::clone(&self).switch(transfers.clone(), site.clone(), version, content);
         let switching = executor.spawn(alone.then(|alone| switching.inspect(|_| drop(alone))));
         let stopped = |_| Err(Status::new(Code::Unavailable, "the host is shutting down"));
-        Ok(respond(switching.map(move |ended| ended.unwrap_or_else(stopped)).boxed(), Arc::default()))
+        Ok(respond(
+            switching.map(move |ended| ended.unwrap_or_else(stopped)).boxed(),
+            Arc::default(),
+        ))
     }
 
     async fn switch(
@@ -177,14 +195,23 @@ impl Host {
         content: Content,
     ) -> Result<(), Status> {
         let switch = move |site: &Site| {
-            site.repository.adopt(version, &content, Depth::Quick).and_then(|()| site.switch(version, 0))
+            site.repository
+                .adopt(version, &content, Depth::Quick)
+                .and_then(|()| site.switch(version, 0))
         };
         transfers.blocking(&site, switch).await?;
         (self.exec)(Installed::new(&site.repository, version)).await.map_err(|why| {
-            Status::new(Code::FailedPrecondition, format!("has switched, but the command has failed: {why}"))
+            Status::new(
+                Code::FailedPrecondition,
+                format!("has switched, but the command has failed: {why}"),
+            )
         })?;
-        transfers.blocking(&site, move |site| site.update(|state| state.announced = Some(version))).await?;
-        if let Err(error) = transfers.blocking(&site, |site| site.prune(&Retention::default())).await {
+        transfers
+            .blocking(&site, move |site| site.update(|state| state.announced = Some(version)))
+            .await?;
+        if let Err(error) =
+            transfers.blocking(&site, |site| site.prune(&Retention::default())).await
+        {
             tracing::warn!("cannot remove an old version: {}", error.message);
         }
         Ok(())
@@ -198,7 +225,8 @@ impl Host {
                 Some(WayBack { version, content: summarize(&manifest).ok()? })
             };
             let latest = site.last_good().or_else(|| site.current());
-            let ways_back = latest.into_iter().chain(site.good_before()).map_while(describe).collect();
+            let ways_back =
+                latest.into_iter().chain(site.good_before()).map_while(describe).collect();
             History { linked: site.current(), ways_back }
         };
         Ok(transfers.blocking(site, find).await)
@@ -220,8 +248,13 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Reads the source. Of `plan`, the patterns, copied links, compression, rate limit, retries and progress count.
-    pub async fn new(node: &OctopiiNode, source: &Path, plan: TransferPlan) -> Result<Self, Status> {
+    /// Reads the source. Of `plan`, the patterns, copied links, compression, rate limit, retries
+    /// and progress count.
+    pub async fn new(
+        node: &OctopiiNode,
+        source: &Path,
+        plan: TransferPlan,
+    ) -> Result<Self, Status> {
         let transfers = &node.parts.transfers;
         let source = source.to_owned();
         let exclude = plan.exclude().clone();
@@ -253,7 +286,10 @@ impl Sender {
             let results = Box::pin(self.attempt(hosts)).await;
             let mut errors = results.iter().filter_map(|result| result.as_ref().err()).peekable();
             failures += 1;
-            if errors.peek().is_none() || !errors.all(is_transient) || failures > self.upload.plan.retries() {
+            if errors.peek().is_none()
+                || !errors.all(is_transient)
+                || failures > self.upload.plan.retries()
+            {
                 return results;
             }
             self.node.executor().sleep(RETRY.pause(failures)).await;
@@ -262,10 +298,12 @@ impl Sender {
 
     async fn attempt(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
         let content = self.upload.content;
-        let looks =
-            hosts.iter().map(|host| self.node.rpc().call::<_, Found>(*host, LOOK, &content, LOOK_TIMEOUT));
+        let looks = hosts
+            .iter()
+            .map(|host| self.node.rpc().call::<_, Found>(*host, LOOK, &content, LOOK_TIMEOUT));
         let found = join_all(looks).await;
-        let version = found.iter().flatten().map(|it| it.highest).max().unwrap_or(0).saturating_add(1);
+        let version =
+            found.iter().flatten().map(|it| it.highest).max().unwrap_or(0).saturating_add(1);
         let mut results: Vec<_> =
             found.into_iter().map(|it| it.map(|it| (it.equal.unwrap_or(version), 0))).collect();
         // No host can switch after the error of one, so an upload would be useless.
@@ -282,7 +320,10 @@ impl Sender {
             }
         }
         let sent = self.upload.send(&self.node.parts.transfers, label(NAME, 0, true), calls).await;
-        waiting.into_iter().zip(sent).for_each(|(result, sent)| *result = sent.map(|bytes| (version, bytes)));
+        waiting
+            .into_iter()
+            .zip(sent)
+            .for_each(|(result, sent)| *result = sent.map(|bytes| (version, bytes)));
         results
     }
 
@@ -293,10 +334,13 @@ impl Sender {
 
     /// Returns where a host is, and where it can return to.
     pub async fn ways_back(&self, host: SocketAddr) -> Result<History, Status> {
-        self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error.code {
-            Code::Unimplemented => {
-                Status::new(error.code, "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade it")
-            }
+        self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error
+            .code
+        {
+            Code::Unimplemented => Status::new(
+                error.code,
+                "--undo-on-failure needs Octopii 0.1.3 on this host: upgrade it",
+            ),
             _ => error,
         })
     }
@@ -306,12 +350,21 @@ impl Sender {
         self.switch_to(host, way.version, way.content).await.map(drop)
     }
 
-    async fn switch_to(&self, host: SocketAddr, version: u64, content: Content) -> Result<bool, Status> {
+    async fn switch_to(
+        &self,
+        host: SocketAddr,
+        version: u64,
+        content: Content,
+    ) -> Result<bool, Status> {
         let Some(call) = self.call(host, (version, content, true)).await? else { return Ok(false) };
         call.finish(None).await.map(|()| true)
     }
 
-    async fn call(&self, host: SocketAddr, work: (u64, Content, bool)) -> Result<Option<Call>, Status> {
+    async fn call(
+        &self,
+        host: SocketAddr,
+        work: (u64, Content, bool),
+    ) -> Result<Option<Call>, Status> {
         Call::open(self.node.executor(), self.node.rpc(), host, WORK, &work).await
     }
 }

@@ -1,4 +1,5 @@
-//! Moves versions between machines. A [`call`] asks for an ordinary directory transfer, which [`transfers`] accepts.
+//! Moves versions between machines. A [`call`] asks for an ordinary directory transfer, which
+//! [`transfers`] accepts.
 
 pub(crate) mod call;
 pub(crate) mod transfers;

@@ -61,23 +61,25 @@ pub enum FollowEvent {
     Current(Installed),
     /// This version is staged or being rolled out, and has passed the check.
     Staged(Installed),
-    /// A step for the version with this number has failed. The link has stayed, unless the error is that of the hook.
+    /// A step for the version with this number has failed. The link has stayed, unless the error is
+    /// that of the hook.
     Failed(u64, String),
-    /// The cluster cannot be reached, old versions cannot be removed, the directory is gone, or an order has ended a
-    /// hook. The follower goes on.
+    /// The cluster cannot be reached, old versions cannot be removed, the directory is gone, or an
+    /// order has ended a hook. The follower goes on.
     Warning(String),
 }
 
 impl Releases {
-    /// Keeps the link `current` in `dir` at the current version of the release `name`. `dir` must be new or empty, or come
-    /// from an earlier follower of this release.
+    /// Keeps the link `current` in `dir` at the current version of the release `name`. `dir` must
+    /// be new or empty, or come from an earlier follower of this release.
     ///
-    /// The follower verifies a version, runs the [check](Follow::check), replaces the link in one step, and runs the
-    /// [hook](Follow::exec). While it cannot reach the cluster, it keeps its version. It keeps the last three current versions,
-    /// every one for ten minutes, and the last one for which the hook has succeeded.
+    /// The follower verifies a version, runs the [check](Follow::check), replaces the link in one
+    /// step, and runs the [hook](Follow::exec). While it cannot reach the cluster, it keeps its
+    /// version. It keeps the last three current versions, every one for ten minutes, and the last
+    /// one for which the hook has succeeded.
     ///
-    /// The future ends only with an error that needs an operator, such as a missing right, or when its node stops or is
-    /// removed. It can be dropped at any time.
+    /// The future ends only with an error that needs an operator, such as a missing right, or when
+    /// its node stops or is removed. It can be dropped at any time.
     pub fn follow(&self, name: impl Into<String>, dir: impl Into<PathBuf>) -> Follow {
         let check = hook(|_| ready(Ok(())));
         let exec = hook(|_| ready(Ok(())));
@@ -85,13 +87,26 @@ impl Releases {
         let releases = self.clone();
         let name = name.into();
         let dir = dir.into();
-        Follow { releases, name, dir, label: None, check, exec, on_event, keep: None, runs_once: false }
+        Follow {
+            releases,
+            name,
+            dir,
+            label: None,
+            check,
+            exec,
+            on_event,
+            keep: None,
+            runs_once: false,
+        }
     }
 }
 
 impl fmt::Debug for Follow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Follow").field("name", &self.name).field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("Follow")
+            .field("name", &self.name)
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
     }
 }
 
@@ -105,8 +120,9 @@ impl IntoFuture for Follow {
 }
 
 impl Follow {
-    /// Sets the check before a switch, and for a staged version. After an error, the old version stays until the next order.
-    /// The check must limit its own time. It is dropped when another version becomes the current one.
+    /// Sets the check before a switch, and for a staged version. After an error, the old version
+    /// stays until the next order. The check must limit its own time. It is dropped when another
+    /// version becomes the current one.
     pub fn check<F>(self, check: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -114,11 +130,12 @@ impl Follow {
         Self { check: hook(check), ..self }
     }
 
-    /// Sets the hook after a switch. It runs at least once, also across a crash, and up to five times if it fails, but only
-    /// once in a rollout. It must limit its own time.
+    /// Sets the hook after a switch. It runs at least once, also across a crash, and up to five
+    /// times if it fails, but only once in a rollout. It must limit its own time.
     ///
-    /// Two hooks never run at the same time, but the link can go back to an earlier version during one. The hook is dropped when its
-    /// rollout is undone, or by an order that [interrupts](super::SwitchOptions::interrupt).
+    /// Two hooks never run at the same time, but the link can go back to an earlier version during
+    /// one. The hook is dropped when its rollout is undone, or by an order that
+    /// [interrupts](super::SwitchOptions::interrupt).
     pub fn exec<F>(self, exec: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -126,25 +143,33 @@ impl Follow {
         Self { exec: hook(exec), ..self }
     }
 
-    /// Like [`check`](Self::check), for an async closure that uses its variables. Each run gets a clone of them.
-    pub fn check_with<F>(self, check: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static) -> Self
+    /// Like [`check`](Self::check), for an async closure that uses its variables. Each run gets a
+    /// clone of them.
+    pub fn check_with<F>(
+        self,
+        check: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
     {
         self.check(move |installed| check.clone()(installed))
     }
 
-    /// Like [`exec`](Self::exec), for an async closure that uses its variables. Each run gets a clone of them.
-    pub fn exec_with<F>(self, exec: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static) -> Self
+    /// Like [`exec`](Self::exec), for an async closure that uses its variables. Each run gets a
+    /// clone of them.
+    pub fn exec_with<F>(
+        self,
+        exec: impl FnOnce(Installed) -> F + Clone + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
     {
         self.exec(move |installed| exec.clone()(installed))
     }
 
-    /// Limits the versions on the disk to this number, including one that arrives. Older ones go at once, even if a program still
-    /// runs in them. The version of the link, the last good one and the ordered ones stay in any case. With 2, the way back needs
-    /// no transfer.
+    /// Limits the versions on the disk to this number, including one that arrives. Older ones go at
+    /// once, even if a program still runs in them. The version of the link, the last good one and
+    /// the ordered ones stay in any case. With 2, the way back needs no transfer.
     pub fn keep(self, versions: usize) -> Self {
         Self { keep: Some(versions), ..self }
     }
@@ -159,13 +184,15 @@ impl Follow {
         Self { on_event: Arc::new(callback), ..self }
     }
 
-    /// Ends the follower when it has reached the current version, or has failed to. It then does not appear in the status.
+    /// Ends the follower when it has reached the current version, or has failed to. It then does
+    /// not appear in the status.
     pub fn once(self) -> Self {
         Self { runs_once: true, ..self }
     }
 
-    /// Runs the follower until `stop` completes, and then removes it from the status, so that [`Releases::wait`] does not
-    /// wait for it. A follower that is only dropped, or that gets no answer within 5 s, stays there for up to 30 s.
+    /// Runs the follower until `stop` completes, and then removes it from the status, so that
+    /// [`Releases::wait`] does not wait for it. A follower that is only dropped, or that gets no
+    /// answer within 5 s, stays there for up to 30 s.
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<(), Status> {
         let contact = Contact::new(&self);
         let mut last = None;
@@ -180,8 +207,7 @@ impl Follow {
             let client = contact.releases().client;
             let leaving = Box::pin(client.change_release(&self.name, statement.into_change(None)));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
-                let warning =
-                    "the cluster has not confirmed the stop, so `--wait` can wait 30 s for this follower";
+                let warning = "the cluster has not confirmed the stop, so `--wait` can wait 30 s for this follower";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }
@@ -197,7 +223,10 @@ impl Follow {
             .map_err(|why| Status::new(Code::InvalidArgument, why))?;
         self.releases.client.rights().check_release(&self.name, !self.runs_once)?;
         if self.keep == Some(0) {
-            return Err(Status::new(Code::InvalidArgument, "a follower keeps at least one version"));
+            return Err(Status::new(
+                Code::InvalidArgument,
+                "a follower keeps at least one version",
+            ));
         }
         let mut losses = 0_u32;
         loop {
@@ -222,7 +251,8 @@ impl Follow {
         let transfers = &self.releases.transfers;
         let is_reopened = last.is_some();
         let site = self.open_site(is_reopened).await?;
-        let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.repository.path)));
+        let label =
+            shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.repository.path)));
         let own_id = last.as_ref().map(|last| last.borrow().report.id);
         let (id, replaces) = self.take_id(&site, own_id).await;
         // A first report without the version would let the cluster remove it.
@@ -246,16 +276,18 @@ impl Follow {
         }
     }
 
-    /// Returns the id of this process, which is `own` or a new one, and the id of the process that had the site before.
+    /// Returns the id of this process, which is `own` or a new one, and the id of the process that
+    /// had the site before.
     ///
-    /// Nothing on a disk tells the machines from one image apart. The site keeps the id only so that the next process can take
-    /// this one out of the status. It is mixed with the instance of the directory, so a clone gets an id that nobody has, and
-    /// leaves its original alone.
+    /// Nothing on a disk tells the machines from one image apart. The site keeps the id only so
+    /// that the next process can take this one out of the status. It is mixed with the instance of
+    /// the directory, so a clone gets an id that nobody has, and leaves its original alone.
     async fn take_id(&self, site: &Site, own: Option<u64>) -> (u64, Option<u64>) {
         let instance = self.releases.transfers.blocking(site, Site::instance).await;
         let mark = short_digest(&Digest::of(&instance).0);
         let id = own.unwrap_or_else(rand::random);
-        let earlier = Some(site.state().id).filter(|stored| *stored != 0).map(|stored| mark ^ stored);
+        let earlier =
+            Some(site.state().id).filter(|stored| *stored != 0).map(|stored| mark ^ stored);
         let store = move |site: &Site| site.update(|state| state.id = mark ^ id);
         if !self.runs_once
             && let Err(error) = self.releases.transfers.blocking(site, store).await
@@ -265,7 +297,8 @@ impl Follow {
         (id, earlier.filter(|earlier| *earlier != id))
     }
 
-    /// Waits a moment for the lock, because a follower that has just been dropped keeps it until its last write ends.
+    /// Waits a moment for the lock, because a follower that has just been dropped keeps it until
+    /// its last write ends.
     async fn open_site(&self, is_reopened: bool) -> Result<Site, Status> {
         let transfers = &self.releases.transfers;
         let executor = self.releases.client.executor();

@@ -21,9 +21,11 @@ use crate::{Client, OctopiiNode, Settings};
 /// Interval of the renewals of a pin or a follower. Their leases last 30 s.
 pub(super) const RENEWAL: Duration = Duration::from_secs(8);
 
-/// Handle to the releases of a cluster, from [`OctopiiNode::releases`] or [`Client::releases`]. Cloning is cheap.
+/// Handle to the releases of a cluster, from [`OctopiiNode::releases`] or [`Client::releases`].
+/// Cloning is cheap.
 ///
-/// Members and operators can change every release. A client needs the [right to publish](crate::identity::Rights::with_publish).
+/// Members and operators can change every release. A client needs the [right to
+/// publish](crate::identity::Rights::with_publish).
 ///
 /// | [`Status::code`] | meaning |
 /// |---|---|
@@ -36,8 +38,8 @@ pub(super) const RENEWAL: Duration = Duration::from_secs(8);
 ///
 /// # Cancel safety
 ///
-/// Every future can be dropped. A change is then made completely, or not at all. A later transfer of the same content
-/// continues an interrupted one.
+/// Every future can be dropped. A change is then made completely, or not at all. A later transfer
+/// of the same content continues an interrupted one.
 #[derive(Clone)]
 pub struct Releases {
     pub(super) client: Client,
@@ -61,7 +63,8 @@ impl fmt::Debug for Releases {
 }
 
 impl OctopiiNode {
-    /// Returns a handle to the releases of this member's cluster. Its state machine must be the key-value store.
+    /// Returns a handle to the releases of this member's cluster. Its state machine must be the
+    /// key-value store.
     pub fn releases(&self) -> Releases {
         let parts = &self.parts;
         let mut own = self.local_addr();
@@ -73,10 +76,19 @@ impl OctopiiNode {
         }
         // The node is its own client, so both have one way to move a version.
         let timeout = parts.config.raft.request_timeout.saturating_mul(2);
-        let mut client =
-            Client::on_endpoint(parts.endpoint.clone(), vec![own.into()], timeout, &Settings::default());
+        let mut client = Client::on_endpoint(
+            parts.endpoint.clone(),
+            vec![own.into()],
+            timeout,
+            &Settings::default(),
+        );
         client.is_own_node = true;
-        Releases { client, transfers: parts.transfers.clone(), on_progress: None, node: Some(self.clone()) }
+        Releases {
+            client,
+            transfers: parts.transfers.clone(),
+            on_progress: None,
+            node: Some(self.clone()),
+        }
     }
 }
 
@@ -99,15 +111,15 @@ impl Client {
 }
 
 impl Releases {
-    /// Returns a handle that reports the progress of its transfers. `settled_bytes` includes the verified parts of large files.
-    /// The callback must return quickly.
+    /// Returns a handle that reports the progress of its transfers. `settled_bytes` includes the
+    /// verified parts of large files. The callback must return quickly.
     #[must_use]
     pub fn on_progress(self, callback: impl Fn(TreeProgress) + Send + Sync + 'static) -> Self {
         Self { on_progress: Some(Arc::new(callback)), ..self }
     }
 
-    /// Returns the releases that the caller can read, without their followers. Only the current version and that of a rollout
-    /// have their publisher and note.
+    /// Returns the releases that the caller can read, without their followers. Only the current
+    /// version and that of a rollout have their publisher and note.
     pub async fn list(&self) -> Result<Vec<Release>, Status> {
         let mut stored = self.client.read_releases(&Read::default()).await?.stored;
         let records = std::mem::take(&mut stored.records);
@@ -118,7 +130,8 @@ impl Releases {
         Ok(records.into_iter().map(describe).collect())
     }
 
-    /// Returns a release with its followers, linearizably. It can have followers before its first version.
+    /// Returns a release with its followers, linearizably. It can have followers before its first
+    /// version.
     pub async fn status(&self, name: &str) -> Result<Release, Status> {
         let (Known { record, ledger }, view) = self.read(name, None, true).await?;
         if record.versions.is_empty() && view.stored.followers.is_empty() {
@@ -141,14 +154,18 @@ impl Releases {
         self.client.change_release(name, Change::Remove(None)).await.map(drop)
     }
 
-    /// Lets the member `node` leave or be replaced, even if that loses versions. Returns those that have no other holder.
+    /// Lets the member `node` leave or be replaced, even if that loses versions. Returns those that
+    /// have no other holder.
     #[doc(hidden)]
     pub async fn give_up(&self, node: NodeId) -> Result<Vec<(String, u64)>, Status> {
         let all = self.list().await?;
         let mut lost = Vec::new();
         for Release { name, versions, .. } in &all {
             lost.extend(
-                versions.iter().filter(|it| it.holders == [node]).map(|it| (name.clone(), it.version)),
+                versions
+                    .iter()
+                    .filter(|it| it.holders == [node])
+                    .map(|it| (name.clone(), it.version)),
             );
         }
         if !all.is_empty() {
@@ -180,8 +197,10 @@ impl Releases {
         has_followers: bool,
     ) -> Result<(Known, View), Status> {
         check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
-        let mut view =
-            self.client.read_releases(&Read { name: Some(name.to_owned()), known, has_followers }).await?;
+        let mut view = self
+            .client
+            .read_releases(&Read { name: Some(name.to_owned()), known, has_followers })
+            .await?;
         let missing = || Record { name: name.to_owned(), ..Record::default() };
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
@@ -228,7 +247,10 @@ impl Releases {
 }
 
 fn no_release(name: &str) -> Status {
-    Status::new(Code::NotFound, format!("there is no release {name}: `octopii release list` shows the names"))
+    Status::new(
+        Code::NotFound,
+        format!("there is no release {name}: `octopii release list` shows the names"),
+    )
 }
 
 /// Returns a committed version, by default the current one.
@@ -238,11 +260,18 @@ pub(super) fn find(
 ) -> Result<(u64, &octopii_raft::internal::releases::Version), Status> {
     let name = &record.name;
     let number = version.or(record.head);
-    let found =
-        number.and_then(|number| Some((number, record.versions.get(&number).filter(|it| it.is_committed)?)));
+    let found = number.and_then(|number| {
+        Some((number, record.versions.get(&number).filter(|it| it.is_committed)?))
+    });
     found.ok_or_else(|| {
-        let which = number.map_or("current version".to_owned(), |number| format!("version {number}"));
-        let message = format!("{name} has no {which}: `octopii release status {name}` shows its versions");
-        if record.versions.is_empty() { no_release(name) } else { Status::new(Code::NotFound, message) }
+        let which =
+            number.map_or("current version".to_owned(), |number| format!("version {number}"));
+        let message =
+            format!("{name} has no {which}: `octopii release status {name}` shows its versions");
+        if record.versions.is_empty() {
+            no_release(name)
+        } else {
+            Status::new(Code::NotFound, message)
+        }
     })
 }

@@ -45,13 +45,15 @@ pub enum Listed {
 }
 
 impl Guest {
-    /// Opens a version, by default the current one, after a linearizable read of its record. `Unavailable` means that another
-    /// member can have it. The caller checks the right to read it. Cancel-safe.
+    /// Opens a version, by default the current one, after a linearizable read of its record.
+    /// `Unavailable` means that another member can have it. The caller checks the right to read it.
+    /// Cancel-safe.
     #[doc(hidden)]
     pub async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, Status> {
         let parts = &self.node.parts;
         let own = self.node.node_id();
-        let alone = || Status::new(Code::FailedPrecondition, "only the members of a cluster have releases");
+        let alone =
+            || Status::new(Code::FailedPrecondition, "only the members of a cluster have releases");
         let (replicator, _) = parts.replicator.as_ref().ok_or_else(alone)?;
         let (_, mut record) = replicator.read(name).await?;
         name.clone_into(&mut record.name);
@@ -87,7 +89,8 @@ impl Held {
         Digest(self.content.digest)
     }
 
-    /// Checks the manifest against the record, and returns its entries page by page. A directory precedes its entries.
+    /// Checks the manifest against the record, and returns its entries page by page. A directory
+    /// precedes its entries.
     pub async fn list(self) -> Result<BoxStream<'static, Result<Vec<Listed>, Status>>, Status> {
         let manifest = self.manifest.clone();
         let executor = self.executor.clone();
@@ -96,15 +99,16 @@ impl Held {
         {
             return Err(unreadable(io::ErrorKind::InvalidData.into()));
         }
-        let pages = try_unfold((manifest::entries(&self.manifest), self), move |(mut entries, held)| {
-            let executor = executor.clone();
-            let read = move || {
-                let page = entries.by_ref().take(PAGE).map(|entry| entry.map(Listed::new));
-                let page = page.collect::<io::Result<Vec<_>>>().map_err(unreadable)?;
-                Ok((!page.is_empty()).then_some((page, (entries, held))))
-            };
-            async move { executor.blocking(read).await }
-        });
+        let pages =
+            try_unfold((manifest::entries(&self.manifest), self), move |(mut entries, held)| {
+                let executor = executor.clone();
+                let read = move || {
+                    let page = entries.by_ref().take(PAGE).map(|entry| entry.map(Listed::new));
+                    let page = page.collect::<io::Result<Vec<_>>>().map_err(unreadable)?;
+                    Ok((!page.is_empty()).then_some((page, (entries, held))))
+                };
+                async move { executor.blocking(read).await }
+            });
         Ok(pages.boxed())
     }
 
@@ -112,7 +116,8 @@ impl Held {
     pub async fn file(self, path: Vec<u8>) -> Result<Download, Status> {
         let Self { version, manifest, files, executor, slot: _slot, .. } = self;
         let open = move |executor| {
-            let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.starts_with(OWN_NAMES);
+            let is_plain =
+                |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.starts_with(OWN_NAMES);
             let at = Path::new(OsStr::from_bytes(&path));
             let is_valid = path.split(|it| *it == b'/').all(is_plain);
             let shown = display_path(at).to_string();
@@ -123,12 +128,15 @@ impl Held {
             }
             // Only the manifest can tell a wrong path from a damaged copy.
             let is_named = |entry: &Entry| entry.path().as_os_str() == at.as_os_str();
-            let found = manifest::entries(&manifest).find(|entry| entry.as_ref().map_or(true, is_named));
+            let found =
+                manifest::entries(&manifest).find(|entry| entry.as_ref().map_or(true, is_named));
             Err(match found.transpose().map_err(unreadable)?.map(|entry| entry.kind) {
                 Some(Kind::File { .. }) => unreadable(io::ErrorKind::NotFound.into()),
                 Some(_) => Status::new(
                     Code::FailedPrecondition,
-                    format!("{shown} is a directory or a link: the list of the version describes it"),
+                    format!(
+                        "{shown} is a directory or a link: the list of the version describes it"
+                    ),
                 ),
                 None => Status::new(
                     Code::NotFound,
@@ -146,13 +154,16 @@ impl Listed {
         let path = entry.path().as_os_str().as_bytes().to_vec();
         match entry.kind {
             Kind::Directory { mode } => Self::Directory { path, mode },
-            Kind::File { mode, size, digest } => Self::File { path, mode, size, digest: Digest(digest) },
+            Kind::File { mode, size, digest } => {
+                Self::File { path, mode, size, digest: Digest(digest) }
+            }
             Kind::Link(target) => Self::Link { path, target },
         }
     }
 }
 
-/// Converts an error without the paths of this node. The version can also have been removed a moment ago.
+/// Converts an error without the paths of this node. The version can also have been removed a
+/// moment ago.
 fn unreadable(error: io::Error) -> Status {
     let message = format!(
         "this node cannot read its copy of the version ({}): use another node, and run `octopii release verify`",

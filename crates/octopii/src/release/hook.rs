@@ -31,7 +31,8 @@ impl Installed {
     }
 }
 
-pub(super) type Hook = Arc<dyn Fn(Installed) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub(super) type Hook =
+    Arc<dyn Fn(Installed) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 pub(super) fn hook<F>(run: impl Fn(Installed) -> F + Send + Sync + 'static) -> Hook
 where

@@ -24,7 +24,8 @@ pub struct ReleaseMetrics {
     pub without_majority: usize,
     /// Number of versions that this member does not hold.
     pub missing: usize,
-    /// Number of followers that have switched to the version of an open rollout, or else the current one, and have run their hook.
+    /// Number of followers that have switched to the version of an open rollout, or else the
+    /// current one, and have run their hook.
     pub followers_ok: usize,
     /// Number of followers that are still at work.
     pub followers_behind: usize,
@@ -51,8 +52,9 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
         let Some(record) = stored.records.pop() else { continue };
         let ledger = stored.ledgers.remove(&name).unwrap_or_default();
         let rolled_out = ledger.open_rollout().map(|rollout| rollout.version);
-        let origin =
-            rolled_out.or(record.head).and_then(|version| stored.origins.remove(&name)?.remove(&version));
+        let origin = rolled_out
+            .or(record.head)
+            .and_then(|version| stored.origins.remove(&name)?.remove(&version));
         let mut release = ReleaseMetrics { name, current: record.head, ..Default::default() };
         release.rollout = ledger.rollout.map(Rollout::new);
         if let Some(Origin { node, publisher, note }) = origin {
@@ -62,14 +64,17 @@ pub(crate) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, C
         for version in record.versions.values().filter(|it| it.is_committed) {
             release.versions += 1;
             release.without_majority += usize::from(!version.has_majority(&voters));
-            release.missing += usize::from(version.holders.iter().all(|(holder, _)| *holder != own));
+            release.missing +=
+                usize::from(version.holders.iter().all(|(holder, _)| *holder != own));
         }
         let wanted = rolled_out.or(record.head);
         for Follower { report, .. } in stored.followers {
             match report {
                 Report { label, error: Some(error), .. } => {
                     release.followers_failing += 1;
-                    release.errors.extend((release.errors.len() < MAX_ERRORS).then_some((label, error)));
+                    release
+                        .errors
+                        .extend((release.errors.len() < MAX_ERRORS).then_some((label, error)));
                 }
                 _ if wanted.is_none() || (report.current == wanted && report.is_announced) => {
                     release.followers_ok += 1;

@@ -15,9 +15,11 @@ pub(crate) const VIEW: &str = "octopii.view_releases";
 pub(crate) const READ: &str = "octopii.read_releases";
 /// The name of a release and a [`Change`](octopii_raft::internal::releases::Change) → its revision.
 pub(crate) const UPDATE: &str = "octopii.update_release";
-/// The same, for callers and members of 0.1.2. Such a member could not tell a later change from a damaged one.
+/// The same, for callers and members of 0.1.2. Such a member could not tell a later change from a
+/// damaged one.
 pub(crate) const CHANGE: &str = "octopii.change_release";
-/// The name of a release, a version and [`Work`] → a stream of [`Step`](crate::release::exchange::call::Step)s.
+/// The name of a release, a version and [`Work`] → a stream of
+/// [`Step`](crate::release::exchange::call::Step)s.
 pub(crate) const WORK: &str = "octopii.release_content";
 /// [`Demand`] → [`Shortage`]s.
 pub(crate) const ROOM: &str = "octopii.release_room";
@@ -26,7 +28,8 @@ pub(crate) const ROOM: &str = "octopii.release_room";
 pub(crate) struct Read {
     /// `None` for all releases that the caller can read.
     pub(crate) name: Option<String>,
-    /// If the record has last changed at this revision, the member waits up to 5 s for a change. 0 stands for no record.
+    /// If the record has last changed at this revision, the member waits up to 5 s for a change. 0
+    /// stands for no record.
     pub(crate) known: Option<u64>,
     pub(crate) has_followers: bool,
 }
@@ -58,7 +61,8 @@ pub(crate) enum Work {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Sending {
-    /// The last copy was damaged. The holder checks its own first, and both sides compare all files by their content.
+    /// The last copy was damaged. The holder checks its own first, and both sides compare all files
+    /// by their content.
     pub(crate) is_suspect: bool,
     /// Entries that the version lacks stay.
     pub(crate) keeps_added: bool,
@@ -69,7 +73,8 @@ pub(crate) struct Sending {
 pub(crate) struct Demand {
     pub(crate) name: String,
     pub(crate) content: Content,
-    /// Without these files, a member counts the whole content. With them, it counts only those that it lacks.
+    /// Without these files, a member counts the whole content. With them, it counts only those that
+    /// it lacks.
     pub(crate) largest: Option<Vec<FileSize>>,
     /// Whether the member answers for all voters, and not only for itself.
     pub(crate) is_for_voters: bool,
@@ -98,7 +103,8 @@ impl From<View> for ReleasedView {
 
 impl From<ReleasedView> for View {
     fn from(ReleasedView { formation, members, records, followers }: ReleasedView) -> Self {
-        let followers = followers.into_iter().map(|report| Follower { lease: 0, report, progress: None });
+        let followers =
+            followers.into_iter().map(|report| Follower { lease: 0, report, progress: None });
         let stored = Stored { records, followers: followers.collect(), ..Stored::default() };
         Self { formation, members, stored }
     }

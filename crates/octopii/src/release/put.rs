@@ -1,6 +1,7 @@
 //! Publishes a version: pin, upload, wait for a majority, commit.
 //!
-//! The publisher uploads to one member. With several, a source that changes could give them different trees.
+//! The publisher uploads to one member. With several, a source that changes could give them
+//! different trees.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ use crate::release::replicator::shortened;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 const ATTEMPTS: u32 = 7;
 
-/// The members get this time for their copies, and a further second for each of these bytes and files.
+/// The members get this time for their copies, and a further second for each of these bytes and
+/// files.
 const SPREAD: Duration = Duration::from_secs(60);
 const SLOWEST: (u64, u64) = (256 << 10, 100);
 
@@ -47,11 +49,13 @@ pub struct Put {
 }
 
 readable! {
-    /// Result of [`Releases::put`]. A majority of the voters holds the version, verified and durable.
+    /// Result of [`Releases::put`]. A majority of the voters holds the version, verified and
+    /// durable.
     Published {
         /// Returns the number of the version.
         version(): u64,
-        /// Returns whether this call has created it. Otherwise, a version with equal content has existed.
+        /// Returns whether this call has created it. Otherwise, a version with equal content has
+        /// existed.
         is_new(): bool,
         /// Returns whether it is staged. The current version never is.
         staged(): bool,
@@ -61,18 +65,20 @@ readable! {
         bytes(): u64,
         /// Returns the content bytes of the upload, as sent.
         sent_bytes(): u64,
-        /// Returns what the publisher should know, such as links that lead nowhere on other machines.
+        /// Returns what the publisher should know, such as links that lead nowhere on other
+        /// machines.
         warnings(as_slice -> &[String]): Vec<String>,
     }
 }
 
 impl Releases {
-    /// Publishes a directory or a file as the current version of the release `name`. Only changes travel, and equal content
-    /// makes no new version.
+    /// Publishes a directory or a file as the current version of the release `name`. Only changes
+    /// travel, and equal content makes no new version.
     ///
-    /// A version keeps files, directories, symbolic links and modes. Its files lose their write bits. The call fails, and changes
-    /// nothing, if the source is empty, has a device, a pipe or a socket, or changes meanwhile. It fails with
-    /// `ResourceExhausted` before the upload if no majority of the voters has room for the files that it lacks.
+    /// A version keeps files, directories, symbolic links and modes. Its files lose their write
+    /// bits. The call fails, and changes nothing, if the source is empty, has a device, a pipe or a
+    /// socket, or changes meanwhile. It fails with `ResourceExhausted` before the upload if no
+    /// majority of the voters has room for the files that it lacks.
     pub fn put(&self, name: impl Into<String>, source: impl Into<PathBuf>) -> Put {
         let mut plan = TransferPlan::push();
         plan.set_compress(Some(TransferPlan::COMPRESS_AUTO));
@@ -89,46 +95,50 @@ impl Releases {
 }
 
 impl Put {
-    /// Lets the followers fetch and check the version, without a switch. [`Releases::switch_to`] makes it the current one.
+    /// Lets the followers fetch and check the version, without a switch. [`Releases::switch_to`]
+    /// makes it the current one.
     pub fn stage(mut self) -> Self {
         self.intent.is_staged = true;
         self
     }
 
-    /// Sets the number of the newest versions that stay, from 1 to 100, also for later calls. The current, the previous and
-    /// the staged version always stay. Default: 5.
+    /// Sets the number of the newest versions that stay, from 1 to 100, also for later calls. The
+    /// current, the previous and the staged version always stay. Default: 5.
     pub fn keep(mut self, versions: u16) -> Self {
         self.intent.keep = Some(versions);
         self
     }
 
-    /// Fails with `Aborted` unless this version is the current one, or none is for 0. This guards against a rival.
+    /// Fails with `Aborted` unless this version is the current one, or none is for 0. This guards
+    /// against a rival.
     pub fn if_current(mut self, version: u64) -> Self {
         self.intent.if_current = Some(version);
         self
     }
 
-    /// Sets how the followers get to the version. For a rollout, the call returns when that has begun, and [`Releases::wait`]
-    /// returns its result.
+    /// Sets how the followers get to the version. For a rollout, the call returns when that has
+    /// begun, and [`Releases::wait`] returns its result.
     pub fn switch_options(mut self, options: SwitchOptions) -> Self {
         self.intent.options = options;
         self
     }
 
-    /// Sets a text for the status of a new version, such as its commit. It is cut after 400 bytes. Every member needs 0.1.3.
+    /// Sets a text for the status of a new version, such as its commit. It is cut after 400 bytes.
+    /// Every member needs 0.1.3.
     pub fn note(mut self, note: impl AsRef<str>) -> Self {
         self.origin.note = Some(shortened(note.as_ref()));
         self
     }
 
-    /// Sets the name of this publisher in the status of a new version, beside the node id of its certificate.
+    /// Sets the name of this publisher in the status of a new version, beside the node id of its
+    /// certificate.
     pub fn publisher(mut self, name: impl AsRef<str>) -> Self {
         self.origin.publisher = Some(shortened(name.as_ref()));
         self
     }
 
-    /// Publishes the content of the symbolic links that are absolute or lead out of the source, instead of the links. The call
-    /// fails if one leads nowhere.
+    /// Publishes the content of the symbolic links that are absolute or lead out of the source,
+    /// instead of the links. The call fails if one leads nowhere.
     pub fn copy_unsafe_links(mut self) -> Self {
         self.links = CopyLinks::Unsafe;
         self
@@ -153,7 +163,9 @@ impl Put {
         let exclude = plan.exclude().clone();
         let (selection, content, survey) = releases
             .transfers
-            .blocking(&releases.transfers.vfs, move |vfs| Selection::read(vfs, &source, exclude, links))
+            .blocking(&releases.transfers.vfs, move |vfs| {
+                Selection::read(vfs, &source, exclude, links)
+            })
             .await?;
         let Content { files, bytes, .. } = content;
         let mut warnings = survey.warnings();
@@ -162,28 +174,46 @@ impl Put {
             let staged = intent.is_staged && known.record.head != Some(version);
             let stored = view.stored.origins.get(&name).and_then(|origins| origins.get(&version));
             if origin.note.is_some() && stored.is_none_or(|stored| stored.note != origin.note) {
-                warnings.push(format!("version {version} has this content already, and keeps its own note"));
+                warnings.push(format!(
+                    "version {version} has this content already, and keeps its own note"
+                ));
             }
             releases.order(known, version, intent).await?;
-            return Ok(Published { version, is_new: false, staged, files, bytes, sent_bytes: 0, warnings });
+            return Ok(Published {
+                version,
+                is_new: false,
+                staged,
+                files,
+                bytes,
+                sent_bytes: 0,
+                warnings,
+            });
         }
         intent.check_current(&known, None)?;
         if let Some(report) = releases.on_progress.clone() {
-            plan.on_progress(Arc::new(move |progress| progress.shown_tree().into_iter().for_each(&*report)));
+            plan.on_progress(Arc::new(move |progress| {
+                progress.shown_tree().into_iter().for_each(&*report)
+            }));
         }
         let upload = Upload { selection, content, plan };
         check_room(&releases, &name, &upload, survey).await?;
         let needs_ledger = intent.needs_ledger() || origin.note.is_some();
-        let publish = || Change::Publish { content, created: now(), origin: origin.clone(), needs_ledger };
+        let publish =
+            || Change::Publish { content, created: now(), origin: origin.clone(), needs_ledger };
         let begin = || releases.client.change_release(&name, publish());
         let version = match begin().await {
-            // A version that the first attempt may have begun ends with its lease. The read finds a member that works.
-            Err(error) if is_transient(&error) => releases.record(&name).await.map(|_| begin())?.await,
+            // A version that the first attempt may have begun ends with its lease. The read finds a
+            // member that works.
+            Err(error) if is_transient(&error) => {
+                releases.record(&name).await.map(|_| begin())?.await
+            }
             begun => begun,
         }?;
         let publishing = async {
             let sent_bytes = send(&releases, &name, version, &upload).await?;
-            releases.order(spread(&releases, &name, version, content).await?, version, intent).await?;
+            releases
+                .order(spread(&releases, &name, version, content).await?, version, intent)
+                .await?;
             Ok(Published {
                 version,
                 is_new: true,
@@ -218,20 +248,31 @@ impl IntoFuture for Put {
 /// Returns a version with this content that a majority holds, the current one first.
 fn equal_version(known: &Known, view: &View, content: &Content) -> Option<u64> {
     let voters = view.voters();
-    let equal = known.record.versions.iter().filter(|(_, it)| it.is_committed && it.content == *content);
+    let equal =
+        known.record.versions.iter().filter(|(_, it)| it.is_committed && it.content == *content);
     let held = equal.filter(|(_, it)| it.has_majority(&voters)).map(|(version, _)| *version);
     held.max_by_key(|version| known.record.head == Some(*version))
 }
 
 /// Fails if no majority of the voters has room for the files that it lacks.
-async fn check_room(releases: &Releases, name: &str, upload: &Upload, survey: Survey) -> Result<(), Status> {
-    let mut demand =
-        Demand { name: name.to_owned(), content: upload.content, largest: None, is_for_voters: true };
+async fn check_room(
+    releases: &Releases,
+    name: &str,
+    upload: &Upload,
+    survey: Survey,
+) -> Result<(), Status> {
+    let mut demand = Demand {
+        name: name.to_owned(),
+        content: upload.content,
+        largest: None,
+        is_for_voters: true,
+    };
     // The list of files is worth its bytes only if the whole version does not fit.
     if releases.client.shortages(&demand).await?.is_empty() {
         return Ok(());
     }
-    let largest = releases.transfers.blocking(&upload.selection, move |source| source.largest_files(survey));
+    let largest =
+        releases.transfers.blocking(&upload.selection, move |source| source.largest_files(survey));
     demand.largest = Some(largest.await);
     let shortages = releases.client.shortages(&demand).await?;
     if shortages.is_empty() {
@@ -268,9 +309,13 @@ async fn send(
     let is_passing = |error: &Status| is_transient(error) || error.code == Code::DataLoss;
     let is_local = |error: &Status| {
         is_transient(error)
-            || matches!(error.code, Code::DataLoss | Code::ResourceExhausted | Code::FailedPrecondition)
+            || matches!(
+                error.code,
+                Code::DataLoss | Code::ResourceExhausted | Code::FailedPrecondition
+            )
     };
-    let send = async |member| match client.begin_work(member, (name, version, Work::Upload)).await? {
+    let send = async |member| match client.begin_work(member, (name, version, Work::Upload)).await?
+    {
         Some(call) => {
             upload.send(transfers, label(name, version, true), vec![(member, call)]).await.remove(0)
         }
@@ -279,7 +324,8 @@ async fn send(
     let attempt = async |member| {
         send(member).await.map_err(|mut error| {
             if is_local(&error) && !is_passing(&error) {
-                error.message = format!("the member at {member} cannot store it: {}", error.message);
+                error.message =
+                    format!("the member at {member} cannot store it: {}", error.message);
             }
             error
         })
@@ -301,7 +347,12 @@ async fn send(
 }
 
 /// Waits until a majority of the voters holds the version, and returns its record.
-async fn spread(releases: &Releases, name: &str, version: u64, content: Content) -> Result<Known, Status> {
+async fn spread(
+    releases: &Releases,
+    name: &str,
+    version: u64,
+    content: Content,
+) -> Result<Known, Status> {
     let limit = SPREAD + Duration::from_secs(content.bytes / SLOWEST.0 + content.files / SLOWEST.1);
     let executor = releases.client.executor();
     let mut changed = None;
@@ -318,18 +369,22 @@ async fn spread(releases: &Releases, name: &str, version: u64, content: Content)
         };
         let voters = view.voters();
         let known = now.record.versions.get(&version);
-        let known =
-            known.ok_or_else(|| not_published(Code::FailedPrecondition, "the version has lost its pin"))?;
+        let known = known.ok_or_else(|| {
+            not_published(Code::FailedPrecondition, "the version has lost its pin")
+        })?;
         if known.has_majority(&voters) {
             return Ok(now);
         }
         let hopeful = voters.iter().filter(|node| !known.troubles.contains_key(node)).count();
         if 2 * hopeful <= voters.len() || executor.now() >= end {
             let lacking = voters.iter().filter(|node| !known.is_held_by(**node));
-            let reason =
-                |node| known.troubles.get(node).map_or("it has not answered in time", String::as_str);
-            let reasons: Vec<_> = lacking.map(|node| format!("node {node}: {}", reason(node))).collect();
-            let why = format!("no majority of the voters holds the version ({})", reasons.join("; "));
+            let reason = |node| {
+                known.troubles.get(node).map_or("it has not answered in time", String::as_str)
+            };
+            let reasons: Vec<_> =
+                lacking.map(|node| format!("node {node}: {}", reason(node))).collect();
+            let why =
+                format!("no majority of the voters holds the version ({})", reasons.join("; "));
             return Err(not_published(Code::FailedPrecondition, &why));
         }
         changed = Some(now.record.changed);
@@ -338,6 +393,9 @@ async fn spread(releases: &Releases, name: &str, version: u64, content: Content)
 }
 
 fn not_published(code: Code, why: &str) -> Status {
-    Status::new(code, format!("{why}; nothing was published, and the same command continues the upload"))
-        .nested()
+    Status::new(
+        code,
+        format!("{why}; nothing was published, and the same command continues the upload"),
+    )
+    .nested()
 }

@@ -1,4 +1,5 @@
-//! The part of a member in releases. It holds every version that has a record, and removes the others.
+//! The part of a member in releases. It holds every version that has a record, and removes the
+//! others.
 
 mod service;
 mod space;
@@ -64,12 +65,14 @@ pub(crate) struct Replicator {
     claims: Mutex<Vec<Weak<u64>>>,
     /// Says that the leftovers of any release can have changed.
     has_tidied: Notify,
-    /// An upload shares this lock until its repository has an entry, because an empty repository is removed.
+    /// An upload shares this lock until its repository has an entry, because an empty repository is
+    /// removed.
     repositories: RwLock<()>,
     is_closed: watch::Sender<bool>,
 }
 
-/// The versions that a repository had before the current log. After a restore, they can be newer than the backup.
+/// The versions that a repository had before the current log. After a restore, they can be newer
+/// than the backup.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Inheritance {
     incarnation: u64,
@@ -119,7 +122,8 @@ impl Replicator {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut changes = self.consensus.release_changes();
         let mut jobs = FuturesUnordered::new();
-        // For each release: the state that its latest job has begun with, and the number of failed jobs in a row.
+        // For each release: the state that its latest job has begun with, and the number of failed
+        // jobs in a row.
         let mut seen = BTreeMap::new();
         let mut failures = BTreeMap::<String, u32>::new();
         let mut running = BTreeSet::new();
@@ -142,7 +146,8 @@ impl Replicator {
             for (name, changed) in &all {
                 if !seen.contains_key(name) && running.insert(name.clone()) {
                     seen.insert(name.clone(), *changed);
-                    let job = Arc::clone(&self).job(name.clone(), failures.get(name).copied().unwrap_or(0));
+                    let job = Arc::clone(&self)
+                        .job(name.clone(), failures.get(name).copied().unwrap_or(0));
                     jobs.push(self.endpoint.executor().run(job));
                 }
             }
@@ -174,16 +179,21 @@ impl Replicator {
         drop(place);
         if let Err(error) = &settled {
             match failures == PATIENCE {
-                true => tracing::warn!("the release {name} is incomplete on this member: {}", error.message),
-                false => tracing::debug!("the release {name} is incomplete on this member: {error}"),
+                true => tracing::warn!(
+                    "the release {name} is incomplete on this member: {}",
+                    error.message
+                ),
+                false => {
+                    tracing::debug!("the release {name} is incomplete on this member: {error}")
+                }
             }
             sleep(RETRY.jittered(failures + 1)).await;
         }
         (name, settled.is_ok())
     }
 
-    /// Removes the versions without a record, and gets the newest one that this member lacks. Its own record as a holder
-    /// starts the next job.
+    /// Removes the versions without a record, and gets the newest one that this member lacks. Its
+    /// own record as a holder starts the next job.
     async fn settle(&self, name: &str, failures: u32) -> Result<(), Status> {
         let (revision, record) = self.read(name).await?;
         let node = self.consensus.node_id();
@@ -193,7 +203,10 @@ impl Replicator {
         let recorded = record.clone();
         let opened = async {
             let open = move |repository: &Repository| {
-                Ok::<_, Status>((repository.clone(), collect(repository, incarnation, revision, &recorded)?))
+                Ok::<_, Status>((
+                    repository.clone(),
+                    collect(repository, incarnation, revision, &recorded)?,
+                ))
             };
             self.transfers.blocking(&self.repository(name).await?, open).await
         };
@@ -208,12 +221,14 @@ impl Replicator {
                         .map_err(Status::from)
                 };
                 let readable = readable.await.unwrap_or_default();
-                let is_lost =
-                    |(version, it): &(&u64, &Version)| it.is_held_by(node) && !readable.contains(version);
+                let is_lost = |(version, it): &(&u64, &Version)| {
+                    it.is_held_by(node) && !readable.contains(version)
+                };
                 if let Some((&version, _)) = versions.iter().rfind(is_lost) {
                     return self.withdraw(name, version, &error.message).await;
                 }
-                let is_silent = |it: &Version| !it.troubles.contains_key(&node) && !it.is_held_by(node);
+                let is_silent =
+                    |it: &Version| !it.troubles.contains_key(&node) && !it.is_held_by(node);
                 if let Some((&version, _)) = versions.iter().rfind(|(_, it)| is_silent(it)) {
                     self.lack(name, version, &error.message).await?;
                 }
@@ -237,13 +252,16 @@ impl Replicator {
             if is_holder && !is_present {
                 return self.withdraw(name, version, "its copy is missing").await;
             }
-            // Without this record, a lost version would look like one that a recovered member has yet to check.
+            // Without this record, a lost version would look like one that a recovered member has
+            // yet to check.
             if known.holders.is_empty()
                 && known.is_committed
                 && !is_present
                 && !known.troubles.contains_key(&node)
             {
-                tracing::warn!("no member is known to hold version {version} of the release {name}");
+                tracing::warn!(
+                    "no member is known to hold version {version} of the release {name}"
+                );
                 return self.lack(name, version, "it has no copy").await;
             }
             if is_holder || (known.holders.is_empty() && !(is_present && known.is_committed)) {
@@ -256,7 +274,9 @@ impl Replicator {
                 Ok(recorded) => return recorded,
                 Err(error) => error,
             };
-            if (failures >= PATIENCE || !is_transient(&error)) && !known.troubles.contains_key(&node) {
+            if (failures >= PATIENCE || !is_transient(&error))
+                && !known.troubles.contains_key(&node)
+            {
                 self.lack(name, version, &error.message).await?;
             }
             // Without a holder, only an operator can help. The next inspection finds the result.
@@ -265,8 +285,9 @@ impl Replicator {
         outcome
     }
 
-    /// Gets the versions that publishers wait for, as long as a copy runs. A small fix would otherwise fail behind a large
-    /// version. No copy is dropped, because its transfer would go on and lock its place. The next job records the errors.
+    /// Gets the versions that publishers wait for, as long as a copy runs. A small fix would
+    /// otherwise fail behind a large version. No copy is dropped, because its transfer would go on
+    /// and lock its place. The next job records the errors.
     async fn hold_unfinished(
         &self,
         repository: &Repository,
@@ -282,14 +303,22 @@ impl Replicator {
         while has_ended.has_changed().is_ok() || !copies.is_empty() {
             changes.mark_unchanged();
             let stored = self.consensus.stored_releases(Some(name)).await;
-            let log =
-                |error: &_| tracing::debug!("cannot read the release {name}, and will try again: {error}");
+            let log = |error: &_| {
+                tracing::debug!("cannot read the release {name}, and will try again: {error}")
+            };
             let (_, mut records) = stored.inspect_err(log).unwrap_or_default();
             for (version, known) in records.pop().unwrap_or_default().versions {
-                if !known.is_committed && known.is_available_to(node) && busy.insert(known.content.digest) {
+                if !known.is_committed
+                    && known.is_available_to(node)
+                    && busy.insert(known.content.digest)
+                {
                     copies.push(async move {
-                        if let Err(error) = self.hold(repository, name, version, &known).await.flatten() {
-                            tracing::debug!("cannot get version {version} of the release {name}: {error}");
+                        if let Err(error) =
+                            self.hold(repository, name, version, &known).await.flatten()
+                        {
+                            tracing::debug!(
+                                "cannot get version {version} of the release {name}: {error}"
+                            );
                             sleep(RETRY.pause(PATIENCE)).await;
                         }
                         known.content.digest
@@ -335,10 +364,12 @@ impl Replicator {
             return Ok(self.transfers.blocking(repository, adopt).await?);
         }
         let members = self.consensus.status().members;
-        let address =
-            |node| members.iter().find(|member| member.id == node).map(|member| member.addr.clone());
+        let address = |node| {
+            members.iter().find(|member| member.id == node).map(|member| member.addr.clone())
+        };
         let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
-        let client = Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
+        let client =
+            Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
         let (room, _claim) = self.claim_room(&content).await;
         client
             .obtain(
@@ -351,10 +382,13 @@ impl Replicator {
 
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
-        let verify =
-            move |repository: &Repository| repository.verify(&installed(version), &content, Depth::Full);
+        let verify = move |repository: &Repository| {
+            repository.verify(&installed(version), &content, Depth::Full)
+        };
         let verifying = async {
-            Ok::<_, Status>(self.transfers.blocking(&self.existing_repository(name).await?, verify).await?)
+            Ok::<_, Status>(
+                self.transfers.blocking(&self.existing_repository(name).await?, verify).await?,
+            )
         };
         let Err(damage) = verifying.await else {
             return Ok(());
@@ -363,14 +397,19 @@ impl Replicator {
     }
 
     async fn withdraw(&self, name: &str, version: u64, why: &str) -> Result<(), Status> {
-        tracing::warn!("this member no longer holds version {version} of the release {name}: {why}");
+        tracing::warn!(
+            "this member no longer holds version {version} of the release {name}: {why}"
+        );
         self.lack(name, version, why).await
     }
 
     /// Records why this member has no copy.
     async fn lack(&self, name: &str, version: u64, why: &str) -> Result<(), Status> {
-        self.change(name, Change::Lack { version, node: self.consensus.node_id(), trouble: shortened(why) })
-            .await
+        self.change(
+            name,
+            Change::Lack { version, node: self.consensus.node_id(), trouble: shortened(why) },
+        )
+        .await
     }
 
     async fn change(&self, name: &str, change: Change) -> Result<(), Status> {
@@ -389,7 +428,10 @@ impl Replicator {
     /// Opens the repository for a valid name, without a write.
     pub(crate) async fn existing_repository(&self, name: &str) -> Result<Repository, Status> {
         let path = self.root.join(name);
-        Ok(self.transfers.blocking(&self.transfers.vfs, move |vfs| Repository::open(vfs, &path)).await?)
+        Ok(self
+            .transfers
+            .blocking(&self.transfers.vfs, move |vfs| Repository::open(vfs, &path))
+            .await?)
     }
 
     /// Opens or creates the repository for a valid name.
@@ -410,7 +452,11 @@ impl Replicator {
     async fn repository_names(&self) -> BTreeSet<String> {
         let root = self.root.clone();
         let list = move |vfs: &Arc<dyn Vfs>| {
-            let names = vfs.read_dir(&root).into_iter().flatten().filter_map(|it| it.name.into_string().ok());
+            let names = vfs
+                .read_dir(&root)
+                .into_iter()
+                .flatten()
+                .filter_map(|it| it.name.into_string().ok());
             // Other directories of that disk are not the business of this member.
             let is_repository = |name: &String| {
                 check_name(name).is_ok() && vfs.metadata(&root.join(name).join(INHERITED)).is_ok()
@@ -457,12 +503,16 @@ fn collect(
         repository.store(INHERITED, &inherited)?;
         for version in &inherited.versions {
             let path = repository.path.join(installed(*version));
-            tracing::warn!("{} has no record in this cluster, and stays until you remove it", path.display());
+            tracing::warn!(
+                "{} has no record in this cluster, and stays until you remove it",
+                path.display()
+            );
         }
     }
     // A higher number belongs to an upload that has begun after the read.
-    let is_garbage =
-        |it: &mut u64| *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it);
+    let is_garbage = |it: &mut u64| {
+        *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it)
+    };
     let wanted = lacking(repository, record);
     if let Err(error) = repository.clear(present.extract_if(.., is_garbage), &wanted) {
         tracing::warn!("cannot remove an old version: {}", error.message);

@@ -20,7 +20,8 @@ use crate::release::exchange::transfers::{Permit, Transfers, label};
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::{Repository, installed, unfinished};
 use crate::release::protocol::{
-    CHANGE, Demand, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE, VIEW, View, WORK, Work,
+    CHANGE, Demand, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE, VIEW, View, WORK,
+    Work,
 };
 use crate::service::Member;
 
@@ -47,8 +48,10 @@ impl Client {
     /// Returns the transfer service of this client. The first call starts it.
     pub(crate) fn transfers(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Transfers {
         let min_free_space = options.min_free_space;
-        let start =
-            || Transfer::start(&self.endpoint, Arc::clone(&vfs), options).expect("a client has no other one");
+        let start = || {
+            Transfer::start(&self.endpoint, Arc::clone(&vfs), options)
+                .expect("a client has no other one")
+        };
         self.transfers.get_or_init(|| Transfers::install(&start(), &vfs, min_free_space)).clone()
     }
 
@@ -66,8 +69,10 @@ impl Client {
     /// Returns the revision of the change.
     pub(crate) async fn change_release(&self, name: &str, change: Change) -> Result<u64, Status> {
         // A late copy of any other change is rejected, or is harmless.
-        let is_final =
-            matches!(change, Change::Begin { .. } | Change::Publish { .. } | Change::Remove(_) | Change::Pin);
+        let is_final = matches!(
+            change,
+            Change::Begin { .. } | Change::Publish { .. } | Change::Remove(_) | Change::Pin
+        );
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
         match self.ask_typed(UPDATE, &(name, &change), rule).await {
             Err(status) if status.code == Code::Unimplemented => {}
@@ -76,16 +81,21 @@ impl Client {
         let earlier = change.for_fourth_version().ok_or_else(needs_ledgers)?;
         let mut revision = 0;
         for change in earlier {
-            revision =
-                self.ask_typed(CHANGE, &(name, change), rule).await.map_err(|status| self.explain(status))?;
+            revision = self
+                .ask_typed(CHANGE, &(name, change), rule)
+                .await
+                .map_err(|status| self.explain(status))?;
         }
         Ok(revision)
     }
 
-    /// Returns the voters without room for a version, if they prevent a majority. Members of 0.1.2 cannot tell.
+    /// Returns the voters without room for a version, if they prevent a majority. Members of 0.1.2
+    /// cannot tell.
     pub(crate) async fn shortages(&self, demand: &Demand) -> Result<Vec<Shortage>, Status> {
         match self.ask_patiently(ROOM, demand, ROOM_WAIT).await {
-            Err(status) if status.code == Code::Unimplemented || is_transient(&status) => Ok(Vec::new()),
+            Err(status) if status.code == Code::Unimplemented || is_transient(&status) => {
+                Ok(Vec::new())
+            }
             shortages => shortages,
         }
     }
@@ -111,11 +121,16 @@ impl Client {
         let end = self.executor().deadline(self.timeout.saturating_add(2 * hold));
         let mut patient = self.clone();
         patient.hold = hold;
-        decode(&patient.ask_until(end, method, Bincode::encode(request)?.into(), RetryRule::ReadOnly).await?)
+        decode(
+            &patient
+                .ask_until(end, method, Bincode::encode(request)?.into(), RetryRule::ReadOnly)
+                .await?,
+        )
     }
 
-    /// Runs `attempt` with one member after the other, as long as it fails with an error that `is_local` to a member. The
-    /// nodes of this client come first, then the other members, or only those that hold the version `held` of `name`.
+    /// Runs `attempt` with one member after the other, as long as it fails with an error that
+    /// `is_local` to a member. The nodes of this client come first, then the other members, or only
+    /// those that hold the version `held` of `name`.
     pub(crate) async fn with_any_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
         name: &str,
@@ -132,7 +147,9 @@ impl Client {
         };
         loop {
             let member = match others.as_mut().map(Vec::pop) {
-                Some(Some(other)) => self.reach(&other).await.map_err(|error| note(&mut cause, error)).ok(),
+                Some(Some(other)) => {
+                    self.reach(&other).await.map_err(|error| note(&mut cause, error)).ok()
+                }
                 Some(None) => return Err(cause.unwrap_or_else(|| own.into_error())),
                 None => own.next().await.map(|(_, member)| member.remote_addr()),
             };
@@ -169,11 +186,16 @@ impl Client {
             .map_err(|status| self.explain(status))
     }
 
-    /// Makes sure that a repository has a version, verified and durable. Returns whether that has needed a transfer.
+    /// Makes sure that a repository has a version, verified and durable. Returns whether that has
+    /// needed a transfer.
     ///
-    /// A damaged copy is repaired in its place, because a link can lead there. What a program has added to a follower's
-    /// copy stays.
-    pub(crate) async fn obtain(&self, transfers: &Transfers, wanted: Wanted<'_>) -> Result<bool, Status> {
+    /// A damaged copy is repaired in its place, because a link can lead there. What a program has
+    /// added to a follower's copy stays.
+    pub(crate) async fn obtain(
+        &self,
+        transfers: &Transfers,
+        wanted: Wanted<'_>,
+    ) -> Result<bool, Status> {
         let Wanted { repository, name, version, content, depth, room, on_progress } = wanted;
         let check = move |repository: &Repository| {
             repository.has(version).then(|| repository.adopt(version, &content, depth))
@@ -181,7 +203,10 @@ impl Client {
         let (place, mut how) = match transfers.blocking(repository, check).await {
             Some(Err(damage)) if damage.cause == Cause::Damaged => {
                 tracing::warn!("version {version} of {name} is fetched again: {}", damage.message);
-                (installed(version), Sending { is_suspect: true, keeps_added: depth != Depth::Full })
+                (
+                    installed(version),
+                    Sending { is_suspect: true, keeps_added: depth != Depth::Full },
+                )
             }
             Some(adopted) => return Ok(adopted.map(|()| false)?),
             None => (unfinished(&content, false), Sending::default()),
@@ -189,7 +214,8 @@ impl Client {
         let mut others = transfers.blocking(repository, Repository::versions).await?;
         others.retain(|other| *other != version);
         others.sort_by_key(|other| other.abs_diff(version));
-        let link_dest: Vec<_> = others.iter().map(|other| repository.path.join(installed(*other))).collect();
+        let link_dest: Vec<_> =
+            others.iter().map(|other| repository.path.join(installed(*other))).collect();
         loop {
             let receive = async |member| {
                 let permit = Permit {
@@ -200,7 +226,9 @@ impl Client {
                     room,
                 };
                 let expectation = transfers.expect(label(name, version, false), permit)?;
-                if let Some(call) = self.begin_work(member, (name, version, Work::Send(how))).await? {
+                if let Some(call) =
+                    self.begin_work(member, (name, version, Work::Send(how))).await?
+                {
                     // The call ends only with the slowest receiver of its chain.
                     tokio::select! {
                         biased;
@@ -213,18 +241,26 @@ impl Client {
             let at = place.clone();
             let depth = if how.keeps_added { Depth::Listed } else { Depth::Full };
             let install = move |repository: &Repository| {
-                repository.verify(&at, &content, depth).and_then(|()| repository.install(&at, version))
+                repository
+                    .verify(&at, &content, depth)
+                    .and_then(|()| repository.install(&at, version))
             };
-            let installed = match Box::pin(self.with_any_member(name, Some(version), is_transient, receive))
-                .await
-            {
-                Ok(repository) => transfers.blocking_locked(&repository, &place, install).await,
-                Err(error) if is_transient(&error) => Err(Box::pin(self.blame(name, version, error)).await),
-                Err(error) => Err(error),
-            };
+            let installed =
+                match Box::pin(self.with_any_member(name, Some(version), is_transient, receive))
+                    .await
+                {
+                    Ok(repository) => transfers.blocking_locked(&repository, &place, install).await,
+                    Err(error) if is_transient(&error) => {
+                        Err(Box::pin(self.blame(name, version, error)).await)
+                    }
+                    Err(error) => Err(error),
+                };
             match installed {
                 Err(damage) if damage.code == Code::DataLoss && !how.is_suspect => {
-                    tracing::warn!("version {version} of {name} is compared by content: {}", damage.message);
+                    tracing::warn!(
+                        "version {version} of {name} is compared by content: {}",
+                        damage.message
+                    );
                     how.is_suspect = true;
                 }
                 ended => return ended.map(|()| true),
@@ -236,14 +272,17 @@ impl Client {
     async fn blame(&self, name: &str, version: u64, error: Status) -> Status {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
         let View { members, stored, .. } = self.read_releases(&read).await.unwrap_or_default();
-        let Some(known) = stored.records.first().and_then(|record| record.versions.get(&version)) else {
+        let Some(known) = stored.records.first().and_then(|record| record.versions.get(&version))
+        else {
             return error;
         };
-        let holders: Vec<_> = known.holders.iter().map(|(node, _)| format!("node {node}")).collect();
+        let holders: Vec<_> =
+            known.holders.iter().map(|(node, _)| format!("node {node}")).collect();
         // After a recovery, a member can still be reading its copy.
         if holders.is_empty() && members.iter().all(|it| known.troubles.contains_key(&it.id)) {
-            let why =
-                format!("no member holds version {version}: publish it again, or restore it from a backup");
+            let why = format!(
+                "no member holds version {version}: publish it again, or restore it from a backup"
+            );
             return Status::new(Code::FailedPrecondition, why);
         }
         let holders = if holders.is_empty() { "none yet".to_owned() } else { holders.join(", ") };
@@ -254,16 +293,19 @@ impl Client {
         Status { message: why, ..error }
     }
 
-    /// Returns the members that are not among the nodes of this client, the last choice first. Without an answer, it knows none.
+    /// Returns the members that are not among the nodes of this client, the last choice first.
+    /// Without an answer, it knows none.
     async fn other_members(&self, name: &str, held: Option<u64>) -> Vec<Member> {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
         let View { members, stored, .. } = self.read_releases(&read).await.unwrap_or_default();
-        let known = stored.records.first().zip(held).and_then(|(record, held)| record.versions.get(&held));
+        let known =
+            stored.records.first().zip(held).and_then(|(record, held)| record.versions.get(&held));
         let nodes: Vec<_> = match held {
             Some(_) => known.iter().flat_map(|it| &it.holders).map(|(node, _)| *node).collect(),
             None => members.iter().map(|member| member.id).collect(),
         };
-        let members = nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
+        let members =
+            nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
         members.filter(|member| !self.nodes.contains(&member.addr)).cloned().collect()
     }
 
@@ -283,8 +325,7 @@ impl Client {
 }
 
 fn needs_ledgers() -> Status {
-    let message =
-        "batches, notes and --interrupt need 0.1.3 on every member: upgrade them, or leave these options out";
+    let message = "batches, notes and --interrupt need 0.1.3 on every member: upgrade them, or leave these options out";
     Status::new(Code::FailedPrecondition, message)
 }
 

@@ -1,4 +1,5 @@
-//! What the cluster knows about a release. The types serialize as the JSON of the command and of HTTP.
+//! What the cluster knows about a release. The types serialize as the JSON of the command and of
+//! HTTP.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -8,7 +9,8 @@ use octopii_transfer::Digest;
 use octopii_transport::NodeId;
 use serde::Serialize;
 
-/// Declares a struct with a getter for each field. One that borrows names its conversion and its result.
+/// Declares a struct with a getter for each field. One that borrows names its conversion and its
+/// result.
 macro_rules! readable {
     (@first $first:ty $(, $rest:ty)?) => { $first };
     ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $field:ident($($borrow:ident -> $out:ty)?): $type:ty,)* }) => {
@@ -38,7 +40,8 @@ readable! {
         previous(): Option<u64>,
         /// Returns the version that followers fetch and check, without a switch.
         staged(): Option<u64>,
-        /// Returns the latest current version for which the hook of a follower has succeeded. The cluster keeps it.
+        /// Returns the latest current version for which the hook of a follower has succeeded. The
+        /// cluster keeps it.
         last_good(): Option<u64>,
         /// Returns the number of the newest versions that stay.
         keep(): u16,
@@ -46,9 +49,11 @@ readable! {
         rollout(as_ref -> Option<&Rollout>): Option<Rollout>,
         /// Returns the versions, the oldest first.
         versions(as_slice -> &[Version]): Vec<Version>,
-        /// Returns the running followers that have reported within 30 s. [`list`](super::Releases::list) leaves them out.
+        /// Returns the running followers that have reported within 30 s.
+        /// [`list`](super::Releases::list) leaves them out.
         followers(as_slice -> &[Follower]): Vec<Follower>,
-        /// Returns the bytes that abandoned copies and the rests of old versions take, for each member that has some.
+        /// Returns the bytes that abandoned copies and the rests of old versions take, for each
+        /// member that has some.
         leftovers(borrow -> &BTreeMap<NodeId, u64>): BTreeMap<NodeId, u64>,
     }
 }
@@ -60,7 +65,8 @@ readable! {
         version(): u64,
         /// Returns whether it is published. Otherwise, its publisher is still at work.
         committed(): bool,
-        /// Returns the SHA-256 of its paths, modes, link targets and file contents, in hexadecimal digits.
+        /// Returns the SHA-256 of its paths, modes, link targets and file contents, in hexadecimal
+        /// digits.
         digest(as_str -> &str): String,
         /// Returns the number of its files and links.
         files(): u64,
@@ -70,7 +76,8 @@ readable! {
         created(): u64,
         /// Returns the [name](super::Put::publisher) that its publisher has given itself.
         publisher(as_deref -> Option<&str>): Option<String>,
-        /// Returns the node id in the certificate of its publisher. A cluster with members of 0.1.2 records none.
+        /// Returns the node id in the certificate of its publisher. A cluster with members of 0.1.2
+        /// records none.
         publisher_node(): Option<NodeId>,
         /// Returns its [note](super::Put::note).
         note(as_deref -> Option<&str>): Option<String>,
@@ -96,7 +103,8 @@ readable! {
         staged(): Option<u64>,
         /// Returns the reason why it has not reached a version.
         error(as_deref -> Option<&str>): Option<String>,
-        /// Returns whether it takes part in the batches of a rollout. A follower of 0.1.2 switches after the last one.
+        /// Returns whether it takes part in the batches of a rollout. A follower of 0.1.2 switches
+        /// after the last one.
         takes_turns(): bool,
         /// Returns whether it is in the latest batch of an open rollout, and has not confirmed.
         has_turn(): bool,
@@ -129,12 +137,24 @@ impl Release {
         let versions =
             versions.into_iter().map(|(number, known)| Version::new(number, known, origin(number)));
         let versions = versions.collect();
-        let mut followers: Vec<_> = stored.followers.iter().map(|it| Follower::new(it, &ledger)).collect();
+        let mut followers: Vec<_> =
+            stored.followers.iter().map(|it| Follower::new(it, &ledger)).collect();
         followers.sort_by(|a, b| a.label.cmp(&b.label));
         let rollout = ledger.rollout.map(Rollout::new);
         let last_good = ledger.good;
         let leftovers = ledger.leftovers;
-        Self { name, current, previous, staged, last_good, keep, rollout, versions, followers, leftovers }
+        Self {
+            name,
+            current,
+            previous,
+            staged,
+            last_good,
+            keep,
+            rollout,
+            versions,
+            followers,
+            leftovers,
+        }
     }
 }
 
@@ -169,7 +189,9 @@ impl Follower {
             staged: report.staged,
             error: report.error.clone(),
             takes_turns: progress.is_some(),
-            has_turn: ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&report.key())),
+            has_turn: ledger
+                .open_rollout()
+                .is_some_and(|rollout| rollout.turns.contains(&report.key())),
             leftovers: progress.map_or(0, |progress| progress.leftovers),
         }
     }

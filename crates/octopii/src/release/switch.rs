@@ -8,8 +8,8 @@ use super::handle::{Known, Releases, find};
 /// Number of attempts to order a version while rivals do the same.
 const ORDER_ATTEMPTS: usize = 10;
 
-/// How the followers get to a version, for [`Releases::switch_with`] and [`Put::switch_options`](super::Put::switch_options). By
-/// default, they all switch at once.
+/// How the followers get to a version, for [`Releases::switch_with`] and
+/// [`Put::switch_options`](super::Put::switch_options). By default, they all switch at once.
 #[derive(Debug, Clone, Copy, Default)]
 #[must_use]
 pub struct SwitchOptions {
@@ -28,21 +28,24 @@ pub(super) struct Intent {
 }
 
 impl SwitchOptions {
-    /// Makes the switch a *rollout*, which the cluster runs. When all followers have checked the version, they switch and run
-    /// their hooks batch by batch. The version becomes the current one after the last batch.
+    /// Makes the switch a *rollout*, which the cluster runs. When all followers have checked the
+    /// version, they switch and run their hooks batch by batch. The version becomes the current one
+    /// after the last batch.
     ///
-    /// A failed check or hook halts the rollout, and so does a follower that stops during its turn. Followers of 0.1.2 take no
-    /// turns, and switch last. Every member needs 0.1.3.
+    /// A failed check or hook halts the rollout, and so does a follower that stops during its turn.
+    /// Followers of 0.1.2 take no turns, and switch last. Every member needs 0.1.3.
     pub fn batch(self, batch: Batch) -> Self {
         Self { batch: Some(batch), ..self }
     }
 
-    /// Takes the switched followers back when the rollout fails. Without [`batch`](Self::batch), all followers are one batch.
+    /// Takes the switched followers back when the rollout fails. Without [`batch`](Self::batch),
+    /// all followers are one batch.
     pub fn undo_on_failure(self) -> Self {
         Self { undoes_on_failure: true, ..self }
     }
 
-    /// Lets the followers drop a hook that still runs for another version. Otherwise, the next hook waits for it.
+    /// Lets the followers drop a hook that still runs for another version. Otherwise, the next hook
+    /// waits for it.
     pub fn interrupt(self) -> Self {
         Self { interrupts: true, ..self }
     }
@@ -70,21 +73,25 @@ impl Intent {
         self.options.terms().is_some() || self.options.interrupts
     }
 
-    /// Fails unless the expected version is the current one. A running rollout of another `version` is about to replace that.
+    /// Fails unless the expected version is the current one. A running rollout of another `version`
+    /// is about to replace that.
     pub(super) fn check_current(&self, known: &Known, version: Option<u64>) -> Result<(), Status> {
         let Some(expected) = self.if_current else { return Ok(()) };
         let name = &known.record.name;
         let head = known.record.head;
         let running = known.ledger.rollout.as_ref().filter(|it| it.state == RolloutState::Running);
-        let found = match running.map(|rollout| rollout.version).filter(|other| Some(*other) != version) {
-            Some(other) => format!("version {other} of {name} is being rolled out"),
-            // The repetition of a command that has succeeded must succeed too.
-            None if head.unwrap_or(0) == expected || (head.is_some() && head == version) => return Ok(()),
-            None => {
-                let found = head.map_or("none".to_owned(), |head| head.to_string());
-                format!("the current version of {name} is {found}, not {expected}")
-            }
-        };
+        let found =
+            match running.map(|rollout| rollout.version).filter(|other| Some(*other) != version) {
+                Some(other) => format!("version {other} of {name} is being rolled out"),
+                // The repetition of a command that has succeeded must succeed too.
+                None if head.unwrap_or(0) == expected || (head.is_some() && head == version) => {
+                    return Ok(());
+                }
+                None => {
+                    let found = head.map_or("none".to_owned(), |head| head.to_string());
+                    format!("the current version of {name} is {found}, not {expected}")
+                }
+            };
         Err(Status::new(Code::Aborted, format!("{found}, so nothing was changed")))
     }
 
@@ -102,24 +109,33 @@ impl Intent {
         match self.action() {
             Action::Stage => record.head == Some(version) || record.staged == Some(version),
             Action::Switch => record.head == Some(version) && now.ledger.open_rollout().is_none(),
-            Action::RollOut(_) => {
-                now.ledger.rollout.as_ref().is_some_and(|it| it.version == version && it.id > ordered)
-            }
+            Action::RollOut(_) => now
+                .ledger
+                .rollout
+                .as_ref()
+                .is_some_and(|it| it.version == version && it.id > ordered),
         }
     }
 }
 
 impl Releases {
-    /// Makes an existing version the current one, with one write. With `if_current`, fails unless that version is the current
-    /// one, or none is for 0.
+    /// Makes an existing version the current one, with one write. With `if_current`, fails unless
+    /// that version is the current one, or none is for 0.
     ///
-    /// Followers that have given the version up try again. A rollout ends, and all followers switch at once.
-    pub async fn switch_to(&self, name: &str, version: u64, if_current: Option<u64>) -> Result<(), Status> {
+    /// Followers that have given the version up try again. A rollout ends, and all followers switch
+    /// at once.
+    pub async fn switch_to(
+        &self,
+        name: &str,
+        version: u64,
+        if_current: Option<u64>,
+    ) -> Result<(), Status> {
         self.switch_with(name, version, if_current, SwitchOptions::default()).await
     }
 
-    /// Like [`switch_to`](Self::switch_to), with options. For a rollout, it returns when that has begun, and
-    /// [`wait`](Self::wait) returns its result. The version of a halted rollout continues, with the failed followers first.
+    /// Like [`switch_to`](Self::switch_to), with options. For a rollout, it returns when that has
+    /// begun, and [`wait`](Self::wait) returns its result. The version of a halted rollout
+    /// continues, with the failed followers first.
     pub async fn switch_with(
         &self,
         name: &str,
@@ -134,16 +150,18 @@ impl Releases {
         self.order(known, version, intent).await
     }
 
-    /// Makes the previous version the current one, and returns it. A second call leads back. The followers move their links at
-    /// once, but a hook that still runs can finish before the next one begins.
+    /// Makes the previous version the current one, and returns it. A second call leads back. The
+    /// followers move their links at once, but a hook that still runs can finish before the next
+    /// one begins.
     ///
-    /// During a rollout, it cancels that instead, and returns the current version, to which the switched followers go back.
-    /// They drop the hooks of the rollout.
+    /// During a rollout, it cancels that instead, and returns the current version, to which the
+    /// switched followers go back. They drop the hooks of the rollout.
     pub async fn undo(&self, name: &str) -> Result<u64, Status> {
         self.go_back(name, SwitchOptions::default()).await
     }
 
-    /// Like [`undo`](Self::undo), but the followers drop a hook that still runs for another version.
+    /// Like [`undo`](Self::undo), but the followers drop a hook that still runs for another
+    /// version.
     pub async fn undo_and_interrupt(&self, name: &str) -> Result<u64, Status> {
         self.go_back(name, SwitchOptions::default().interrupt()).await
     }
@@ -154,16 +172,21 @@ impl Releases {
             match self.cancel(known).await? {
                 Cancelled::At(Some(head)) => return Ok(head),
                 Cancelled::At(None) => {
-                    let message =
-                        format!("the rollout is cancelled, but {name} has no version to go back to");
+                    let message = format!(
+                        "the rollout is cancelled, but {name} has no version to go back to"
+                    );
                     return Err(Status::new(Code::NotFound, message));
                 }
                 Cancelled::TooLate(now) => known = *now,
             }
         }
         find(&known.record, None)?;
-        let none =
-            || Status::new(Code::NotFound, format!("{name} has no previous version: name one with `use`"));
+        let none = || {
+            Status::new(
+                Code::NotFound,
+                format!("{name} has no previous version: name one with `use`"),
+            )
+        };
         let previous = known.record.previous.ok_or_else(none)?;
         let intent = Intent { if_current: known.record.head, options, ..Intent::default() };
         self.order(known, previous, intent).await.map(|()| previous)
@@ -178,7 +201,10 @@ impl Releases {
             let change = Change::Cancel { ordered: known.record.ordered };
             let error = match self.client.change_release(&name, change).await {
                 Ok(_) => return Ok(Cancelled::At(known.record.head)),
-                Err(error) if error.code.is_outcome_unknown() || error.code == Code::FailedPrecondition => {
+                Err(error)
+                    if error.code.is_outcome_unknown()
+                        || error.code == Code::FailedPrecondition =>
+                {
                     error
                 }
                 Err(error) => return Err(error),
@@ -196,7 +222,12 @@ impl Releases {
     }
 
     /// Commits a version if necessary, and stages it, switches to it, or begins its rollout.
-    pub(super) async fn order(&self, mut known: Known, version: u64, intent: Intent) -> Result<(), Status> {
+    pub(super) async fn order(
+        &self,
+        mut known: Known,
+        version: u64,
+        intent: Intent,
+    ) -> Result<(), Status> {
         let is_committed =
             |known: &Known| known.record.versions.get(&version).is_some_and(|it| it.is_committed);
         let is_new = !is_committed(&known);
@@ -207,7 +238,8 @@ impl Releases {
             let name = &known.record.name;
             let ordered = known.record.ordered;
             let interrupts = intent.options.interrupts;
-            let order = Order { version, ordered, action: intent.action(), keep: intent.keep, interrupts };
+            let order =
+                Order { version, ordered, action: intent.action(), keep: intent.keep, interrupts };
             let error = match self.client.change_release(name, Change::Order(order)).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.code.is_outcome_unknown() => unknown.insert(error).clone(),
@@ -216,12 +248,18 @@ impl Releases {
             };
             let Ok(now) = self.known(name).await else { return Err(unknown.unwrap_or(error)) };
             let has_moved = now.record.ordered != ordered;
-            if has_moved && (intent.is_reached(&now, version, ordered) || (is_new && is_committed(&now))) {
+            if has_moved
+                && (intent.is_reached(&now, version, ordered) || (is_new && is_committed(&now)))
+            {
                 return Ok(());
             }
-            // After an unknown outcome, another order can have replaced this one. A repetition would undo it.
-            let is_repeatable =
-                if has_moved { is_new || unknown.is_none() } else { error.code.is_outcome_unknown() };
+            // After an unknown outcome, another order can have replaced this one. A repetition
+            // would undo it.
+            let is_repeatable = if has_moved {
+                is_new || unknown.is_none()
+            } else {
+                error.code.is_outcome_unknown()
+            };
             if !is_repeatable || attempts.next().is_none() {
                 return Err(unknown.unwrap_or(error));
             }

@@ -8,7 +8,8 @@ use octopii_rpc::{Code, Status};
 use super::handle::{Known, Releases};
 use crate::release::exchange::call::is_transient;
 
-/// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error names.
+/// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error
+/// names.
 const POLL: Duration = Duration::from_millis(100);
 const MAX_NAMED: usize = 100;
 
@@ -21,17 +22,19 @@ struct Unmet {
 }
 
 impl Releases {
-    /// Waits until every follower has switched to the current `version` and has run its hook, or has checked the staged one.
-    /// Returns their number, which is at least one. For the version of a rollout, it first waits for the last batch.
+    /// Waits until every follower has switched to the current `version` and has run its hook, or
+    /// has checked the staged one. Returns their number, which is at least one. For the version of
+    /// a rollout, it first waits for the last batch.
     ///
-    /// Fails with `FailedPrecondition` after `limit`, or when all others have given the version up. The message names them. It
-    /// also fails when the rollout halts, or when its followers have gone back.
+    /// Fails with `FailedPrecondition` after `limit`, or when all others have given the version up.
+    /// The message names them. It also fails when the rollout halts, or when its followers have
+    /// gone back.
     pub async fn wait(&self, name: &str, version: u64, limit: Duration) -> Result<usize, Status> {
         self.wait_expecting(name, version, limit, 1).await
     }
 
-    /// Like [`wait`](Self::wait), but at least this number of `followers` must confirm. One that is down drops out of the status
-    /// after 30 s, and `wait` alone would not miss it.
+    /// Like [`wait`](Self::wait), but at least this number of `followers` must confirm. One that is
+    /// down drops out of the status after 30 s, and `wait` alone would not miss it.
     pub async fn wait_expecting(
         &self,
         name: &str,
@@ -44,13 +47,16 @@ impl Releases {
         loop {
             let is_late = executor.now() >= end;
             match self.read(name, None, true).await {
-                Ok((known, view)) => match judge(&known, version, &view.stored.followers, followers) {
-                    Ok(()) => return Ok(view.stored.followers.len()),
-                    Err(Unmet { error, is_final }) if is_final || is_late => return Err(error),
-                    Err(_) => {}
-                },
+                Ok((known, view)) => {
+                    match judge(&known, version, &view.stored.followers, followers) {
+                        Ok(()) => return Ok(view.stored.followers.len()),
+                        Err(Unmet { error, is_final }) if is_final || is_late => return Err(error),
+                        Err(_) => {}
+                    }
+                }
                 Err(error) if is_late || !is_transient(&error) => {
-                    let message = format!("the state of the followers is unknown: {}", error.message);
+                    let message =
+                        format!("the state of the followers is unknown: {}", error.message);
                     return Err(Status::new(
                         if is_transient(&error) { Code::Unknown } else { error.code },
                         message,
@@ -66,12 +72,18 @@ impl Releases {
 }
 
 /// Fails unless all followers, and at least the `expected` number, have reached a version.
-fn judge(known: &Known, version: u64, followers: &[Follower], expected: usize) -> Result<(), Unmet> {
+fn judge(
+    known: &Known,
+    version: u64,
+    followers: &[Follower],
+    expected: usize,
+) -> Result<(), Unmet> {
     let record = &known.record;
     let name = &record.name;
     let is_head = record.head == Some(version);
     // A later order for the same version has another result than its rollout.
-    let latest = known.ledger.rollout.as_ref().filter(|it| it.is_open() || it.ended == record.ordered);
+    let latest =
+        known.ledger.rollout.as_ref().filter(|it| it.is_open() || it.ended == record.ordered);
     match latest.filter(|rollout| rollout.version == version) {
         Some(rollout) if rollout.state == RolloutState::Done => {}
         Some(rollout) if rollout.state == RolloutState::Cancelled && is_head => {}
@@ -99,7 +111,10 @@ fn judge(known: &Known, version: u64, followers: &[Follower], expected: usize) -
             "only {all} of the {expected} expected followers run: `octopii release status {name}` lists them"
         ),
         (some, all) => {
-            format!("{some} of {all} followers have not {verb} it: {}", describe(record, version, &others))
+            format!(
+                "{some} of {all} followers have not {verb} it: {}",
+                describe(record, version, &others)
+            )
         }
     };
     let is_final = !others.is_empty() && others.iter().all(has_given_up);
@@ -113,7 +128,9 @@ fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> 
     let subject = format!("the rollout of version {version} of {name}");
     let reason = reason.as_ref().map_or(String::new(), |reason| format!(" ({reason})"));
     match rollout.state {
-        RolloutState::Running => unmet(format!("{subject} goes on: {}", progress(rollout, followers)), false),
+        RolloutState::Running => {
+            unmet(format!("{subject} goes on: {}", progress(rollout, followers)), false)
+        }
         RolloutState::Halted => {
             let advice = format!(
                 "`octopii release undo {name}` takes the switched followers back, and `octopii release use {name} \
@@ -131,10 +148,14 @@ fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> 
                 );
             };
             let away = lagging(record, head, followers);
-            let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&head);
+            let has_given_up =
+                |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&head);
             let result = match away.is_empty() {
                 true => format!("all running followers are back at version {head}"),
-                false => format!("these are not back at version {head}: {}", describe(record, head, &away)),
+                false => format!(
+                    "these are not back at version {head}: {}",
+                    describe(record, head, &away)
+                ),
             };
             unmet(format!("{subject} {end}{reason}, and {result}"), away.iter().all(has_given_up))
         }
@@ -165,30 +186,34 @@ fn progress(rollout: &Rollout, followers: &[Follower]) -> String {
     )
 }
 
-/// Returns the followers that have not confirmed the current or staged `version` since the latest order, by their labels.
+/// Returns the followers that have not confirmed the current or staged `version` since the latest
+/// order, by their labels.
 fn lagging<'a>(record: &Record, version: u64, followers: &'a [Follower]) -> Vec<&'a Report> {
     let has_reached = |it: &Report| match record.head == Some(version) {
-        // An earlier report can come from a restored backup, or precede a switch to another version.
+        // An earlier report can come from a restored backup, or precede a switch to another
+        // version.
         _ if it.ordered < record.ordered => false,
         true => it.current == Some(version) && it.is_announced,
         false => it.staged == Some(version),
     };
-    let mut others: Vec<_> = followers.iter().map(|it| &it.report).filter(|it| !has_reached(it)).collect();
+    let mut others: Vec<_> =
+        followers.iter().map(|it| &it.report).filter(|it| !has_reached(it)).collect();
     others.sort_by_key(|it| &it.label);
     others
 }
 
 fn describe(record: &Record, version: u64, lagging: &[&Report]) -> String {
-    let describe =
-        |Report { label, current, error, ordered, is_announced, .. }: &Report| match (error, current) {
-            (Some(error), _) => format!("{label} ({error})"),
-            (None, _) if *ordered < record.ordered && *current == Some(version) && *is_announced => {
-                format!("{label} (has not answered)")
-            }
-            (None, Some(current)) if *current == version => format!("{label} (runs its command)"),
-            (None, Some(current)) => format!("{label} (at version {current})"),
-            (None, None) => format!("{label} (has no version)"),
-        };
+    let describe = |Report { label, current, error, ordered, is_announced, .. }: &Report| match (
+        error, current,
+    ) {
+        (Some(error), _) => format!("{label} ({error})"),
+        (None, _) if *ordered < record.ordered && *current == Some(version) && *is_announced => {
+            format!("{label} (has not answered)")
+        }
+        (None, Some(current)) if *current == version => format!("{label} (runs its command)"),
+        (None, Some(current)) => format!("{label} (at version {current})"),
+        (None, None) => format!("{label} (has no version)"),
+    };
     lagging.iter().take(MAX_NAMED).map(|it| describe(it)).collect::<Vec<_>>().join(", ")
 }
 
@@ -205,7 +230,8 @@ mod tests {
         let record = Record { head: Some(9), ordered: 50, ..Record::default() };
         let known = Known { record, ..Known::default() };
         let follower = |ordered| {
-            let report = Report { current: Some(9), is_announced: true, ordered, ..Report::default() };
+            let report =
+                Report { current: Some(9), is_announced: true, ordered, ..Report::default() };
             Follower { lease: 1, report, progress: None }
         };
         let Unmet { error, is_final } = judge(&known, 9, &[follower(12)], 1).unwrap_err();

@@ -19,17 +19,23 @@ use crate::client::failover::RetryRule;
 use crate::service::commands::AGREED_TYPES;
 
 impl Client {
-    /// Proposes a command to a cluster that replicates a `T`, and returns its reply. The guarantees are those of
-    /// [`propose`](Self::propose).
+    /// Proposes a command to a cluster that replicates a `T`, and returns its reply. The guarantees
+    /// are those of [`propose`](Self::propose).
     ///
-    /// The client can have older or newer types than the members, but needs the same [`Replicated::VERSION`]. A command
-    /// with a variant that the cluster lacks, or with a value in such a field, fails with [`Code::FailedPrecondition`]. Unknown
-    /// fields of the reply are skipped. [`Code::DataLoss`] means that the command was applied, but its reply is unreadable.
+    /// The client can have older or newer types than the members, but needs the same
+    /// [`Replicated::VERSION`]. A command with a variant that the cluster lacks, or with a value in
+    /// such a field, fails with [`Code::FailedPrecondition`]. Unknown fields of the reply are
+    /// skipped. [`Code::DataLoss`] means that the command was applied, but its reply is unreadable.
     ///
-    /// Inside tagged and untagged enums and flattened structs, a new field needs `skip_serializing_if`, and none is skipped.
-    pub async fn propose_command<T: Replicated>(&self, command: T::Command) -> Result<T::Reply, Status> {
+    /// Inside tagged and untagged enums and flattened structs, a new field needs
+    /// `skip_serializing_if`, and none is skipped.
+    pub async fn propose_command<T: Replicated>(
+        &self,
+        command: T::Command,
+    ) -> Result<T::Reply, Status> {
         let whole = SelfDescribing::encode(&command)?;
-        let reencode = |bytes: &[u8]| SelfDescribing::encode(&SelfDescribing::decode::<T::Command>(bytes)?);
+        let reencode =
+            |bytes: &[u8]| SelfDescribing::encode(&SelfDescribing::decode::<T::Command>(bytes)?);
         let reply = Box::pin(self.propose_named(T::VERSION, &whole, reencode)).await?;
         let decoded = typed_reply(&reply).and_then(decode_reply);
         decoded.map_err(|cause| {
@@ -66,23 +72,29 @@ impl Client {
             return Err(refusal);
         };
         if let Some(field) = find_lost_field(whole, &kept, reencode)? {
-            let message =
-                format!("the cluster does not use the field `{field}` yet: upgrade every member first");
+            let message = format!(
+                "the cluster does not use the field `{field}` yet: upgrade every member first"
+            );
             return Err(Status::new(Code::FailedPrecondition, message));
         }
         propose(&kept).await
     }
 
-    /// Returns a command without the fields that the cluster lacks, if a member describes this version of the type.
+    /// Returns a command without the fields that the cluster lacks, if a member describes this
+    /// version of the type.
     async fn narrow(&self, version: u32, command: &[u8], end: Instant) -> Option<Vec<u8>> {
-        let types = self.ask_until(end, AGREED_TYPES, Bytes::new(), RetryRule::ReadOnly).await.ok()?;
-        let agreed = schema::decode::<Schema>(&types).ok().filter(|agreed| agreed.version == version)?;
-        let (kept, _) = SelfDescribing::narrow(command, &agreed.command.types, agreed.command.root).ok()?;
+        let types =
+            self.ask_until(end, AGREED_TYPES, Bytes::new(), RetryRule::ReadOnly).await.ok()?;
+        let agreed =
+            schema::decode::<Schema>(&types).ok().filter(|agreed| agreed.version == version)?;
+        let (kept, _) =
+            SelfDescribing::narrow(command, &agreed.command.types, agreed.command.root).ok()?;
         Some(kept)
     }
 }
 
 fn decode_reply<R: Serialize + DeserializeOwned>(value: &[u8]) -> Result<R, String> {
-    // Describing a type takes longer than decoding a reply, so only a reply with a loss pays for that.
+    // Describing a type takes longer than decoding a reply, so only a reply with a loss pays for
+    // that.
     decode(value, true).or_else(|_| decode(value, Described::of::<R>().has_hidden_parts()))
 }

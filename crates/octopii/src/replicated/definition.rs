@@ -3,18 +3,21 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// State that every member of a cluster holds. All members apply the same commands in the same order.
+/// State that every member of a cluster holds. All members apply the same commands in the same
+/// order.
 ///
-/// The result of [`apply`](Self::apply) must depend only on the state and the command. It must not depend on
-/// a clock, on randomness, on the iteration order of a hash map, on files or on the network. `apply` must not
-/// panic, because the same command would stop every member.
+/// The result of [`apply`](Self::apply) must depend only on the state and the command. It must not
+/// depend on a clock, on randomness, on the iteration order of a hash map, on files or on the
+/// network. `apply` must not panic, because the same command would stop every member.
 ///
-/// The types can use serde's attributes. They can gain variants, and fields with a default, while the
-/// members are upgraded one by one. Any other change needs a new [`VERSION`](Self::VERSION) and a
-/// [`Migration`](crate::raft::Migration). Without them, the node refuses to start and names the difference.
+/// The types can use serde's attributes. They can gain variants, and fields with a default, while
+/// the members are upgraded one by one. Any other change needs a new [`VERSION`](Self::VERSION) and
+/// a [`Migration`](crate::raft::Migration). Without them, the node refuses to start and names the
+/// difference.
 ///
-/// The state is in memory. While a snapshot is written, the first command copies the state once. For state
-/// that is too large to copy, implement [`StateMachine`](crate::raft::StateMachine) instead.
+/// The state is in memory. While a snapshot is written, the first command copies the state once.
+/// For state that is too large to copy, implement [`StateMachine`](crate::raft::StateMachine)
+/// instead.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -100,18 +103,19 @@ use serde::de::DeserializeOwned;
 ///
 /// # Serde attributes
 ///
-/// Commands, replies and snapshots contain the names of their fields and variants, so serde's attributes work. A
-/// command is rejected if it does not decode as it was encoded, as with an ambiguous untagged enum or an omitted
-/// field of a tuple. Such a state gets no snapshot: the log keeps its commands, and the node logs a warning.
+/// Commands, replies and snapshots contain the names of their fields and variants, so serde's
+/// attributes work. A command is rejected if it does not decode as it was encoded, as with an
+/// ambiguous untagged enum or an omitted field of a tuple. Such a state gets no snapshot: the log
+/// keeps its commands, and the node logs a warning.
 ///
-/// A [`Client`](crate::Client) sends and receives bincode, which has no names. The leader accepts bincode while
-/// [`VERSION`](Self::VERSION) is 0, and commands and replies have only gained variants at their end. For other
-/// changes, let clients call a method that proposes the command.
+/// A [`Client`](crate::Client) sends and receives bincode, which has no names. The leader accepts
+/// bincode while [`VERSION`](Self::VERSION) is 0, and commands and replies have only gained
+/// variants at their end. For other changes, let clients call a method that proposes the command.
 ///
-/// Octopii cannot see changes inside `flatten`, tagged and untagged enums, and `serde_json::Value`, so use a
-/// migration for them. Without one, the leader asks the running members about each such command. A member that was
-/// down stops at a command that it cannot read, until it gets the new types. A start fails if the types would drop
-/// stored data.
+/// Octopii cannot see changes inside `flatten`, tagged and untagged enums, and `serde_json::Value`,
+/// so use a migration for them. Without one, the leader asks the running members about each such
+/// command. A member that was down stops at a command that it cannot read, until it gets the new
+/// types. A start fails if the types would drop stored data.
 pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A change of the state. Propose it with [`Replica::propose`](crate::Replica::propose).
     type Command: Serialize + DeserializeOwned;

@@ -7,7 +7,10 @@ use serde::de::DeserializeOwned;
 use super::schema::Described;
 
 /// Encodes a value with the names of its parts, and without the fields that `older` lacks.
-pub(super) fn encode<V: Serialize>(value: &V, older: Option<&Described>) -> Result<Narrowed, CodecError> {
+pub(super) fn encode<V: Serialize>(
+    value: &V,
+    older: Option<&Described>,
+) -> Result<Narrowed, CodecError> {
     let bytes = SelfDescribing::encode_deep(value)?;
     let Some(older) = older else { return Ok(Narrowed { bytes, new_variant: None }) };
     let (bytes, new_variant) = SelfDescribing::narrow(&bytes, &older.types, older.root)?;
@@ -32,7 +35,10 @@ impl Narrowed {
 }
 
 /// Decodes stored bytes. With `is_checked`, fails if the type drops or changes a part of them.
-pub(super) fn decode<V: Serialize + DeserializeOwned>(bytes: &[u8], is_checked: bool) -> Result<V, String> {
+pub(super) fn decode<V: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    is_checked: bool,
+) -> Result<V, String> {
     let value = SelfDescribing::decode_verified(bytes).map_err(|e| e.to_string())?;
     if is_checked && let Some(place) = find_loss(bytes, &value)? {
         return Err(format!("decoding loses or changes `{place}`"));
@@ -47,8 +53,11 @@ fn find_loss<V: Serialize>(bytes: &[u8], value: &V) -> Result<Option<String>, St
         .map_err(|e| e.to_string())
 }
 
-/// Encodes a value as bincode, for members and clients without agreed types. Fails unless it is read back whole.
-pub(super) fn encode_bincode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, String> {
+/// Encodes a value as bincode, for members and clients without agreed types. Fails unless it is
+/// read back whole.
+pub(super) fn encode_bincode<V: Serialize + DeserializeOwned>(
+    value: &V,
+) -> Result<Vec<u8>, String> {
     let round_trip = || {
         let bytes = Bincode::encode_deep(value)?;
         Ok((SelfDescribing::encode_deep(value)?, Bincode::decode_verified::<V>(&bytes)?, bytes))

@@ -23,7 +23,8 @@ pub(super) struct Machine<T> {
     supported: Vec<u8>,
     newest_types: Vec<u8>,
     has_hidden_commands: bool,
-    /// The lock of the standard library, because its poison tells readers that a command has panicked.
+    /// The lock of the standard library, because its poison tells readers that a command has
+    /// panicked.
     pub(super) state: RwLock<Box<dyn State<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
     agreed: Mutex<Arc<Agreed>>,
@@ -54,7 +55,8 @@ impl Agreed {
     }
 }
 
-/// A typed command: the version of its type (4 bytes), whether its reply is typed (1), and its value.
+/// A typed command: the version of its type (4 bytes), whether its reply is typed (1), and its
+/// value.
 pub(super) struct Envelope<'a> {
     pub(super) version: u32,
     pub(super) has_typed_reply: bool,
@@ -63,7 +65,9 @@ pub(super) struct Envelope<'a> {
 
 impl<'a> Envelope<'a> {
     pub(super) fn encode(&self) -> Bytes {
-        [&self.version.to_le_bytes()[..], &[self.has_typed_reply.into()], self.value].concat().into()
+        [&self.version.to_le_bytes()[..], &[self.has_typed_reply.into()], self.value]
+            .concat()
+            .into()
     }
 
     fn decode(bytes: &'a [u8]) -> Result<Self, String> {
@@ -76,7 +80,10 @@ impl<'a> Envelope<'a> {
         if self.version == state.version {
             return Ok(());
         }
-        Err(format!("a command has version {} of the type instead of {}", self.version, state.version))
+        Err(format!(
+            "a command has version {} of the type instead of {}",
+            self.version, state.version
+        ))
     }
 }
 
@@ -131,7 +138,8 @@ impl<T: Replicated> Machine<T> {
         Ok(Arc::new(Agreed { types: types.to_vec(), at, older, takes_bincode }))
     }
 
-    /// Takes the state for a change. The consumers that this wakes wait for the lock, and so see the change.
+    /// Takes the state for a change. The consumers that this wakes wait for the lock, and so see
+    /// the change.
     fn write(&self) -> RwLockWriteGuard<'_, Box<dyn State<T>>> {
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         self.changes.send_modify(|changes| *changes += 1);
@@ -162,8 +170,9 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 
     fn select(&self, types: &[u8], members: &[(NodeId, Vec<u8>)]) -> Result<Vec<u8>, String> {
-        let decode =
-            |(id, supported): &(NodeId, Vec<u8>)| Ok((*id, schema::decode::<Vec<Schema>>(supported)?));
+        let decode = |(id, supported): &(NodeId, Vec<u8>)| {
+            Ok((*id, schema::decode::<Vec<Schema>>(supported)?))
+        };
         let members = members.iter().map(decode).collect::<Result<Vec<_>, String>>()?;
         let before = if types.is_empty() { None } else { Some(schema::decode::<Schema>(types)?) };
         let mut best = before.clone();
@@ -219,7 +228,8 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             return self.codec(&self.agreed()).check(command, false);
         }
         let envelope = Envelope::decode(command)?;
-        let version = self.versions.iter().find(|version| version.schema().version == envelope.version);
+        let version =
+            self.versions.iter().find(|version| version.schema().version == envelope.version);
         let version = version.unwrap_or(&self.versions[0]);
         envelope.check_version(version.schema()).and_then(|()| version.check(envelope.value, true))
     }
@@ -235,14 +245,19 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         envelope.check_version(state.schema())?;
         let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
         let applied = state.apply(envelope.value, true, reply_form);
-        applied.map_err(|reason| format!("{reason}. Start this node with the types of the other members"))
+        applied.map_err(|reason| {
+            format!("{reason}. Start this node with the types of the other members")
+        })
     }
 
     fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String> {
         let next = self.resolve(types)?;
         // New types are no news for a consumer of an untouched state.
-        let mut state =
-            if is_blank { self.state.write().unwrap_or_else(PoisonError::into_inner) } else { self.write() };
+        let mut state = if is_blank {
+            self.state.write().unwrap_or_else(PoisonError::into_inner)
+        } else {
+            self.write()
+        };
         let before = self.agreed();
         // Each member has filled its new fields since its own upgrade, so they differ.
         if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
@@ -275,12 +290,15 @@ impl<T: Replicated> TypedMachine for Machine<T> {
                 missing.push((version, own));
                 continue;
             };
-            // The record can be empty, or from a program with more fields. The given state then applies.
-            let Ok(first) = kept.restore(&record, true).and_then(|()| kept.snapshot(Form::Typed(None)))
+            // The record can be empty, or from a program with more fields. The given state then
+            // applies.
+            let Ok(first) =
+                kept.restore(&record, true).and_then(|()| kept.snapshot(Form::Typed(None)))
             else {
                 continue;
             };
-            // An equal state stays, with the fields that serde skips. The order of a hash map is no difference.
+            // An equal state stays, with the fields that serde skips. The order of a hash map is no
+            // difference.
             let contains = |whole, part| matches!(SelfDescribing::find_loss(part, whole), Ok(None));
             if !contains(&own, &first) || !contains(&first, &own) {
                 tracing::warn!(
@@ -361,8 +379,8 @@ struct Captured<T: Replicated> {
 impl<T: Replicated> SnapshotSource for Captured<T> {
     fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let bytes = self.state.snapshot(self.agreed.form());
-        out.write_all(
-            &bytes.map_err(|reason| io::Error::other(format!("the state cannot be read back: {reason}")))?,
-        )
+        out.write_all(&bytes.map_err(|reason| {
+            io::Error::other(format!("the state cannot be read back: {reason}"))
+        })?)
     }
 }

@@ -4,13 +4,16 @@ use std::fmt;
 
 use super::definition::Replicated;
 
-/// Converts a cluster from the type `Old` to the type `New`, which has a higher [`VERSION`](Replicated::VERSION). Pass it
-/// to [`ReplicaBuilder::migration`](crate::raft::ReplicaBuilder::migration).
+/// Converts a cluster from the type `Old` to the type `New`, which has a higher
+/// [`VERSION`](Replicated::VERSION). Pass it to
+/// [`ReplicaBuilder::migration`](crate::raft::ReplicaBuilder::migration).
 ///
-/// An upgraded member goes on applying the commands of `Old`. When every member has `New`, all of them convert their state
-/// at the same position of the log. Until then, each read on an upgraded member converts a copy of the state.
+/// An upgraded member goes on applying the commands of `Old`. When every member has `New`, all of
+/// them convert their state at the same position of the log. Until then, each read on an upgraded
+/// member converts a copy of the state.
 ///
-/// Keep the migration in your program as long as you may restore a backup from before the conversion.
+/// Keep the migration in your program as long as you may restore a backup from before the
+/// conversion.
 ///
 /// ```
 /// use octopii::raft::{Migration, ReplicaBuilder};
@@ -56,8 +59,8 @@ pub(super) type Commands<Old, New> = (
 );
 
 impl<Old: Replicated, New: Replicated> Migration<Old, New> {
-    /// `initial` is the initial state that the previous program had. Like a command, `migrate` must have the same result on
-    /// every member, and must not panic.
+    /// `initial` is the initial state that the previous program had. Like a command, `migrate` must
+    /// have the same result on every member, and must not panic.
     pub fn new(initial: Old, migrate: fn(Old) -> New) -> Self {
         const {
             assert!(
@@ -68,8 +71,9 @@ impl<Old: Replicated, New: Replicated> Migration<Old, New> {
         Self { initial, migrate, commands: None }
     }
 
-    /// Lets an upgraded member propose commands while the cluster still uses `Old`. Without this, or if `command` returns
-    /// `None`, the member rejects the command until every member is upgraded.
+    /// Lets an upgraded member propose commands while the cluster still uses `Old`. Without this,
+    /// or if `command` returns `None`, the member rejects the command until every member is
+    /// upgraded.
     #[must_use]
     pub fn with_commands(
         self,

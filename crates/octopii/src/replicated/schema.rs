@@ -30,7 +30,8 @@ impl Described {
         Self { types, root }
     }
 
-    /// Returns whether the type has parts that reflection cannot see. They can change without a trace in here.
+    /// Returns whether the type has parts that reflection cannot see. They can change without a
+    /// trace in here.
     pub(super) fn has_hidden_parts(&self) -> bool {
         self.types.iter().any(|info| match info {
             TypeInfo::Enum { variants, .. } => {
@@ -53,7 +54,8 @@ impl Described {
 }
 
 impl Schema {
-    /// Checks that these types read all data of `stored`. They can have more variants, and more fields with defaults.
+    /// Checks that these types read all data of `stored`. They can have more variants, and more
+    /// fields with defaults.
     pub(super) fn reads(&self, stored: &Self) -> Result<(), String> {
         self.compare(stored, [Order::Any; 3])
     }
@@ -65,7 +67,8 @@ impl Schema {
 
     /// Returns whether the bincode of clients keeps its meaning when these types follow `stored`.
     pub(super) fn keeps_bincode_of(&self, stored: &Self) -> bool {
-        stored.takes_bincode && self.compare(stored, [Order::Any, Order::Appended, Order::Appended]).is_ok()
+        stored.takes_bincode
+            && self.compare(stored, [Order::Any, Order::Appended, Order::Appended]).is_ok()
     }
 
     /// Returns whether a cluster with `stored` gains something from these types.
@@ -75,7 +78,10 @@ impl Schema {
 
     fn compare(&self, stored: &Self, orders: [Order; 3]) -> Result<(), String> {
         if self.version != stored.version {
-            return Err(format!("the type has version {} instead of {}", self.version, stored.version));
+            return Err(format!(
+                "the type has version {} instead of {}",
+                self.version, stored.version
+            ));
         }
         let parts = [
             ("state", &self.state, &stored.state),
@@ -83,7 +89,11 @@ impl Schema {
             ("reply", &self.reply, &stored.reply),
         ];
         parts.into_iter().zip(orders).try_for_each(|((place, own, stored), order)| {
-            Comparison { own, stored, order, seen: BTreeSet::new() }.types(own.root, stored.root, place)
+            Comparison { own, stored, order, seen: BTreeSet::new() }.types(
+                own.root,
+                stored.root,
+                place,
+            )
         })
     }
 }
@@ -97,9 +107,13 @@ pub(super) fn decode<T: DeserializeOwned>(description: &[u8]) -> Result<T, Strin
         .map_err(|e| format!("a newer version of Octopii has described the types ({e})"))
 }
 
-/// Returns the position of the version that reads `stored`. `versions` is not empty, and ends with the newest one.
+/// Returns the position of the version that reads `stored`. `versions` is not empty, and ends with
+/// the newest one.
 pub(super) fn find(versions: &[Schema], stored: &Schema) -> Result<usize, String> {
-    let at = versions.iter().position(|own| own.version == stored.version).or(versions.len().checked_sub(1));
+    let at = versions
+        .iter()
+        .position(|own| own.version == stored.version)
+        .or(versions.len().checked_sub(1));
     let at = at.ok_or("the state machine has no types")?;
     versions[at].reads(stored).map(|()| at)
 }
@@ -129,7 +143,9 @@ impl Comparison<'_> {
         }
         match (self.own.get(own), self.stored.get(stored)) {
             (Some(Optional(own)), Some(Optional(stored))) => self.types(*own, *stored, place),
-            (Some(Sequence(own)), Some(Sequence(stored))) => self.types(*own, *stored, &format!("{place}[]")),
+            (Some(Sequence(own)), Some(Sequence(stored))) => {
+                self.types(*own, *stored, &format!("{place}[]"))
+            }
             (Some(Tuple(own)), Some(Tuple(stored))) => self.elements(own, stored, place),
             (Some(Map { key, value }), Some(Map { key: stored_key, value: stored_value })) => {
                 self.types(*key, *stored_key, &format!("{place}.keys()"))?;
@@ -139,7 +155,8 @@ impl Comparison<'_> {
                 self.fields(own, stored, place)
             }
             (Some(Enum { variants: own, .. }), Some(Enum { variants: stored, .. })) => {
-                let compared = if matches!(self.order, Order::Appended) { stored.len() } else { own.len() };
+                let compared =
+                    if matches!(self.order, Order::Appended) { stored.len() } else { own.len() };
                 self.order(
                     own.iter().take(compared).map(|v| &v.name),
                     stored.iter().map(|v| &v.name),
@@ -161,7 +178,12 @@ impl Comparison<'_> {
         }
     }
 
-    fn contents(&mut self, own: &VariantContent, stored: &VariantContent, place: &str) -> Result<(), String> {
+    fn contents(
+        &mut self,
+        own: &VariantContent,
+        stored: &VariantContent,
+        place: &str,
+    ) -> Result<(), String> {
         use VariantContent::{Newtype, Struct, Tuple};
         match (own, stored) {
             (Newtype(own), Newtype(stored)) => self.types(*own, *stored, place),
@@ -174,7 +196,11 @@ impl Comparison<'_> {
 
     fn elements(&mut self, own: &[u32], stored: &[u32], place: &str) -> Result<(), String> {
         if own.len() != stored.len() {
-            return Err(format!("`{place}` has {} elements instead of {}", own.len(), stored.len()));
+            return Err(format!(
+                "`{place}` has {} elements instead of {}",
+                own.len(),
+                stored.len()
+            ));
         }
         own.iter()
             .zip(stored)
@@ -182,8 +208,17 @@ impl Comparison<'_> {
             .try_for_each(|(n, (own, stored))| self.types(*own, *stored, &format!("{place}.{n}")))
     }
 
-    fn fields(&mut self, own: &[FieldInfo], stored: &[FieldInfo], place: &str) -> Result<(), String> {
-        self.order(own.iter().map(|field| &field.name), stored.iter().map(|field| &field.name), place)?;
+    fn fields(
+        &mut self,
+        own: &[FieldInfo],
+        stored: &[FieldInfo],
+        place: &str,
+    ) -> Result<(), String> {
+        self.order(
+            own.iter().map(|field| &field.name),
+            stored.iter().map(|field| &field.name),
+            place,
+        )?;
         for stored in stored {
             let place = format!("{place}.{}", stored.name);
             let own = own.iter().find(|own| own.name == stored.name);
@@ -192,7 +227,9 @@ impl Comparison<'_> {
         }
         let is_new = |own: &FieldInfo| stored.iter().all(|stored| stored.name != own.name);
         match own.iter().find(|own| own.required == Some(true) && is_new(own)) {
-            Some(own) => Err(format!("the new field `{place}.{}` needs `#[serde(default)]`", own.name)),
+            Some(own) => {
+                Err(format!("the new field `{place}.{}` needs `#[serde(default)]`", own.name))
+            }
             None => Ok(()),
         }
     }
@@ -288,7 +325,10 @@ mod tests {
                 changed!(reads: Open(u8), Paid { amount: u64, by: String }),
                 "::Open` has another kind of content",
             ),
-            (changed!(reads: Open, Paid { amount: i64, by: String }), "::Paid.amount` is i64 instead of u64"),
+            (
+                changed!(reads: Open, Paid { amount: i64, by: String }),
+                "::Paid.amount` is i64 instead of u64",
+            ),
             (
                 changed!(reads: Open, Paid { amount: u64, by: Option<String> }),
                 "is an option instead of a string",
@@ -301,7 +341,10 @@ mod tests {
                 changed!(reads: Open, Paid { amount: u64, by: String, fee: u8 }),
                 "::Paid.fee` needs `#[serde(default)]`",
             ),
-            (changed!(equals: Open, Paid { by: String, amount: u64 }), r#"has ["by", "amount"] instead of"#),
+            (
+                changed!(equals: Open, Paid { by: String, amount: u64 }),
+                r#"has ["by", "amount"] instead of"#,
+            ),
         ];
         for (found, expected) in differences {
             assert!(

@@ -33,8 +33,8 @@ pub(super) fn typed_reply(reply: &[u8]) -> Result<&[u8], String> {
     }
 }
 
-/// A state of one version, in a program with the newest version `T`. Methods without a use for the state are the codec
-/// of that version.
+/// A state of one version, in a program with the newest version `T`. Methods without a use for the
+/// state are the codec of that version.
 pub(super) trait State<T>: Send + Sync {
     fn schema(&self) -> &Schema;
 
@@ -47,8 +47,14 @@ pub(super) trait State<T>: Send + Sync {
     /// Returns a state of this version. Only the newest version accepts one.
     fn with(&self, state: Arc<T>) -> Option<Box<dyn State<T>>>;
 
-    /// Applies a command, and returns its reply in `reply_form`. After an error, nothing has changed.
-    fn apply(&mut self, command: &[u8], is_typed: bool, reply_form: Form<'_>) -> Result<Bytes, String>;
+    /// Applies a command, and returns its reply in `reply_form`. After an error, nothing has
+    /// changed.
+    fn apply(
+        &mut self,
+        command: &[u8],
+        is_typed: bool,
+        reply_form: Form<'_>,
+    ) -> Result<Bytes, String>;
 
     /// Checks that [`apply`](Self::apply) would accept a command.
     fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String>;
@@ -100,7 +106,9 @@ impl<T: Replicated> Of<T, T> {
 }
 
 impl<S: Replicated, T: Replicated> Of<S, T> {
-    pub(super) fn previous_version(Migration { initial, migrate, commands }: Migration<S, T>) -> Self {
+    pub(super) fn previous_version(
+        Migration { initial, migrate, commands }: Migration<S, T>,
+    ) -> Self {
         Self::new(initial, Box::new(move |state| Arc::new(migrate(S::clone(state)))), commands)
     }
 
@@ -110,8 +118,10 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
         let reply = Described::of::<S::Reply>();
         let has_hidden_commands = command.has_hidden_parts();
         let has_hidden_replies = reply.has_hidden_parts();
-        let schema = Schema { version: S::VERSION, takes_bincode: S::VERSION == 0, state, command, reply };
-        let version = Version { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
+        let schema =
+            Schema { version: S::VERSION, takes_bincode: S::VERSION == 0, state, command, reply };
+        let version =
+            Version { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
         Self { state: Arc::new(initial), version: Arc::new(version) }
     }
 
@@ -120,7 +130,8 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
             true => decode(command, self.version.has_hidden_commands),
             false => Bincode::decode(command).map_err(|e| e.to_string()),
         };
-        decoded.map_err(|reason| format!("a command does not fit the type of this program ({reason})"))
+        decoded
+            .map_err(|reason| format!("a command does not fit the type of this program ({reason})"))
     }
 
     fn encode_own_command(command: &S::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
@@ -132,7 +143,8 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
         let narrowed = encode(Some(&older.command))?;
         let applied = SelfDescribing::encode_deep(&decode::<S::Command>(&narrowed, false)?)
             .map_err(|e| e.to_string())?;
-        let loss = |before, after| SelfDescribing::find_loss(before, after).map_err(|e| e.to_string());
+        let loss =
+            |before, after| SelfDescribing::find_loss(before, after).map_err(|e| e.to_string());
         match loss(&whole, &applied)?.or(loss(&applied, &whole)?) {
             Some(place) => Err(format!("the cluster does not use the field `{place}` yet")),
             None => Ok(narrowed),
@@ -158,7 +170,12 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
         Some(Box::new(Self { state, version: Arc::clone(&self.version) }))
     }
 
-    fn apply(&mut self, command: &[u8], is_typed: bool, reply_form: Form<'_>) -> Result<Bytes, String> {
+    fn apply(
+        &mut self,
+        command: &[u8],
+        is_typed: bool,
+        reply_form: Form<'_>,
+    ) -> Result<Bytes, String> {
         let command = self.decode_command(command, is_typed)?;
         let reply = Arc::make_mut(&mut self.state).apply(command);
         // The command has taken effect, so a bad reply can only fail its caller.
@@ -185,7 +202,9 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
 
     fn admit(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String> {
         let misfit = |reason: String| {
-            format!("the command does not fit the type of the cluster ({reason}): upgrade every member first")
+            format!(
+                "the command does not fit the type of the cluster ({reason}): upgrade every member first"
+            )
         };
         // Unlike stored bytes, those of a client need the limits of depth and memory.
         SelfDescribing::decode::<S::Command>(command).map_err(|error| misfit(error.to_string()))?;
@@ -194,8 +213,8 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
 
     fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
         let command = self.version.commands.and_then(|(to_older, _)| to_older(command));
-        let command =
-            command.ok_or_else(|| format!("the cluster still uses version {} of the type", S::VERSION))?;
+        let command = command
+            .ok_or_else(|| format!("the cluster still uses version {} of the type", S::VERSION))?;
         Self::encode_own_command(&command, form)
     }
 
@@ -212,8 +231,9 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
 
     fn snapshot(&self, form: Form<'_>) -> Result<Vec<u8>, String> {
         let Form::Typed(older) = form else { return encode_bincode(&*self.state) };
-        let bytes =
-            encode(&*self.state, older.map(|older| &older.state)).map_err(|e| e.to_string())?.readable()?;
+        let bytes = encode(&*self.state, older.map(|older| &older.state))
+            .map_err(|e| e.to_string())?
+            .readable()?;
         decode::<S>(&bytes, true).map(|_| bytes)
     }
 

@@ -9,8 +9,9 @@ use octopii_transport::Right;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A router that takes a method only with the right that a limited certificate needs for it. If its request names keys, the
-/// handler must also pass them to a [`StoreCaller`](octopii_raft::internal::StoreCaller).
+/// A router that takes a method only with the right that a limited certificate needs for it. If its
+/// request names keys, the handler must also pass them to a
+/// [`StoreCaller`](octopii_raft::internal::StoreCaller).
 pub(crate) struct Builtins(Router);
 
 impl Builtins {
@@ -19,7 +20,8 @@ impl Builtins {
         Self(router)
     }
 
-    /// Returns the router, for the registration of `method`. It refuses limited certificates for any other built-in method.
+    /// Returns the router, for the registration of `method`. It refuses limited certificates for
+    /// any other built-in method.
     pub(crate) fn require(&mut self, method: &str, right: Right) -> &mut Router {
         self.0.require(method, right)
     }

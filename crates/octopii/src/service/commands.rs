@@ -1,4 +1,5 @@
-//! Methods for commands that name a position of the log, so that no copy is applied after its session was evicted.
+//! Methods for commands that name a position of the log, so that no copy is applied after its
+//! session was evicted.
 
 use bytes::{Buf, Bytes};
 use octopii_raft::Consensus;
@@ -9,11 +10,13 @@ use octopii_transport::Right;
 use super::builtins::Builtins;
 use super::{change_status, explain, query_status};
 
-/// Returns the index of a committed entry, if the cluster can use one. The request says whether a majority must confirm it.
+/// Returns the index of a committed entry, if the cluster can use one. The request says whether a
+/// majority must confirm it.
 pub(crate) const POSITION: &str = "octopii.position";
 
-/// Proposes a numbered command behind a position (8 bytes). The response is the reply, a position for the next commands
-/// and [`APPLIED`], or the reason and [`REJECTED`]. `Aborted` means that the position is too old, and that nothing was proposed.
+/// Proposes a numbered command behind a position (8 bytes). The response is the reply, a position
+/// for the next commands and [`APPLIED`], or the reason and [`REJECTED`]. `Aborted` means that the
+/// position is too old, and that nothing was proposed.
 pub(crate) const PROPOSE_AFTER: &str = "octopii.propose_after";
 /// Like [`PROPOSE_AFTER`], for a typed command. The position can be [`NO_POSITION`].
 pub(crate) const PROPOSE_TYPED: &str = "octopii.propose_typed";
@@ -30,9 +33,16 @@ pub(super) fn register(router: &mut Builtins, consensus: &Consensus) {
     router.describe_response::<Option<u64>>(POSITION);
     for method in [PROPOSE_AFTER, PROPOSE_TYPED] {
         let consensus = consensus.clone();
-        router.require(method, Right::Write).register_raw(method, move |context: Context, body: Bytes| {
-            propose(StoreCaller::new(consensus.clone(), &context), method == PROPOSE_TYPED, body)
-        });
+        router.require(method, Right::Write).register_raw(
+            method,
+            move |context: Context, body: Bytes| {
+                propose(
+                    StoreCaller::new(consensus.clone(), &context),
+                    method == PROPOSE_TYPED,
+                    body,
+                )
+            },
+        );
     }
     let consensus = consensus.clone();
     router
@@ -42,10 +52,14 @@ pub(super) fn register(router: &mut Builtins, consensus: &Consensus) {
 
 async fn propose(caller: StoreCaller, is_typed: bool, mut body: Bytes) -> Result<Bytes, Status> {
     let consensus = &caller.consensus;
-    let seen = body.try_get_u64_le().map_err(|e| Status::new(Code::InvalidArgument, e.to_string()))?;
+    let seen =
+        body.try_get_u64_le().map_err(|e| Status::new(Code::InvalidArgument, e.to_string()))?;
     let position = Some(seen).filter(|seen| !is_typed || *seen != NO_POSITION);
     if position.is_some_and(|seen| !consensus.is_usable_position(seen)) {
-        return Err(Status::new(Code::Aborted, "the position of the command is outdated: send it again"));
+        return Err(Status::new(
+            Code::Aborted,
+            "the position of the command is outdated: send it again",
+        ));
     }
     let numbered = caller.numbered(body).await?;
     let outcome = match is_typed {
@@ -54,7 +68,9 @@ async fn propose(caller: StoreCaller, is_typed: bool, mut body: Bytes) -> Result
     };
     Ok(match outcome.map_err(|e| explain(consensus, change_status(e)))? {
         Ok(reply) => {
-            [&caller.reply(reply)?[..], &consensus.known_position().to_le_bytes(), &[APPLIED]].concat().into()
+            [&caller.reply(reply)?[..], &consensus.known_position().to_le_bytes(), &[APPLIED]]
+                .concat()
+                .into()
         }
         Err(rejected) => [rejected.to_string().as_bytes(), &[REJECTED]].concat().into(),
     })

@@ -46,7 +46,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Sends no requests. Reads the tokens only if the disk has answered, because each read occupies a thread.
+    /// Sends no requests. Reads the tokens only if the disk has answered, because each read
+    /// occupies a thread.
     pub(crate) async fn new(
         endpoint: &Endpoint,
         consensus: Option<&Consensus>,
@@ -58,7 +59,8 @@ impl Report {
         let mut expiring = Vec::new();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let subjects: Vec<_> = endpoint.revocations().iter().map(Revocation::subject).collect();
-        // The revocation of a certificate names no node. The leader finds out when it dials the silent member.
+        // The revocation of a certificate names no node. The leader finds out when it dials the
+        // silent member.
         let is_revoked = |id: &NodeId| {
             subjects.contains(&RevocationSubject::Node(*id))
                 || (troubles.silent.contains(id) && endpoint.has_refused(*id))
@@ -69,13 +71,15 @@ impl Report {
             .into_keys()
             .filter(is_revoked)
             .collect();
-        // The read fails if the state machine is not the store, or if consensus has stopped, which the status shows.
+        // The read fails if the state machine is not the store, or if consensus has stopped, which
+        // the status shows.
         if let Some(consensus) = consensus.filter(|_| disk_free.is_some())
             && let Some(Ok(tokens)) =
                 endpoint.executor().timeout(DISK_TIMEOUT, consensus.stored_http_tokens()).await
         {
-            let left =
-                tokens.into_iter().map(|it| (it.expires.saturating_sub(now), Some((it.id(), it.name))));
+            let left = tokens
+                .into_iter()
+                .map(|it| (it.expires.saturating_sub(now), Some((it.id(), it.name))));
             expiring.extend(left.filter(|(left, _)| (1..=SOON).contains(left)));
             expiring.sort();
         }
@@ -83,8 +87,10 @@ impl Report {
         let formation = consensus.and_then(|consensus| consensus.formation().id);
         let members = consensus.map(|consensus| consensus.status().members).unwrap_or_default();
         let links = members.iter().filter_map(|member| endpoint.cached_connection(&member.addr));
-        let over_tcp =
-            links.map(|link| (link.peer().node_id, link.is_tcp())).filter(|(id, _)| *id != node_id).collect();
+        let over_tcp = links
+            .map(|link| (link.peer().node_id, link.is_tcp()))
+            .filter(|(id, _)| *id != node_id)
+            .collect();
         let expiring_certificates = expiring_certificates(endpoint, now);
         Self {
             node_id,
@@ -112,7 +118,8 @@ fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64>
     let (begin, end) = identity.validity().into_inner();
     let own = (identity.node_id(), end, identity.rights().lifetime().or(end.checked_sub(begin)));
     let peers = endpoint.connections().into_iter();
-    let peers = peers.filter_map(|it| Some((it.peer.node_id, it.rights.expires()?, it.rights.lifetime())));
+    let peers =
+        peers.filter_map(|it| Some((it.peer.node_id, it.rights.expires()?, it.rights.lifetime())));
     // A certificate can last for a day, and is usually replaced after two thirds of it.
     let soon = peers.chain([own]).filter_map(|(id, end, lifetime)| {
         let left = end.saturating_sub(now);
@@ -121,7 +128,8 @@ fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64>
     earliest(soon).into_iter().collect()
 }
 
-/// Returns each node once, with the fewest seconds that it has left. The most urgent node comes first.
+/// Returns each node once, with the fewest seconds that it has left. The most urgent node comes
+/// first.
 pub(crate) fn earliest(left: impl Iterator<Item = (NodeId, u64)>) -> Vec<(NodeId, u64)> {
     let mut left = Vec::from_iter(left);
     let mut seen = BTreeSet::new();
@@ -139,16 +147,21 @@ pub(crate) fn register(
 ) {
     let disk = Arc::new(tokio::sync::Mutex::new((Arc::clone(vfs), dir.to_owned())));
     let state = (endpoint.clone(), consensus.cloned(), disk);
-    router.add(HEALTH, Right::Connect, &state, async |(endpoint, consensus, disk), context, (): ()| {
-        let measuring = async {
-            // A disk that hangs occupies one thread, not one for each call.
-            let disk = disk.lock_owned().await;
-            endpoint.executor().blocking(move || disk.0.free_space(&disk.1).ok()).await
-        };
-        let free = endpoint.executor().timeout(DISK_TIMEOUT, measuring).await.flatten();
-        Ok(Report::new(&endpoint, consensus.as_ref(), free)
-            .await
-            .for_reader(context.peer.role == PeerRole::Operator))
-    });
+    router.add(
+        HEALTH,
+        Right::Connect,
+        &state,
+        async |(endpoint, consensus, disk), context, (): ()| {
+            let measuring = async {
+                // A disk that hangs occupies one thread, not one for each call.
+                let disk = disk.lock_owned().await;
+                endpoint.executor().blocking(move || disk.0.free_space(&disk.1).ok()).await
+            };
+            let free = endpoint.executor().timeout(DISK_TIMEOUT, measuring).await.flatten();
+            Ok(Report::new(&endpoint, consensus.as_ref(), free)
+                .await
+                .for_reader(context.peer.role == PeerRole::Operator))
+        },
+    );
     router.describe_response::<Report>(HEALTH);
 }

@@ -29,7 +29,8 @@ pub(super) fn register(router: &mut Builtins, consensus: &Consensus) {
 
 type Renewal = (u64, oneshot::Sender<Result<bool, Status>>);
 
-/// Collects the renewals of one client or node into batches. A batch does not wait for the previous one.
+/// Collects the renewals of one client or node into batches. A batch does not wait for the previous
+/// one.
 #[derive(Debug, Default)]
 pub(crate) struct Renewals {
     /// Closed when the batch is sent.
@@ -38,13 +39,15 @@ pub(crate) struct Renewals {
 }
 
 impl Renewals {
-    /// Rounds `due` down to a multiple of `step`, so that leases with the same time to live share their batches.
+    /// Rounds `due` down to a multiple of `step`, so that leases with the same time to live share
+    /// their batches.
     pub(crate) fn align(&self, due: Instant, step: Duration) -> Instant {
         let since_first = due.saturating_duration_since(*self.first_due.get_or_init(|| due));
         due - Duration::from_nanos((since_first.as_nanos() % step.as_nanos().max(1)) as u64)
     }
 
-    /// Adds a lease to a batch, and returns its result. If the lease begins a batch, `send` sends it.
+    /// Adds a lease to a batch, and returns its result. If the lease begins a batch, `send` sends
+    /// it.
     pub(crate) async fn renew<F>(
         &self,
         executor: &Executor,
@@ -67,14 +70,17 @@ impl Renewals {
                 *batch = Some(more);
             }
         }
-        result
-            .await
-            .unwrap_or_else(|_| Err(Status::new(Code::Unavailable, "the runtime has shut down").nested()))
+        result.await.unwrap_or_else(|_| {
+            Err(Status::new(Code::Unavailable, "the runtime has shut down").nested())
+        })
     }
 }
 
-async fn gather<F>(first: Renewal, mut others: mpsc::Receiver<Renewal>, send: impl FnOnce(Vec<u64>) -> F)
-where
+async fn gather<F>(
+    first: Renewal,
+    mut others: mpsc::Receiver<Renewal>,
+    send: impl FnOnce(Vec<u64>) -> F,
+) where
     F: Future<Output = Result<Vec<bool>, Status>>,
 {
     tokio::time::sleep(GATHER).await;
@@ -99,7 +105,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn renewals_share_batches_and_get_their_own_results() {
-        let (executor, renewals) = (Executor::new(tokio::runtime::Handle::current()), Renewals::default());
+        let (executor, renewals) =
+            (Executor::new(tokio::runtime::Handle::current()), Renewals::default());
         let sizes = Arc::new(Mutex::new(Vec::new()));
         let renew = |lease| {
             let sizes = Arc::clone(&sizes);
@@ -116,7 +123,8 @@ mod tests {
         assert_eq!(*sizes.lock(), [1, 904, 4096]);
 
         let (first, second) = (Instant::now(), Duration::from_secs(1));
-        let due = [0, 999, 1000, 2500].map(|ms| renewals.align(first + Duration::from_millis(ms), second));
+        let due = [0, 999, 1000, 2500]
+            .map(|ms| renewals.align(first + Duration::from_millis(ms), second));
         assert_eq!(due, [0, 0, 1, 2].map(|steps| first + steps * second));
     }
 }

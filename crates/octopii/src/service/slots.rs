@@ -36,7 +36,11 @@ pub(crate) type Slot = [OwnedSemaphorePermit; 2];
 impl Slots {
     pub(crate) fn new(monitor: &Arc<Monitor>) -> Self {
         monitor.declare_limits(&[LIMIT]);
-        Self { monitor: Arc::clone(monitor), all: Arc::new(Semaphore::new(SLOTS)), callers: Mutex::default() }
+        Self {
+            monitor: Arc::clone(monitor),
+            all: Arc::new(Semaphore::new(SLOTS)),
+            callers: Mutex::default(),
+        }
     }
 
     /// Waits for a slot. Cancel-safe.
@@ -44,14 +48,19 @@ impl Slots {
         let own = {
             let mut callers = self.callers.lock();
             callers.retain(|_, slots| Arc::strong_count(slots) > 1);
-            Arc::clone(callers.entry(caller).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_CALLER))))
+            Arc::clone(
+                callers.entry(caller).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_CALLER))),
+            )
         };
         let all = Arc::clone(&self.all);
         if own.available_permits() == 0 || all.available_permits() == 0 {
             self.monitor.hit(LIMIT);
         }
-        let both = async { Some([own.acquire_owned().await.ok()?, all.acquire_owned().await.ok()?]) };
-        let busy = || Status::new(Code::Unavailable, "this node serves too many requests: try again later");
+        let both =
+            async { Some([own.acquire_owned().await.ok()?, all.acquire_owned().await.ok()?]) };
+        let busy = || {
+            Status::new(Code::Unavailable, "this node serves too many requests: try again later")
+        };
         timeout(TIMEOUT, both).await.ok().flatten().ok_or_else(busy)
     }
 }
@@ -66,8 +75,10 @@ mod tests {
     async fn one_caller_cannot_take_all_slots() {
         let slots = Slots::new(&Arc::new(Monitor::new(1)));
         let take_all = |caller| -> Vec<Slot> {
-            std::iter::from_fn(|| tokio::task::unconstrained(slots.acquire(caller)).now_or_never()?.ok())
-                .collect()
+            std::iter::from_fn(|| {
+                tokio::task::unconstrained(slots.acquire(caller)).now_or_never()?.ok()
+            })
+            .collect()
         };
         let taken = [1, 2, 3, 4, 5].map(take_all);
         assert_eq!(taken.each_ref().map(Vec::len), [8, 8, 8, 8, 0]);

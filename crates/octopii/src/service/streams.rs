@@ -27,7 +27,8 @@ pub(crate) const WATCH: &str = "octopii.watch_keys";
 pub(crate) const FEED: &str = "octopii.watch_feed";
 pub(crate) const BACKUP: &str = "octopii.backup";
 
-/// Time for which a request waits for a change. After 500 ms, a client would also ask the next node.
+/// Time for which a request waits for a change. After 500 ms, a client would also ask the next
+/// node.
 pub(crate) const WATCH_WAIT: Duration = Duration::from_millis(400);
 
 /// Response in the stream of a list or a backup. The revision comes first.
@@ -52,7 +53,9 @@ pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &A
             let slot = slots.acquire(context.peer.node_id).await?;
             respond(
                 slot,
-                convert(consensus.list_first_keys(keys, limit.try_into().unwrap_or(usize::MAX)).await),
+                convert(
+                    consensus.list_first_keys(keys, limit.try_into().unwrap_or(usize::MAX)).await,
+                ),
             )
         }
     };
@@ -69,7 +72,10 @@ pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &A
             async move {
                 require_administrator(&context)?;
                 let (consensus, slots) = &*shared;
-                respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await))
+                respond(
+                    slots.acquire(context.peer.node_id).await?,
+                    convert(consensus.backup().await),
+                )
             }
         },
     );
@@ -98,11 +104,16 @@ pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &A
 }
 
 /// Converts the errors of a read on this node.
-pub(crate) fn convert(read: Result<LongRead<io::Error>, ConsensusError>) -> Result<LongRead, Status> {
+pub(crate) fn convert(
+    read: Result<LongRead<io::Error>, ConsensusError>,
+) -> Result<LongRead, Status> {
     let (revision, parts) = read.map_err(nested_query_status)?;
     let unreadable = |e| {
-        Status::new(Code::Unavailable, format!("the node cannot read its state ({e}): ask another one"))
-            .nested()
+        Status::new(
+            Code::Unavailable,
+            format!("the node cannot read its state ({e}): ask another one"),
+        )
+        .nested()
     };
     Ok((revision, parts.map_err(unreadable).boxed()))
 }
@@ -119,7 +130,8 @@ pub(crate) fn keep_alive(needed: Box<dyn Send>, (revision, parts): LongRead) -> 
     )
 }
 
-/// Returns the responses of a read. Its errors keep their codes, so that the client asks the next node.
+/// Returns the responses of a read. Its errors keep their codes, so that the client asks the next
+/// node.
 fn respond(
     slot: Slot,
     read: Result<LongRead, Status>,

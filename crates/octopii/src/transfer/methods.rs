@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, TransferError, TransferId,
-    TransferResult, TransferStatus,
+    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, TransferError,
+    TransferId, TransferResult, TransferStatus,
 };
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncWrite;
@@ -24,8 +24,8 @@ use crate::transfer::source::Source;
 use crate::{OctopiiNode, Peer};
 
 impl OctopiiNode {
-    /// Sends a file, a directory or memory to a peer. Set [options](crate::transfer::Transfer) if necessary,
-    /// then await the result.
+    /// Sends a file, a directory or memory to a peer. Set [options](crate::transfer::Transfer) if
+    /// necessary, then await the result.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::TransferError> {
@@ -43,10 +43,12 @@ impl OctopiiNode {
     }
 
     /// Sends a file, a directory or memory to several peers at the same time. Set
-    /// [options](crate::transfer::Transfer) if necessary, then await one result per peer, in the given order.
+    /// [options](crate::transfer::Transfer) if necessary, then await one result per peer, in the
+    /// given order.
     ///
-    /// The peers relay the content to each other, so this node uploads it about once. A failure of one peer
-    /// does not affect the others. An address that is named twice receives the content once, and has its result twice.
+    /// The peers relay the content to each other, so this node uploads it about once. A failure of
+    /// one peer does not affect the others. An address that is named twice receives the content
+    /// once, and has its result twice.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) {
@@ -67,12 +69,14 @@ impl OctopiiNode {
         P: Clone + TryInto<Address, Error: Into<ConnectError>>,
     {
         let peers: Vec<P> = peers.into_iter().collect();
-        let addresses = peers.iter().map(|peer| peer.clone().try_into().map_err(Into::into)).collect();
+        let addresses =
+            peers.iter().map(|peer| peer.clone().try_into().map_err(Into::into)).collect();
         Transfer::new(self.clone(), source.into().0, All { peers, addresses })
     }
 
-    /// Sends a chunk to the inboxes of several peers, like [`transfer_to_all`](Self::transfer_to_all).
-    /// `timeout` limits each transfer as a whole. Dropping the future cancels the transfers.
+    /// Sends a chunk to the inboxes of several peers, like
+    /// [`transfer_to_all`](Self::transfer_to_all). `timeout` limits each transfer as a whole.
+    /// Dropping the future cancels the transfers.
     pub async fn transfer_chunk_to_peers(
         &self,
         chunk: ChunkSource,
@@ -81,15 +85,21 @@ impl OctopiiNode {
     ) -> Vec<TransferResult> {
         let options = SendOptions { timeout: Some(timeout), ..SendOptions::new(INBOX) };
         let results = self.parts.transfer.send_to_all(&chunk, distinct(&peers), options).await;
-        peers.iter().filter_map(|peer| results.iter().find(|result| result.peer == *peer)).cloned().collect()
+        peers
+            .iter()
+            .filter_map(|peer| results.iter().find(|result| result.peer == *peer))
+            .cloned()
+            .collect()
     }
 
-    /// Fetches a file or directory that a peer [shares](crate::NodeBuilder::share). Set [options](Fetch) if necessary,
-    /// then await the result. `path` begins with the name of the shared directory.
+    /// Fetches a file or directory that a peer [shares](crate::NodeBuilder::share). Set
+    /// [options](Fetch) if necessary, then await the result. `path` begins with the name of the
+    /// shared directory.
     ///
-    /// A destination that ends with a slash is a directory for the content, and so is an existing directory for
-    /// a file. Otherwise, its last component is the new name. An existing file stays: the new one gets a
-    /// number. A directory that was fetched before is updated, and an empty one is used.
+    /// A destination that ends with a slash is a directory for the content, and so is an existing
+    /// directory for a file. Otherwise, its last component is the new name. An existing file stays:
+    /// the new one gets a number. A directory that was fetched before is updated, and an empty one
+    /// is used.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
@@ -108,11 +118,13 @@ impl OctopiiNode {
         Fetch::new(self.caller(), peers, Requested::Path(path.into()), destination.into())
     }
 
-    /// Fetches the file with this SHA-256 from the first peer that shares it. Accepts no other content.
+    /// Fetches the file with this SHA-256 from the first peer that shares it. Accepts no other
+    /// content.
     ///
-    /// Asks the peers in order, and passes over those that do not answer within half a second. If one fails or sends other content,
-    /// the next one continues the partial file. In a directory, the file is called like its digest. If the destination has this
-    /// content already, the fetch needs no peer.
+    /// Asks the peers in order, and passes over those that do not answer within half a second. If
+    /// one fails or sends other content, the next one continues the partial file. In a directory,
+    /// the file is called like its digest. If the destination has this content already, the fetch
+    /// needs no peer.
     pub fn fetch_digest<P>(
         &self,
         digest: Digest,
@@ -128,8 +140,9 @@ impl OctopiiNode {
 
     /// Fetches a shared file into a writer, like [`fetch`](Self::fetch). Nothing is stored on disk.
     ///
-    /// The writer gets verified bytes in order, and each byte once, also after a retry. A slow writer slows the
-    /// peer down. Only `Ok` shows that the content is complete; the writer is then shut down. See [`Pipe`].
+    /// The writer gets verified bytes in order, and each byte once, also after a retry. A slow
+    /// writer slows the peer down. Only `Ok` shows that the content is complete; the writer is then
+    /// shut down. See [`Pipe`].
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
@@ -146,11 +159,11 @@ impl OctopiiNode {
         self.fetch(peer, path, "").into_pipe(Pipe::new(writer))
     }
 
-    /// Fetches the file with this SHA-256 into a writer, like [`fetch_digest`](Self::fetch_digest) and
-    /// [`fetch_into`](Self::fetch_into).
+    /// Fetches the file with this SHA-256 into a writer, like [`fetch_digest`](Self::fetch_digest)
+    /// and [`fetch_into`](Self::fetch_into).
     ///
-    /// The digest can be compared only at the end. If a peer sends other content, the fetch fails, but the writer
-    /// has received it.
+    /// The digest can be compared only at the end. If a peer sends other content, the fetch fails,
+    /// but the writer has received it.
     pub fn fetch_digest_into<P>(
         &self,
         digest: Digest,
@@ -163,8 +176,8 @@ impl OctopiiNode {
         self.fetch_digest(digest, peers, "").into_pipe(Pipe::new(writer))
     }
 
-    /// Lists a directory that a peer shares. For an empty path, lists the shared directories themselves.
-    /// Cancel-safe.
+    /// Lists a directory that a peer shares. For an empty path, lists the shared directories
+    /// themselves. Cancel-safe.
     pub async fn list_shared(
         &self,
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
@@ -195,22 +208,23 @@ impl Peer {
         self.node.parts.transfer.status(self.addr(), id).await
     }
 
-    /// Sends a chunk to the peer's inbox, like [`transfer`](Self::transfer). Dropping the future cancels the transfer,
-    /// unless the peer already has the whole chunk.
+    /// Sends a chunk to the peer's inbox, like [`transfer`](Self::transfer). Dropping the future
+    /// cancels the transfer, unless the peer already has the whole chunk.
     pub async fn send_chunk_verified(&self, chunk: &ChunkSource) -> Result<Receipt, TransferError> {
         self.transfer(chunk).await
     }
 
-    /// Waits for the next chunk from this peer. The chunk is verified, durable in the inbox and acknowledged.
-    /// Cancel-safe.
+    /// Waits for the next chunk from this peer. The chunk is verified, durable in the inbox and
+    /// acknowledged. Cancel-safe.
     ///
-    /// Returns a waiting chunk even if the peer has left. Without one, connects, waits and fails like [`recv`](Self::recv):
-    /// once connected, it keeps waiting even if the peer never returns.
+    /// Returns a waiting chunk even if the peer has left. Without one, connects, waits and fails
+    /// like [`recv`](Self::recv): once connected, it keeps waiting even if the peer never returns.
     pub async fn recv_chunk_verified(&self) -> Result<ReceivedChunk, ConnectError> {
         let parts = &self.node.parts;
         let last_id = *self.last_id.lock();
-        let is_own =
-            |offer: &Offer| last_id.map_or(offer.remote_addr == self.addr(), |id| id == offer.peer.node_id);
+        let is_own = |offer: &Offer| {
+            last_id.map_or(offer.remote_addr == self.addr(), |id| id == offer.peer.node_id)
+        };
         if let Some(chunk) = parts.inbox.try_take(is_own) {
             return Ok(chunk);
         }

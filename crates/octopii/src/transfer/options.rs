@@ -25,12 +25,12 @@ pub struct All<P> {
 
 /// A transfer of a file, a directory or memory. It starts when it is awaited.
 ///
-/// After `Ok`, the receiver has computed the same SHA-256 and has stored everything durably under its final
-/// name. For a directory, [`Receipt::failures`] lists the entries that could not be sent. They do not cause
-/// an error, so check [`Receipt::is_complete`].
+/// After `Ok`, the receiver has computed the same SHA-256 and has stored everything durably under
+/// its final name. For a directory, [`Receipt::failures`] lists the entries that could not be sent.
+/// They do not cause an error, so check [`Receipt::is_complete`].
 ///
-/// An interrupted transfer of a file resumes when it is repeated. A repeated transfer of a directory sends
-/// only the changes. Dropping the future cancels the transfer.
+/// An interrupted transfer of a file resumes when it is repeated. A repeated transfer of a
+/// directory sends only the changes. Dropping the future cancels the transfer.
 #[must_use = "a transfer starts when it is awaited"]
 pub struct Transfer<To> {
     node: OctopiiNode,
@@ -40,8 +40,8 @@ pub struct Transfer<To> {
 }
 
 impl Transfer<One> {
-    /// Sends the directory, and then every change in it until the [`Watch`] is dropped. The same method for
-    /// several peers has an example.
+    /// Sends the directory, and then every change in it until the [`Watch`] is dropped. The same
+    /// method for several peers has an example.
     pub fn watch(self) -> Result<Watch, TransferError> {
         Watch::start(self.node, &self.source, self.plan, vec![self.to.0?])
     }
@@ -58,17 +58,19 @@ impl IntoFuture for Transfer<One> {
 }
 
 impl<P> Transfer<All<P>> {
-    /// Asks each peer whether it needs the content of a file, and sends none. `false` means that the peer has it.
-    /// A refusal is an error. For a directory, use [`dry_run`](Self::dry_run). Cancel-safe.
+    /// Asks each peer whether it needs the content of a file, and sends none. `false` means that
+    /// the peer has it. A refusal is an error. For a directory, use [`dry_run`](Self::dry_run).
+    /// Cancel-safe.
     pub async fn would_send(self) -> Vec<(P, Result<bool, TransferError>)> {
         let answers = would_send(self.node, self.source, self.to.addresses, self.plan).await;
         self.to.peers.into_iter().zip(answers).collect()
     }
 
-    /// Sends the directory to all peers, and then every change in it until the [`Watch`] is dropped.
+    /// Sends the directory to all peers, and then every change in it until the [`Watch`] is
+    /// dropped.
     ///
-    /// Changes leave after a pause of 0.2 s, or after 1 s while others follow. If a peer is away, the node
-    /// tries until it is back, and then sends the differences.
+    /// Changes leave after a pause of 0.2 s, or after 1 s while others follow. If a peer is away,
+    /// the node tries until it is back, and then sends the differences.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::TransferError> {

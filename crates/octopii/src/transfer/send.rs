@@ -22,9 +22,9 @@ pub(super) fn send(
     to: Addresses,
     plan: TransferPlan,
 ) -> BoxFuture<'static, Results<Receipt>> {
-    Box::pin(
-        async move { with_peers(&node, to, |peers| node.parts.transfer.execute(source, peers, plan)).await },
-    )
+    Box::pin(async move {
+        with_peers(&node, to, |peers| node.parts.transfer.execute(source, peers, plan)).await
+    })
 }
 
 /// Returns for each address whether the peer lacks the content of a file.
@@ -52,8 +52,8 @@ async fn with_peers<'a, T: Clone>(
     resolved.into_iter().map(|addr| result_of(addr?)).collect()
 }
 
-/// Returns each peer once, in their order. Two transfers to one peer would compete for its files, and count twice in a
-/// quorum.
+/// Returns each peer once, in their order. Two transfers to one peer would compete for its files,
+/// and count twice in a quorum.
 pub(super) fn distinct<'a, P: Ord + Clone + 'a>(peers: impl IntoIterator<Item = &'a P>) -> Vec<P> {
     let mut seen = BTreeSet::new();
     peers.into_iter().filter(|peer| seen.insert(*peer)).cloned().collect()

@@ -1,4 +1,5 @@
-//! The methods that set one option of a [`Transfer`] or a [`Fetch`]. Each is a name for a change of its plan.
+//! The methods that set one option of a [`Transfer`] or a [`Fetch`]. Each is a name for a change of
+//! its plan.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -8,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transfer::{
-    AckLevel, EntryOutcome, Exclude, Existing, Progress, Topology, TransferId, TransferPlan, encode_name,
+    AckLevel, EntryOutcome, Exclude, Existing, Progress, Topology, TransferId, TransferPlan,
+    encode_name,
 };
 use octopii_transport::NodeId;
 
@@ -35,16 +37,16 @@ macro_rules! shared_setters {
             self
         }
 
-        /// Leaves files and directories out that match these patterns, one per line, in the syntax of `.gitignore`.
-        /// They are neither sent nor removed. Only for directories.
+        /// Leaves files and directories out that match these patterns, one per line, in the syntax
+        /// of `.gitignore`. They are neither sent nor removed. Only for directories.
         pub fn exclude(self, patterns: impl AsRef<str>) -> Self {
             let mut exclude = self.plan.exclude().clone();
             exclude.add(patterns.as_ref());
             self.filter(exclude)
         }
 
-        /// Adds an older copy at the receiver, such as `../yesterday`. Its equal files become hard links; see
-        /// [`TransferPlan::link_dest`]. Only for directories.
+        /// Adds an older copy at the receiver, such as `../yesterday`. Its equal files become hard
+        /// links; see [`TransferPlan::link_dest`]. Only for directories.
         pub fn link_dest(mut self, dir: impl AsRef<Path>) -> Self {
             let dirs = [self.plan.link_dest().as_slice(), &[dir.as_ref().to_owned()]].concat();
             self.plan.set_link_dest(dirs).set_only_directory(true);
@@ -52,61 +54,69 @@ macro_rules! shared_setters {
         }
 
         setters! {
-            /// Time limit of the whole transfer. A push looks host names up before. Default: none, but a transfer fails
-            /// after 30 s without activity of the peer.
+            /// Time limit of the whole transfer. A push looks host names up before. Default: none,
+            /// but a transfer fails after 30 s without activity of the peer.
             timeout(limit: Duration) => set_timeout(Some(limit));
-            /// Maximum number of consecutive retries at each peer after an interruption. New content at the receiver
-            /// resets the count. Default: 0.
+            /// Maximum number of consecutive retries at each peer after an interruption. New
+            /// content at the receiver resets the count. Default: 0.
             retries(retries: u32) => set_retries(retries);
             /// Transfers an interrupted file from its beginning. Default: resumes it.
             no_resume() => set_resume(false);
-            /// Level of zstd compression, from 1 (fastest) to 19, or `None`. Level 3 compresses 100 MB/s and more.
-            /// Default: no compression.
+            /// Level of zstd compression, from 1 (fastest) to 19, or `None`. Level 3 compresses 100
+            /// MB/s and more. Default: no compression.
             compress(level: impl Into<Option<i32>>) => set_compress(level.into());
-            /// Compresses while the link or the rate limit is the bottleneck and the content shrinks. Slower links get
-            /// higher levels. Replaces [`compress`](Self::compress). A fetch from version 0.1.0 is not compressed then.
+            /// Compresses while the link or the rate limit is the bottleneck and the content
+            /// shrinks. Slower links get higher levels. Replaces [`compress`](Self::compress). A
+            /// fetch from version 0.1.0 is not compressed then.
             compress_auto() => set_compress(Some(TransferPlan::COMPRESS_AUTO));
             /// Maximum rate in bytes per second, as sent. 0 is no limit, and the default.
             rate_limit(bytes_per_second: u64) => set_rate_limit(bytes_per_second.try_into().ok());
-            /// Callback for the progress with each peer. It must return quickly, because it runs on Octopii's threads,
-            /// or on the task that awaits a fetch. [`ProgressStream`](super::ProgressStream) creates one.
+            /// Callback for the progress with each peer. It must return quickly, because it runs on
+            /// Octopii's threads, or on the task that awaits a fetch.
+            /// [`ProgressStream`](super::ProgressStream) creates one.
             on_progress(callback: impl Fn(Progress) + Send + Sync + 'static) => on_progress(Arc::new(callback));
-            /// Also keeps all symbolic links, hard links, special files, numeric owners, set-id and sticky bits,
-            /// extended attributes and ACLs, like `rsync -aHAX`. Metadata that the receiver cannot set causes
-            /// [warnings](super::TreeReport::warnings). For a single file, both sides log them.
+            /// Also keeps all symbolic links, hard links, special files, numeric owners, set-id and
+            /// sticky bits, extended attributes and ACLs, like `rsync -aHAX`. Metadata that the
+            /// receiver cannot set causes [warnings](super::TreeReport::warnings). For a single
+            /// file, both sides log them.
             ///
-            /// In a push, owners, set-id bits, devices, links that lead outside and attributes other than `user.*` and
-            /// ACLs need a [privileged](super::TreeInbox::privileged) receiver. A receiver of version 0.1.0 refuses a
-            /// directory, and gets a file without this metadata.
+            /// In a push, owners, set-id bits, devices, links that lead outside and attributes
+            /// other than `user.*` and ACLs need a [privileged](super::TreeInbox::privileged)
+            /// receiver. A receiver of version 0.1.0 refuses a directory, and gets a file without
+            /// this metadata.
             ///
-            /// In a fetch, the peer must [allow it](super::SharedPath::archive). The peer can then create set-id
-            /// programs and links to any path in the destination.
+            /// In a fetch, the peer must [allow it](super::SharedPath::archive). The peer can then
+            /// create set-id programs and links to any path in the destination.
             archive() => set_archive(true);
             /// Takes a file that a program keeps rewriting as it is read, with a warning. See
-            /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing). A fetch needs a peer of version 0.1.3.
+            /// [`TransferPlan::allow_changing`](super::TransferPlan::allow_changing). A fetch needs
+            /// a peer of version 0.1.3.
             allow_changing() => set_allow_changing(true);
-            /// Removes everything from the receiver's directory that the source does not have. The receiver removes
-            /// files last, and keeps its version of omitted and failed entries. Only for directories.
-            ///
-            /// The receiver of a push must allow it. A fetch of an empty directory removes nothing and fails, unless
-            /// it has [`force`](Fetch::force).
-            delete() => set_delete(true).set_only_directory(true);
-            /// Maximum number of files, links and directories that [`delete`](Self::delete) removes at each receiver in
-            /// one transfer. Default: no limit. Only for directories.
-            ///
-            /// If there are more, the receiver stores the new files and removes nothing, and the transfer fails. A
-            /// receiver of version 0.1.0 refuses the transfer.
-            max_delete(entries: u64) => set_max_delete(Some(entries)).set_only_directory(true);
-            /// Like [`exclude`](Self::exclude), but replaces all patterns. `exclude` can also contain a
-            /// [list of paths](Exclude::select). A fetch takes about 60,000 of them, and fails if the peer lacks one.
+            /// Removes everything from the receiver's directory that the source does not have. The
+            /// receiver removes files last, and keeps its version of omitted and failed entries.
             /// Only for directories.
+            ///
+            /// The receiver of a push must allow it. A fetch of an empty directory removes nothing
+            /// and fails, unless it has [`force`](Fetch::force).
+            delete() => set_delete(true).set_only_directory(true);
+            /// Maximum number of files, links and directories that [`delete`](Self::delete) removes
+            /// at each receiver in one transfer. Default: no limit. Only for directories.
+            ///
+            /// If there are more, the receiver stores the new files and removes nothing, and the
+            /// transfer fails. A receiver of version 0.1.0 refuses the transfer.
+            max_delete(entries: u64) => set_max_delete(Some(entries)).set_only_directory(true);
+            /// Like [`exclude`](Self::exclude), but replaces all patterns. `exclude` can also
+            /// contain a [list of paths](Exclude::select). A fetch takes about 60,000 of them, and
+            /// fails if the peer lacks one. Only for directories.
             filter(exclude: Exclude) => set_exclude(exclude).set_only_directory(true);
-            /// Compares files by their SHA-256 instead of their size and modification time. Only for directories.
+            /// Compares files by their SHA-256 instead of their size and modification time. Only
+            /// for directories.
             checksum() => set_checksum(true).set_only_directory(true);
             /// Reports the files that the transfer would store and remove now, but changes nothing.
             ///
-            /// A push has this option only for directories. In the fetch of a single file, the peer computes the
-            /// digest, and [`Fetched::resumed`](super::Fetched::resumed) is the size of the file if this node has it.
+            /// A push has this option only for directories. In the fetch of a single file, the peer
+            /// computes the digest, and [`Fetched::resumed`](super::Fetched::resumed) is the size
+            /// of the file if this node has it.
             dry_run() => set_dry_run(true).set_only_directory(true);
             /// Fails at the first entry that the sender cannot read. Only for directories.
             strict() => set_strict(true).set_only_directory(true);
@@ -128,20 +138,20 @@ impl<To> Transfer<To> {
         id(id: TransferId) => set_id(Some(id));
         /// The transfer fails after this time without activity of the receiver. Default: 30 s.
         idle_timeout(limit: Duration) => set_idle_timeout(limit);
-        /// Minimum acknowledgement level of a file. Default: durable for a file, verified for memory. Directories
-        /// are always durable.
+        /// Minimum acknowledgement level of a file. Default: durable for a file, verified for
+        /// memory. Directories are always durable.
         ack(level: AckLevel) => set_ack(Some(level));
-        /// Also sends symbolic links that cannot lead out of the directory. The receiver must allow it. Only for
-        /// directories.
+        /// Also sends symbolic links that cannot lead out of the directory. The receiver must allow
+        /// it. Only for directories.
         links() => set_links(true).set_only_directory(true);
-        /// Identifies this directory at the receiver, which updates a directory only from the same source.
-        /// Default: this machine and the path. Only for directories.
+        /// Identifies this directory at the receiver, which updates a directory only from the same
+        /// source. Default: this machine and the path. Only for directories.
         source_id(id: impl Into<String>) => set_source_id(Some(id.into())).set_only_directory(true);
-        /// States that this node has another id in each run, so that its id is no part of the default
-        /// [source](Self::source_id). Only for directories.
+        /// States that this node has another id in each run, so that its id is no part of the
+        /// default [source](Self::source_id). Only for directories.
         temporary_node_id() => set_temporary_node_id(true).set_only_directory(true);
-        /// Callback for the outcome of every entry, with the address of the receiver. It runs on Octopii's
-        /// threads and must return quickly. Only for directories.
+        /// Callback for the outcome of every entry, with the address of the receiver. It runs on
+        /// Octopii's threads and must return quickly. Only for directories.
         on_entry(callback: impl Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync + 'static)
             => on_entry(Arc::new(callback)).set_only_directory(true);
     }
@@ -149,22 +159,22 @@ impl<To> Transfer<To> {
 
 impl Transfer<One> {
     setters! {
-        /// Node id that the receiver must have. Other nodes at the address get nothing. Default: any node with a
-        /// certificate of the cluster.
+        /// Node id that the receiver must have. Other nodes at the address get nothing. Default:
+        /// any node with a certificate of the cluster.
         node_id(id: NodeId) => set_node_id(Some(id));
     }
 }
 
 impl<P> Transfer<All<P>> {
     setters! {
-        /// Returns when this many peers have the file, or when too many have failed for that. Default: waits for
-        /// all. Only for files and memory.
+        /// Returns when this many peers have the file, or when too many have failed for that.
+        /// Default: waits for all. Only for files and memory.
         ///
         /// The other transfers continue in the background. Their result is
         /// [`Unfinished`](super::TransferError::Unfinished).
         quorum(peers: usize) => set_quorum(Some(peers));
-        /// How a file reaches the peers. Default: peers relay files of at least 8 MiB to each other. Directories
-        /// are always relayed.
+        /// How a file reaches the peers. Default: peers relay files of at least 8 MiB to each
+        /// other. Directories are always relayed.
         topology(topology: Topology) => set_topology(topology);
     }
 }
@@ -173,18 +183,20 @@ impl Fetch {
     shared_setters!();
 
     setters! {
-        /// Name of the new file or directory. The destination is then always the directory that contains it.
+        /// Name of the new file or directory. The destination is then always the directory that
+        /// contains it.
         name(name: impl Into<OsString>) => set_name(Some(encode_name(name.into())));
-        /// Treatment of an existing file or directory with the name of the new one. Default: keeps both. In any case,
-        /// a file that this node already has under the name is not sent.
+        /// Treatment of an existing file or directory with the name of the new one. Default: keeps
+        /// both. In any case, a file that this node already has under the name is not sent.
         existing(existing: Existing) => set_existing(existing);
-        /// Lets [`delete`](Self::delete) remove everything if the shared directory is empty. The mount point of a
-        /// missing disk is empty too.
+        /// Lets [`delete`](Self::delete) remove everything if the shared directory is empty. The
+        /// mount point of a missing disk is empty too.
         force() => set_force(true);
-        /// Whether to create the symbolic links that cannot lead out of the directory. Default: yes.
+        /// Whether to create the symbolic links that cannot lead out of the directory. Default:
+        /// yes.
         links(links: bool) => set_links(links);
-        /// Callback for the outcome of every entry of a directory. It runs on a blocking thread of Octopii, and the
-        /// fetch waits for it.
+        /// Callback for the outcome of every entry of a directory. It runs on a blocking thread of
+        /// Octopii, and the fetch waits for it.
         on_entry(callback: impl Fn(&Path, &EntryOutcome) + Send + Sync + 'static)
             => on_entry(Arc::new(move |_, path, outcome| callback(path, outcome)));
     }

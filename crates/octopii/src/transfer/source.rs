@@ -9,12 +9,12 @@ impl Source {
     /// Sends a stream of unknown length, for example standard input, to one peer. Set its name with
     /// [`Transfer::name`](super::Transfer::name).
     ///
-    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
-    /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks. The reader can
-    /// be silent for any time.
+    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can
+    /// therefore neither be retried nor resumed. The latest 40 MiB stay in memory, to replace
+    /// damaged blocks. The reader can be silent for any time.
     ///
-    /// The receiver names the file when the reader ends. If the content is incomplete, the reader must return an
-    /// error instead.
+    /// The receiver names the file when the reader ends. If the content is incomplete, the reader
+    /// must return an error instead.
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(octopii_transfer::Source::stream(reader))
     }

@@ -1,7 +1,8 @@
 //! Keeps directories at peers in sync with a local one.
 //!
-//! First, all peers receive the whole directory together, so that they can relay it. After that, each peer
-//! receives the changed directories in transfers of its own. A slow or missing peer thus delays no other.
+//! First, all peers receive the whole directory together, so that they can relay it. After that,
+//! each peer receives the changed directories in transfers of its own. A slow or missing peer thus
+//! delays no other.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii_transfer::{FailureCode, Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport};
+use octopii_transfer::{
+    FailureCode, Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport,
+};
 use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
 use tokio::sync::mpsc;
@@ -40,16 +43,16 @@ pub enum WatchEvent {
         /// Whether the peer has everything. If not, further transfers follow.
         in_step: bool,
     },
-    /// The peer cannot be reached, or refuses the directory. Further attempts follow until one succeeds. They
-    /// cause no further event of this kind.
+    /// The peer cannot be reached, or refuses the directory. Further attempts follow until one
+    /// succeeds. They cause no further event of this kind.
     Interrupted {
         /// Address of the peer.
         peer: Address,
         /// Reason of the first failed attempt.
         error: TransferError,
     },
-    /// The directory cannot be watched, for example because it was moved. The node watches it again when it
-    /// can. The peers keep their directories meanwhile.
+    /// The directory cannot be watched, for example because it was moved. The node watches it again
+    /// when it can. The peers keep their directories meanwhile.
     Unwatched {
         /// Path and reason.
         error: SourceError,
@@ -64,17 +67,20 @@ impl Watch {
         plan: TransferPlan,
         peers: Vec<Address>,
     ) -> Result<Self, TransferError> {
-        let Some(path) = source.path().filter(|_| plan.quorum().is_none() && !plan.dry_run()) else {
+        let Some(path) = source.path().filter(|_| plan.quorum().is_none() && !plan.dry_run())
+        else {
             let message = "only a directory can be watched, without a quorum or a dry run";
             return Err(TransferError::InvalidOptions(message));
         };
         let executor = node.executor().clone();
         let peers = distinct(&peers);
-        Ok(Self(Events::spawn(&executor, |events| Box::pin(run(node, path.to_owned(), plan, peers, events)))))
+        Ok(Self(Events::spawn(&executor, |events| {
+            Box::pin(run(node, path.to_owned(), plan, peers, events))
+        })))
     }
 
-    /// Waits for the next event. Returns `None` after the node has shut down, or if the directory did not exist
-    /// at the start. Cancel-safe.
+    /// Waits for the next event. Returns `None` after the node has shut down, or if the directory
+    /// did not exist at the start. Cancel-safe.
     pub async fn next(&mut self) -> Option<WatchEvent> {
         self.0.queue.recv().await
     }
@@ -105,7 +111,10 @@ async fn run(
         Ok(found) => found,
         Err(error) => return unwatched(error),
     };
-    plan.set_name(name).set_only_directory(true).set_typed_path(Some(path.clone())).set_device(Some(device));
+    plan.set_name(name)
+        .set_only_directory(true)
+        .set_typed_path(Some(path.clone()))
+        .set_device(Some(device));
     let dir = WatchedDir::new(real_path, plan.exclude().clone(), plan.copy_links(), executor);
     let unsent: Vec<Arc<Unsent>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
@@ -162,10 +171,14 @@ impl Direction for Push<'_> {
             }
             let mut plan = self.plan.clone();
             plan.set_changed(Some(due.clone()));
-            outcome =
-                send(self.node.clone(), Source::from(&self.dir.path), vec![Ok(self.peer.clone())], plan)
-                    .await
-                    .pop();
+            outcome = send(
+                self.node.clone(),
+                Source::from(&self.dir.path),
+                vec![Ok(self.peer.clone())],
+                plan,
+            )
+            .await
+            .pop();
         }
         match outcome {
             Some(Ok(Receipt { tree: Some(report), .. })) => {
@@ -175,7 +188,10 @@ impl Direction for Push<'_> {
             }
             Some(Ok(_) | Err(TransferError::ShuttingDown)) | None => Err(Failure::Final(None)),
             Some(Err(error)) if due.is_all() => {
-                Err(Failure::Interrupted(WatchEvent::Interrupted { peer: self.peer.clone(), error }))
+                Err(Failure::Interrupted(WatchEvent::Interrupted {
+                    peer: self.peer.clone(),
+                    error,
+                }))
             }
             // The peer lacks a directory, or runs an older version.
             Some(Err(error)) => {

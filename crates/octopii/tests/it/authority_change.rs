@@ -1,4 +1,5 @@
-//! Test of a change of the cluster's authority, in the three steps of `octopii cluster replace-authority`.
+//! Test of a change of the cluster's authority, in the three steps of
+//! `octopii cluster replace-authority`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -32,8 +33,8 @@ fn issuing(runtime: &OctopiiRuntime, home: &Path, authority: &ClusterAuthority) 
     panic!("the directory remains locked");
 }
 
-/// The old authority has revoked a node. When the cluster no longer trusts this authority, its signature is
-/// invalid, but the node must remain revoked.
+/// The old authority has revoked a node. When the cluster no longer trusts this authority, its
+/// signature is invalid, but the node must remain revoked.
 #[test]
 fn revocations_survive_a_change_of_authorities() {
     let home = tempdir().unwrap();
@@ -43,7 +44,8 @@ fn revocations_survive_a_change_of_authorities() {
     let node = issuing(&runtime, home.path(), &old);
     let revocation = old.revoke(RevocationSubject::Node(9), 1).unwrap();
     runtime.block_on(node.revoke(&revocation)).unwrap();
-    let revoked = |node: &OctopiiNode| node.revocations().iter().map(|r| r.subject()).collect::<Vec<_>>();
+    let revoked =
+        |node: &OctopiiNode| node.revocations().iter().map(|r| r.subject()).collect::<Vec<_>>();
     let old_hash = old.hash();
     let announcing = old.with_successor(&new).unwrap();
     let alone = ClusterAuthority::from_pem(&new.to_pem()).unwrap().without_predecessors();

@@ -12,7 +12,8 @@ use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime,
 
 use crate::{SOON, soon};
 
-/// Starts the first node of `like` with another data directory, and waits until its cluster has an id.
+/// Starts the first node of `like` with another data directory, and waits until its cluster has an
+/// id.
 async fn start(like: &Config, data_dir: &Path, runtime: &OctopiiRuntime) -> OctopiiNode {
     let config = Config { data_dir: data_dir.to_owned(), ..like.clone() };
     let node = OctopiiNode::start(config, runtime).await.unwrap();
@@ -20,9 +21,15 @@ async fn start(like: &Config, data_dir: &Path, runtime: &OctopiiRuntime) -> Octo
     node
 }
 
-fn client(like: &Config, nodes: &[SocketAddr], timeout: Duration, runtime: &OctopiiRuntime) -> Client {
+fn client(
+    like: &Config,
+    nodes: &[SocketAddr],
+    timeout: Duration,
+    runtime: &OctopiiRuntime,
+) -> Client {
     let IdentitySource::LocalAuthority(dir) = &like.identity else { panic!() };
-    let identity = local_authority(&RealVfs, dir).unwrap().issue_as(1 << 61, PeerRole::Client).unwrap();
+    let identity =
+        local_authority(&RealVfs, dir).unwrap().issue_as(1 << 61, PeerRole::Client).unwrap();
     Client::new(runtime, &identity, nodes, timeout).unwrap()
 }
 
@@ -41,7 +48,8 @@ fn new_cluster_ends_watches_leases_and_locks_and_gets_no_command() {
     runtime.block_on(async {
         let first = start(&configs[0], &home.path().join("first"), &runtime).await;
         let kv = client(&configs[0], &[first.local_addr()], SOON, &runtime).kv();
-        let (lease, lock) = (kv.lease(100 * SOON).await.unwrap(), kv.lock_with_ttl("job", 100 * SOON).await);
+        let (lease, lock) =
+            (kv.lease(100 * SOON).await.unwrap(), kv.lock_with_ttl("job", 100 * SOON).await);
         let mut watch = kv.watch("key").await.unwrap();
         first.shutdown().await;
 
@@ -62,7 +70,9 @@ fn new_cluster_ends_watches_leases_and_locks_and_gets_no_command() {
         soon("the lock", lock.lost()).await;
         assert!(!lock.release_checked().await.unwrap());
         let (renewal, put) = (kv.renew_lease(lease.id()).await, kv.put("key", "value").await);
-        for status in [refusal, renewal.unwrap_err(), put.unwrap_err(), kv.list("").await.err().unwrap()] {
+        for status in
+            [refusal, renewal.unwrap_err(), put.unwrap_err(), kv.list("").await.err().unwrap()]
+        {
             assert_eq!(status.code, Code::FailedPrecondition, "{status}");
             assert!(status.message.contains("another cluster"), "{status}");
         }
@@ -101,7 +111,8 @@ fn client_follows_a_restore_but_not_a_cluster_that_was_restored_earlier() {
         assert_eq!(kv.get("key").await.unwrap_err().code, Code::FailedPrecondition);
         earlier.shutdown().await;
 
-        // For the client, this looks like the restore of a backup from before its cluster had an id.
+        // For the client, this looks like the restore of a backup from before its cluster had an
+        // id.
         let later = start("later").await;
         assert_eq!(kv.get("key").await.unwrap().unwrap(), b"other");
         later.shutdown().await;
@@ -120,7 +131,8 @@ fn client_does_not_return_to_the_cluster_from_before_a_restore() {
         restore(&home.path().join("new"), &mut &bytes[..]).unwrap();
         let like = Config { identity: configs[0].identity.clone(), ..elsewhere[0].clone() };
         let new = start(&like, &home.path().join("new"), &runtime).await;
-        let kv = client(&like, &[new.local_addr(), old_addr], Duration::from_secs(4), &runtime).kv();
+        let kv =
+            client(&like, &[new.local_addr(), old_addr], Duration::from_secs(4), &runtime).kv();
         new.kv().put("key", "new").await.unwrap();
         assert_eq!(kv.get("key").await.unwrap().unwrap(), b"new");
 

@@ -7,7 +7,8 @@ use octopii::identity::ClusterAuthority;
 use octopii::transfer::{INBOX, InboxPolicy, SharedPath};
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 
-/// Sends a file, and fetches its directory back. Returns the bytes that the first node has sent and received over TCP.
+/// Sends a file, and fetches its directory back. Returns the bytes that the first node has sent and
+/// received over TCP.
 fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name);
@@ -33,7 +34,8 @@ fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
         first.force_bulk_from(1 << 20);
         second.force_bulk_from(1 << 20);
         first.transfer(path("file"), second.local_addr()).compress(None).await.unwrap();
-        let fetched = first.fetch(second.local_addr(), "inbox", path("copy")).compress(None).await.unwrap();
+        let fetched =
+            first.fetch(second.local_addr(), "inbox", path("copy")).compress(None).await.unwrap();
         assert!(fs::read(fetched.path.join("file")).unwrap() == content);
         let metrics = first.metrics().await;
         first.shutdown().await;

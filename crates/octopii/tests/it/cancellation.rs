@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::kv::WatchError;
 use octopii::rpc::{Context, Router, ServerOptions};
-use octopii::{Bytes, Client, Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Status};
+use octopii::{
+    Bytes, Client, Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Status,
+};
 use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions, Executor};
 use parking_lot::Mutex;
@@ -19,7 +21,8 @@ use crate::kv::with_cluster;
 
 const LONG: Duration = Duration::from_secs(3600);
 
-/// Gives up puts at different stages, and follows each with a short one. Large values travel more slowly.
+/// Gives up puts at different stages, and follows each with a short one. Large values travel more
+/// slowly.
 async fn overwrite_abandoned_puts(kv: &Kv, task: u64) {
     for n in 0..12 {
         let key = format!("{task}/{n}");
@@ -39,7 +42,10 @@ fn cancelled_put_does_not_overtake_a_later_one() {
             join_all((first..first + 3).map(|task| overwrite_abandoned_puts(&kv, task))).await;
         }
         for key in (0..6).flat_map(|task| (0..12).map(move |n| format!("{task}/{n}"))) {
-            assert!(client.kv().get(&key).await.unwrap().unwrap() == b"new", "{key} has the older value");
+            assert!(
+                client.kv().get(&key).await.unwrap().unwrap() == b"new",
+                "{key} has the older value"
+            );
         }
     });
 }
@@ -51,7 +57,8 @@ fn client_settles_a_command_with_an_unknown_outcome_before_later_ones() {
     runtime.block_on(async {
         let executor = Executor::new(tokio::runtime::Handle::current());
         let node =
-            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default()).unwrap();
+            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default())
+                .unwrap();
         let (mut router, received) = (Router::new(), Arc::new(Mutex::new(Vec::new())));
         let recording = Arc::clone(&received);
         router.register_raw("octopii.propose_numbered", move |_: Context, command: Bytes| {
@@ -66,7 +73,8 @@ fn client_settles_a_command_with_an_unknown_outcome_before_later_ones() {
             }
         });
         router.register_raw("octopii.quorum", |_: Context, _: Bytes| async { Ok(Bytes::new()) });
-        let _server = Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let _server =
+            Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         let identity = authority.issue_as(9, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
 
@@ -91,7 +99,8 @@ fn dropped_lock_is_released_only_on_request() {
     with_cluster(1, async |nodes, client| {
         for (name, kv) in [("own", nodes[0].kv()), ("remote", client.kv())] {
             drop(kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop());
-            let lock = kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop().release_on_drop();
+            let lock =
+                kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop().release_on_drop();
             assert!(kv.transaction().when_holding(&lock).commit().await.unwrap().succeeded);
             drop(lock.release());
             kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop().release().await.unwrap();
@@ -105,8 +114,10 @@ fn dropped_lock_is_released_only_on_request() {
 fn watches_leases_and_locks_end_with_their_client_or_node() {
     with_cluster(1, async |nodes, client| {
         for (name, kv) in [("remote", client.kv()), ("own", nodes[0].kv())] {
-            let (lease, lock) = (kv.lease(LONG).await.unwrap(), kv.lock_with_ttl(name, LONG).await.unwrap());
-            let (rival, early) = (kv.grant_lease(LONG).await.unwrap(), kv.watch("none").await.unwrap());
+            let (lease, lock) =
+                (kv.lease(LONG).await.unwrap(), kv.lock_with_ttl(name, LONG).await.unwrap());
+            let (rival, early) =
+                (kv.grant_lease(LONG).await.unwrap(), kv.watch("none").await.unwrap());
             let ends = async |mut watch: octopii::kv::KeyWatch| {
                 let end = loop {
                     match watch.next().await {
@@ -122,12 +133,14 @@ fn watches_leases_and_locks_end_with_their_client_or_node() {
             };
             let ending = async {
                 let queue = format!("lock-queue/{name}/");
-                let waiters = async || futures_util::StreamExt::count(kv.list(&*queue).await.unwrap()).await;
+                let waiters =
+                    async || futures_util::StreamExt::count(kv.list(&*queue).await.unwrap()).await;
                 eventually("both waiters", async || waiters().await == 2).await;
                 if name == "own" { nodes[0].shutdown().await } else { client.close().await }
             };
-            let waits =
-                async { tokio::join!(kv.lock_with_ttl(name, LONG), kv.lock_by_lease(name, rival, LONG)) };
+            let waits = async {
+                tokio::join!(kv.lock_with_ttl(name, LONG), kv.lock_by_lease(name, rival, LONG))
+            };
             let ((waiter, by_lease), ..) =
                 tokio::join!(waits, ending, ends(early), lease.lost(), lock.lost());
             assert!(waiter.is_err() && by_lease.is_err(), "{waiter:?} {by_lease:?}");
@@ -161,7 +174,10 @@ fn handles_keep_their_runtime_alive() {
         }
         let remote = client().kv().list("").await.unwrap();
         let mut backup = client().backup().await.unwrap();
-        assert_eq!(futures_util::TryStreamExt::try_collect::<Vec<_>>(remote).await.unwrap().len(), 8);
+        assert_eq!(
+            futures_util::TryStreamExt::try_collect::<Vec<_>>(remote).await.unwrap().len(),
+            8
+        );
         while backup.next().await.unwrap().is_some() {}
 
         let mut own = node.kv().list("").await.unwrap();

@@ -1,5 +1,5 @@
-//! Tests of a client that asks several nodes: which answers it accepts, and which errors it returns if the
-//! outcome is unknown.
+//! Tests of a client that asks several nodes: which answers it accepts, and which errors it returns
+//! if the outcome is unknown.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -15,7 +15,9 @@ use octopii::network::Executor;
 use octopii::raft::{KvCommand, MembershipChange};
 use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
 use octopii::vfs::RealVfs;
-use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings, Status};
+use octopii::{
+    Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings, Status,
+};
 use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions, Resolve};
 
@@ -72,7 +74,8 @@ impl FixedAnswerNode {
             let is_frozen = frozen.load(Ordering::Relaxed);
             async move { if is_frozen { std::future::pending().await } else { Ok(body) } }
         });
-        let server = Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let server =
+            Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         Self { endpoint, asked, is_frozen, _server: server }
     }
 
@@ -81,14 +84,23 @@ impl FixedAnswerNode {
     }
 }
 
-fn client(runtime: &OctopiiRuntime, authority: &ClusterAuthority, nodes: &[&FixedAnswerNode]) -> Client {
+fn client(
+    runtime: &OctopiiRuntime,
+    authority: &ClusterAuthority,
+    nodes: &[&FixedAnswerNode],
+) -> Client {
     let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
     let nodes = nodes.iter().map(|node| node.endpoint.local_addr());
     Client::new(runtime, &identity, nodes, SOON).unwrap()
 }
 
 fn token_request() -> TokenRequest {
-    TokenRequest { role: "member".to_owned(), lifetime_secs: 60, node_id: None, addresses: Vec::new() }
+    TokenRequest {
+        role: "member".to_owned(),
+        lifetime_secs: 60,
+        node_id: None,
+        addresses: Vec::new(),
+    }
 }
 
 #[test]
@@ -102,7 +114,8 @@ fn clients_accept_answers_only_from_members() {
             FixedAnswerNode::new(&executor, &authority, (50, PeerRole::Client), answer()),
             FixedAnswerNode::new(&executor, &authority, (51, PeerRole::Operator), answer()),
         ];
-        let member = FixedAnswerNode::new(&executor, &authority, (1, PeerRole::Member), Ok("true".into()));
+        let member =
+            FixedAnswerNode::new(&executor, &authority, (1, PeerRole::Member), Ok("true".into()));
         // The client skips the first two nodes, which are not members.
         let client_of_all = client(&runtime, &authority, &[&others[0], &others[1], &member]);
         assert_eq!(client_of_all.propose("x".into()).await.unwrap(), "true");
@@ -134,16 +147,20 @@ fn clients_accept_answers_only_from_members() {
     });
 }
 
-/// The issuing node revokes, and its answer is lost. The next node returns only that it does not issue.
+/// The issuing node revokes, and its answer is lost. The next node returns only that it does not
+/// issue.
 #[test]
 fn uncertain_revocation_is_reported_as_unknown() {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let node = |id, answer| FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer);
+        let node = |id, answer| {
+            FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer)
+        };
         let refusing = |code| Err(Status::new(code, "refused by the test"));
-        let (lost, late) = (node(1, refusing(Code::Unknown)), node(2, refusing(Code::DeadlineExceeded)));
+        let (lost, late) =
+            (node(1, refusing(Code::Unknown)), node(2, refusing(Code::DeadlineExceeded)));
         let not_issuing = node(3, refusing(Code::Unavailable));
         let refused = node(4, refusing(Code::FailedPrecondition));
         let done = node(5, Ok(Bincode::encode(&()).unwrap().into()));
@@ -152,7 +169,10 @@ fn uncertain_revocation_is_reported_as_unknown() {
             client.revoke(&RevokeRequest::Node(9)).await.map_err(|status| status.code)
         };
         assert_eq!(revoke(&[&lost, &not_issuing]).await, Err(Code::Unknown));
-        assert_eq!(revoke(&[&not_issuing, &late, &lost, &not_issuing]).await, Err(Code::DeadlineExceeded));
+        assert_eq!(
+            revoke(&[&not_issuing, &late, &lost, &not_issuing]).await,
+            Err(Code::DeadlineExceeded)
+        );
         assert_eq!(revoke(&[&late, &refused]).await, Err(Code::DeadlineExceeded));
         assert_eq!(revoke(&[&not_issuing]).await, Err(Code::Unavailable));
         // The repetition on another node succeeds, so the outcome is known.
@@ -165,17 +185,21 @@ fn uncertain_revocation_is_reported_as_unknown() {
     });
 }
 
-/// The first node holds the request and does not answer. The next one returns that it has not made the change.
+/// The first node holds the request and does not answer. The next one returns that it has not made
+/// the change.
 #[test]
 fn refusal_is_not_final_while_another_node_may_execute() {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let node = |id, answer| FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer);
+        let node = |id, answer| {
+            FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer)
+        };
         let refusing = |id, code| node(id, Some(Err(Status::new(code, "refused by the test"))));
         let busy = node(1, None);
-        let (refused, older) = (refusing(2, Code::FailedPrecondition), refusing(3, Code::Unimplemented));
+        let (refused, older) =
+            (refusing(2, Code::FailedPrecondition), refusing(3, Code::Unimplemented));
         let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
         let client = |next: &FixedAnswerNode| {
             let nodes = [&busy, next].map(|node| node.endpoint.local_addr());
@@ -185,8 +209,9 @@ fn refusal_is_not_final_while_another_node_may_execute() {
         assert!(error.code.is_outcome_unknown(), "{error}");
         assert_eq!((busy.asked(), refused.asked()), (1, 1));
 
-        // The next node is of an earlier release, which lacks numbered commands. The command must not be sent
-        // without its number, because the first node may continue: the cluster would apply it twice.
+        // The next node is of an earlier release, which lacks numbered commands. The command must
+        // not be sent without its number, because the first node may continue: the cluster would
+        // apply it twice.
         busy.is_frozen.store(true, Ordering::Relaxed);
         let error = client(&older).propose("x".into()).await.unwrap_err();
         assert!(error.code.is_outcome_unknown(), "{error}");
@@ -205,12 +230,16 @@ fn earlier_release_does_not_hide_the_issuing_node() {
     runtime.block_on(async {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let node = |id, answer| FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer);
+        let node = |id, answer| {
+            FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer)
+        };
         let refusing = |id, code| node(id, Err(Status::new(code, "refused by the test")));
-        let (older, not_issuing) = (refusing(1, Code::Unimplemented), refusing(2, Code::Unavailable));
+        let (older, not_issuing) =
+            (refusing(1, Code::Unimplemented), refusing(2, Code::Unavailable));
         let recorded = std::collections::BTreeMap::from([("hash", "read-only")]);
         let issuing = node(3, Ok(Bincode::encode(&recorded).unwrap().into()));
-        let limited = client(&runtime, &authority, &[&older, &issuing]).issued_rights().await.unwrap();
+        let limited =
+            client(&runtime, &authority, &[&older, &issuing]).issued_rights().await.unwrap();
         let rights = &limited["hash"];
         assert_eq!((rights.to_string().as_str(), older.asked()), ("read-only", 1));
         // The older node may be the issuing one.
@@ -227,7 +256,8 @@ fn stopped_nodes_do_not_delay_the_client() {
     runtime.block_on(async {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let member = FixedAnswerNode::new(&executor, &authority, (1, PeerRole::Member), Ok("here".into()));
+        let member =
+            FixedAnswerNode::new(&executor, &authority, (1, PeerRole::Member), Ok("here".into()));
         let down: Vec<_> = (0..10).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
         let mut nodes: Vec<_> = down.iter().map(|socket| socket.local_addr().unwrap()).collect();
         nodes.push(member.endpoint.local_addr());
@@ -248,10 +278,14 @@ fn silent_node_is_skipped_except_for_writes() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let killed_runtime = OctopiiRuntime::new(1);
-        let on_killed_runtime =
-            killed_runtime.spawn(async { Executor::new(tokio::runtime::Handle::current()) }).await.unwrap();
-        let busy = FixedAnswerNode::new(&on_killed_runtime, &authority, (1, PeerRole::Member), None);
-        let member = FixedAnswerNode::new(&executor, &authority, (2, PeerRole::Member), Ok("here".into()));
+        let on_killed_runtime = killed_runtime
+            .spawn(async { Executor::new(tokio::runtime::Handle::current()) })
+            .await
+            .unwrap();
+        let busy =
+            FixedAnswerNode::new(&on_killed_runtime, &authority, (1, PeerRole::Member), None);
+        let member =
+            FixedAnswerNode::new(&executor, &authority, (2, PeerRole::Member), Ok("here".into()));
         let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
         let nodes = [&busy, &member].map(|node| node.endpoint.local_addr());
         let client = |limit| Client::new(&runtime, &identity, nodes, limit).unwrap();
@@ -260,7 +294,8 @@ fn silent_node_is_skipped_except_for_writes() {
         assert_eq!(answer.expect("no answer from the next node").unwrap(), "here");
         assert_eq!((busy.asked(), member.asked()), (1, 1));
 
-        // The first node is alive, so it may still carry out the command. A copy would only add to its work.
+        // The first node is alive, so it may still carry out the command. A copy would only add to
+        // its work.
         let error = client(Duration::from_secs(3)).propose("x".into()).await.unwrap_err();
         assert!(error.code.is_outcome_unknown(), "{error}");
         assert_eq!((busy.asked(), member.asked()), (2, 1));
@@ -280,7 +315,8 @@ fn silent_node_is_skipped_except_for_writes() {
     });
 }
 
-/// The first node runs and answers, but has lost its only peer. It would hold each request for minutes.
+/// The first node runs and answers, but has lost its only peer. It would hold each request for
+/// minutes.
 #[test]
 fn member_without_a_quorum_is_skipped() {
     let runtime = OctopiiRuntime::new(2);
@@ -297,12 +333,14 @@ fn member_without_a_quorum_is_skipped() {
         let authority = local_authority(&RealVfs, dir).unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let healthy =
-            Endpoint::bind(&executor, &authority.issue(3).unwrap(), EndpointOptions::default()).unwrap();
+            Endpoint::bind(&executor, &authority.issue(3).unwrap(), EndpointOptions::default())
+                .unwrap();
         let mut router = Router::new();
         for method in ["octopii.quorum", "octopii.propose_numbered", "octopii.member"] {
             router.register_raw(method, |_: Context, _: Bytes| async { Ok(Bytes::new()) });
         }
-        let _server = Server::spawn(&healthy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let _server =
+            Server::spawn(&healthy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
         let addresses = [nodes[0].local_addr(), healthy.local_addr()];
         let client = || Client::new(&runtime, &identity, addresses, 10 * SOON).unwrap();
@@ -315,7 +353,8 @@ fn member_without_a_quorum_is_skipped() {
     });
 }
 
-/// The first node takes the command and freezes. Its copy must name the same entry as that of the next node, however late it arrives.
+/// The first node takes the command and freezes. Its copy must name the same entry as that of the
+/// next node, however late it arrives.
 #[test]
 fn copies_name_one_position_and_a_rejection_in_the_log_is_final() {
     let runtime = OctopiiRuntime::new(2);
@@ -325,24 +364,37 @@ fn copies_name_one_position_and_a_rejection_in_the_log_is_final() {
         let copies = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let nodes = [1, 2].map(|id: u64| {
             let identity = authority.issue(id).unwrap();
-            let endpoint = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
+            let endpoint =
+                Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
             let (mut router, copies) = (Router::new(), Arc::clone(&copies));
-            router.register("octopii.position", move |_: Context, _: bool| async move { Ok(Some(70 + id)) });
+            router.register("octopii.position", move |_: Context, _: bool| async move {
+                Ok(Some(70 + id))
+            });
             router.register_raw("octopii.quorum", |_: Context, _: Bytes| std::future::pending());
             router.register_raw("octopii.propose_after", move |_: Context, copy: Bytes| {
                 copies.lock().push(copy);
                 let is_first = copies.lock().len() == 1;
-                async move { if is_first { std::future::pending().await } else { Ok("no lease\x01".into()) } }
+                async move {
+                    if is_first { std::future::pending().await } else { Ok("no lease\x01".into()) }
+                }
             });
-            (Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap(), endpoint)
+            (
+                Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default())
+                    .unwrap(),
+                endpoint,
+            )
         });
         let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
         let client =
-            Client::new(&runtime, &identity, nodes.iter().map(|node| node.1.local_addr()), SOON).unwrap();
+            Client::new(&runtime, &identity, nodes.iter().map(|node| node.1.local_addr()), SOON)
+                .unwrap();
         let error = client.propose("x".into()).await.unwrap_err();
         assert_eq!((error.code, error.message.as_str()), (Code::FailedPrecondition, "no lease"));
         let copies = copies.lock();
-        assert!(copies.len() == 2 && copies[0] == copies[1] && matches!(copies[0][0], 71 | 72), "{copies:?}");
+        assert!(
+            copies.len() == 2 && copies[0] == copies[1] && matches!(copies[0][0], 71 | 72),
+            "{copies:?}"
+        );
     });
 }
 
@@ -353,18 +405,23 @@ fn replies_carry_the_position_for_the_next_command() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let endpoint =
-            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default()).unwrap();
+            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default())
+                .unwrap();
         let mut router = Router::new();
         router.register("octopii.position", |_: Context, _: bool| async { Ok(Some(70_u64)) });
         // The reply is the position of the command, and the command is the position of the node.
         router.register_raw("octopii.propose_after", |_: Context, copy: Bytes| async move {
             Ok([&copy[..1], &copy[copy.len() - 8..], &[0]].concat().into())
         });
-        let _server = Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let _server =
+            Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         let identity = authority.issue_as(1 << 61, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [endpoint.local_addr()], SOON).unwrap();
         for (known, named) in [(80_u64, 70), (5, 80), (90, 80), (91, 90)] {
-            assert_eq!(client.propose(known.to_le_bytes().to_vec().into()).await.unwrap()[..], [named]);
+            assert_eq!(
+                client.propose(known.to_le_bytes().to_vec().into()).await.unwrap()[..],
+                [named]
+            );
         }
     });
 }
@@ -377,7 +434,8 @@ fn client_continues_after_its_session_was_evicted() {
         let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
         while node.upgrade().await.is_err() {}
         let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
-        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(1 << 61, PeerRole::Client).unwrap();
+        let identity =
+            local_authority(&RealVfs, dir).unwrap().issue_as(1 << 61, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [node.local_addr()], SOON).unwrap();
         let first = client.kv().put("key", "first").await.unwrap();
 
@@ -394,7 +452,8 @@ fn client_continues_after_its_session_was_evicted() {
     });
 }
 
-/// The first address accepts connections, as that of a dead node seems to for a while. The client must try the second one.
+/// The first address accepts connections, as that of a dead node seems to for a while. The client
+/// must try the second one.
 #[test]
 fn each_address_of_a_name_is_a_node() {
     #[derive(Debug)]
@@ -410,9 +469,11 @@ fn each_address_of_a_name_is_a_node() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let silent = FixedAnswerNode::new(&executor, &authority, (1, PeerRole::Member), None);
-        let member = FixedAnswerNode::new(&executor, &authority, (2, PeerRole::Member), Ok("here".into()));
+        let member =
+            FixedAnswerNode::new(&executor, &authority, (2, PeerRole::Member), Ok("here".into()));
         let resolver = Addresses(vec![silent.endpoint.local_addr(), member.endpoint.local_addr()]);
-        let options = EndpointOptions { resolver: Some(Arc::new(resolver)), ..EndpointOptions::default() };
+        let options =
+            EndpointOptions { resolver: Some(Arc::new(resolver)), ..EndpointOptions::default() };
         let identity = authority.issue_as(1 << 61, PeerRole::Client).unwrap();
         let endpoint = Endpoint::bind(&executor, &identity, options).unwrap();
         let name = "store.test:4701".parse().unwrap();
@@ -429,7 +490,8 @@ fn client_waits_for_a_starting_node() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let node =
-            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default()).unwrap();
+            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default())
+                .unwrap();
         let identity = authority.issue_as(1 << 61, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [node.local_addr()], SOON).unwrap();
         let starting = async {
@@ -438,8 +500,11 @@ fn client_waits_for_a_starting_node() {
             router.register_raw("octopii.query", |_: Context, query: Bytes| async { Ok(query) });
             Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap()
         };
-        let (of_any, of_one, _server) =
-            tokio::join!(client.query("x".into()), client.query_at(node.local_addr(), "y".into()), starting);
+        let (of_any, of_one, _server) = tokio::join!(
+            client.query("x".into()),
+            client.query_at(node.local_addr(), "y".into()),
+            starting
+        );
         assert_eq!([of_any.unwrap(), of_one.unwrap()], ["x", "y"]);
     });
 }
@@ -454,7 +519,8 @@ fn client_with_a_formation_id_accepts_a_node_without_one() {
         let IdentitySource::LocalAuthority(dir) = &cluster.configs()[0].identity else { panic!() };
         let authority = local_authority(&RealVfs, dir).unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let older = FixedAnswerNode::new(&executor, &authority, (2, PeerRole::Member), Ok("older".into()));
+        let older =
+            FixedAnswerNode::new(&executor, &authority, (2, PeerRole::Member), Ok("older".into()));
         let identity = authority.issue_as(1 << 61, PeerRole::Client).unwrap();
         let nodes = [cluster[0].local_addr(), older.endpoint.local_addr()];
         // On a busy machine, the other node can answer first.
@@ -473,17 +539,25 @@ fn client_with_a_formation_id_accepts_a_node_without_one() {
 fn a_request_continues_over_tcp_when_udp_stops_after_the_handshake() {
     let (dir, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(1));
     runtime.block_on(Box::pin(async {
-        let (mut config, mut settings) = (Config::new(dir.path().join("node")), Settings::default());
+        let (mut config, mut settings) =
+            (Config::new(dir.path().join("node")), Settings::default());
         let addr = crate::free_address();
         (config.bind, config.node_id, settings.endpoint.tcp) = (addr, Some(1), true);
         (config.identity, config.members) =
             (IdentitySource::LocalAuthority(dir.path().into()), [(1, addr.into())].into());
         let node = OctopiiNode::builder(config).settings(settings).start(&runtime).await.unwrap();
         node.kv().put("key", "0").await.unwrap();
-        let identity = local_authority(&RealVfs, dir.path()).unwrap().issue_as(9, PeerRole::Client).unwrap();
+        let identity =
+            local_authority(&RealVfs, dir.path()).unwrap().issue_as(9, PeerRole::Client).unwrap();
         for has_asked in [false, true] {
-            let endpoint = Endpoint::bind(node.executor(), &identity, EndpointOptions::default()).unwrap();
-            let client = Client::on_endpoint(endpoint.clone(), vec![addr.into()], SOON, &Settings::default());
+            let endpoint =
+                Endpoint::bind(node.executor(), &identity, EndpointOptions::default()).unwrap();
+            let client = Client::on_endpoint(
+                endpoint.clone(),
+                vec![addr.into()],
+                SOON,
+                &Settings::default(),
+            );
             endpoint.connect(addr).await.unwrap();
             if has_asked {
                 client.kv().put("key", "1").await.unwrap();
@@ -511,11 +585,13 @@ fn watches_and_waiters_end_when_most_nodes_call_the_client_revoked() {
         let (stray, no_member) = (node(2, PeerRole::Member), node(3, PeerRole::Client));
         stray.endpoint.revoke(&revocation).await.unwrap();
         let identity = authority.issue_as(9, PeerRole::Client).unwrap();
-        let beside =
-            |other| Client::new(&runtime, &identity, [stray.endpoint.local_addr(), other], SOON).unwrap();
+        let beside = |other| {
+            Client::new(&runtime, &identity, [stray.endpoint.local_addr(), other], SOON).unwrap()
+        };
 
         // The stray peer decides nothing, even while no member answers.
-        let mut in_outage = beside(no_member.endpoint.local_addr()).kv().watch("key").from(1).await.unwrap();
+        let mut in_outage =
+            beside(no_member.endpoint.local_addr()).kv().watch("key").from(1).await.unwrap();
         assert!(matches!(in_outage.next().await, Some(Err(WatchError::Interrupted(_)))));
         drop(in_outage);
         let kv = beside(cluster[0].local_addr()).kv();
@@ -535,11 +611,16 @@ fn watches_and_waiters_end_when_most_nodes_call_the_client_revoked() {
             }
         };
         let (watched, waited) = tokio::join!(revoking, kv.try_lock("job", SOON, 10 * SOON));
-        for status in [watched, waited.unwrap_err(), kv.try_lock("job", SOON, 10 * SOON).await.unwrap_err()] {
+        for status in
+            [watched, waited.unwrap_err(), kv.try_lock("job", SOON, 10 * SOON).await.unwrap_err()]
+        {
             assert_eq!(status.code, Code::PermissionDenied, "{status}");
             assert!(status.message.contains("is revoked: ask an operator"), "{status}");
         }
-        assert_eq!(kv.try_lock("job", SOON, Duration::ZERO).await.unwrap_err().code, Code::Unavailable);
+        assert_eq!(
+            kv.try_lock("job", SOON, Duration::ZERO).await.unwrap_err().code,
+            Code::Unavailable
+        );
         assert_eq!(kv.get("key").await.unwrap_err().code, Code::Unavailable);
     };
     runtime.block_on(async { tokio::time::timeout(6 * SOON, Box::pin(scenario)).await.unwrap() });

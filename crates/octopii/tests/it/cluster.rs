@@ -7,7 +7,8 @@ use std::time::Duration;
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::raft::{BootstrapError, KvCommand, KvQuery, KvResponse, MembershipChange};
 use octopii::{
-    Client, Code, Config, ConsensusError, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, StartError,
+    Client, Code, Config, ConsensusError, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime,
+    StartError,
 };
 use tempfile::{TempDir, tempdir};
 
@@ -87,7 +88,8 @@ fn members_start_in_any_order_and_serve_clients() {
         let dead = UdpSocket::bind("127.0.0.1:0").unwrap();
         let known = vec![dead.local_addr().unwrap(), cluster.members[&2]];
         let identity = cluster.authority.issue_as(1_000, PeerRole::Client).unwrap();
-        let client = Client::new(&cluster.runtime, &identity, known, Duration::from_secs(8)).unwrap();
+        let client =
+            Client::new(&cluster.runtime, &identity, known, Duration::from_secs(8)).unwrap();
         assert_eq!(client.put(b"by client", b"1").await.unwrap(), None);
         assert_eq!(client.get(b"by client").await.unwrap().as_deref(), Some(&b"1"[..]));
         assert_eq!(client.delete(b"by client").await.unwrap().as_deref(), Some(&b"1"[..]));
@@ -97,7 +99,8 @@ fn members_start_in_any_order_and_serve_clients() {
         assert_eq!(refused.code, Code::PermissionDenied, "{refused}");
         let identity = cluster.authority.issue_as(1_001, PeerRole::Operator).unwrap();
         let nodes = cluster.members.values().copied();
-        let operator = Client::new(&cluster.runtime, &identity, nodes, Duration::from_secs(8)).unwrap();
+        let operator =
+            Client::new(&cluster.runtime, &identity, nodes, Duration::from_secs(8)).unwrap();
         let refused = operator.change_membership(&change).await.unwrap_err();
         assert_eq!(refused.code, Code::FailedPrecondition, "{refused}");
         let status = client.status_of(cluster.members[&1]).await.unwrap();
@@ -148,7 +151,8 @@ fn proposals_without_consensus_or_quorum_fail() {
         assert!(alone.wal().is_none());
 
         let mut config = cluster.config(2);
-        // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
+        // A busy machine can only lengthen a wait, so a longer timeout shows that the setting
+        // applies.
         let default = config.raft.request_timeout;
         let timeout = default + Duration::from_secs(1);
         config.raft.request_timeout = timeout;
@@ -184,7 +188,8 @@ fn new_member_must_listen_on_its_listed_address() {
         node.joined().await.unwrap();
         node.shutdown().await;
         drop(node);
-        let outdated = Config { members: [(1, "127.0.0.1:9".parse().unwrap())].into(), ..cluster.config(1) };
+        let outdated =
+            Config { members: [(1, "127.0.0.1:9".parse().unwrap())].into(), ..cluster.config(1) };
         start_when_free(&cluster, outdated).await.joined().await.unwrap();
     });
 }
@@ -207,21 +212,24 @@ async fn start_when_free(cluster: &TestCluster, config: Config) -> OctopiiNode {
 fn unanswered_query_goes_to_the_next_node() {
     let cluster = TestCluster::new();
     cluster.runtime.block_on(async {
-        let sole = Config { members: [(1, cluster.members[&1].into())].into(), ..cluster.config(1) };
+        let sole =
+            Config { members: [(1, cluster.members[&1].into())].into(), ..cluster.config(1) };
         let answering = OctopiiNode::start(sole, &cluster.runtime).await.unwrap();
         answering.joined().await.unwrap();
         // The other members of this node never start. It accepts requests and waits for a leader.
         let silent = cluster.start(2).await;
         let identity = cluster.authority.issue(100).unwrap();
         let nodes = vec![silent.local_addr(), answering.local_addr()];
-        let client = Client::new(&cluster.runtime, &identity, nodes, Duration::from_secs(30)).unwrap();
+        let client =
+            Client::new(&cluster.runtime, &identity, nodes, Duration::from_secs(30)).unwrap();
         assert_eq!(client.get(b"key").await.unwrap(), None);
         // From now on, the client first asks the node that has answered.
         assert_eq!(client.put(b"key", b"value").await.unwrap(), None);
     });
 }
 
-/// A removed node that still runs must not delay each client by the timeout of a request without a leader.
+/// A removed node that still runs must not delay each client by the timeout of a request without a
+/// leader.
 #[test]
 fn removed_node_refuses_clients_immediately() {
     let cluster = TestCluster::new();
@@ -240,7 +248,8 @@ fn removed_node_refuses_clients_immediately() {
 
         let identity = cluster.authority.issue_as(1_000, PeerRole::Client).unwrap();
         let known = [cluster.members[&3], cluster.members[&1]];
-        let client = Client::new(&cluster.runtime, &identity, known, Duration::from_secs(120)).unwrap();
+        let client =
+            Client::new(&cluster.runtime, &identity, known, Duration::from_secs(120)).unwrap();
         let query = KvQuery::Get { key: b"key".to_vec() }.encode();
         let refused = client.query_at(known[0], query).await.unwrap_err();
         assert_eq!(refused.code, Code::Unavailable, "{refused}");
@@ -264,8 +273,13 @@ fn client_address_reaches_every_node() {
     ] {
         let ipv6 = UdpSocket::bind("[::]:0").is_ok();
         let bound = if ipv6 { bound } else { &bound.replace("[::]", "0.0.0.0") };
-        let addresses: Vec<octopii::Address> = nodes.iter().map(|node| node.parse().unwrap()).collect();
-        assert_eq!(octopii::network::client_bind_address(&addresses), bound.parse().unwrap(), "{nodes:?}");
+        let addresses: Vec<octopii::Address> =
+            nodes.iter().map(|node| node.parse().unwrap()).collect();
+        assert_eq!(
+            octopii::network::client_bind_address(&addresses),
+            bound.parse().unwrap(),
+            "{nodes:?}"
+        );
     }
 }
 
@@ -281,8 +295,10 @@ async fn a_partition_cuts_the_leader_off_until_it_heals() {
         from.peer(to.local_addr()).call::<_, ()>(octopii::rpc::ECHO, &(), limit).await
     };
     assert!(echo(lonely, other).await.is_err() && echo(other, lonely).await.is_err());
-    crate::soon("a write of the majority", async { while other.kv().put("key", "new").await.is_err() {} })
-        .await;
+    crate::soon("a write of the majority", async {
+        while other.kv().put("key", "new").await.is_err() {}
+    })
+    .await;
     assert!(!matches!(
         tokio::time::timeout(Duration::from_millis(300), lonely.kv().get("key")).await,
         Ok(Ok(_))

@@ -57,8 +57,8 @@ fn second_node_in_a_directory_is_refused() {
     assert_eq!(again.expect("the directory remains locked").node_id(), id);
 }
 
-/// An endless call of a peer keeps the request handlers alive. Some of them hold handles to every part of the
-/// node.
+/// An endless call of a peer keeps the request handlers alive. Some of them hold handles to every
+/// part of the node.
 #[test]
 fn dropping_a_node_ends_its_calls() {
     let home = tempdir().unwrap();
@@ -71,11 +71,17 @@ fn dropping_a_node_ends_its_calls() {
         router.register_server_stream("watch", |_: Context, (): ()| async {
             Ok(stream::once(async { Ok(7u64) }).chain(stream::pending()))
         });
-        let builder = OctopiiNode::builder(with(SocketAddr::from(([127, 0, 0, 1], 0)))).router(router);
+        let builder =
+            OctopiiNode::builder(with(SocketAddr::from(([127, 0, 0, 1], 0)))).router(router);
         let node = runtime.block_on(builder.start(&runtime)).unwrap();
         let (id, addr) = (node.node_id(), node.local_addr());
         let mut watched = runtime
-            .block_on(peer.rpc().server_stream::<_, u64>(addr, "watch", &(), Duration::from_secs(600)))
+            .block_on(peer.rpc().server_stream::<_, u64>(
+                addr,
+                "watch",
+                &(),
+                Duration::from_secs(600),
+            ))
             .unwrap();
         assert_eq!(runtime.block_on(watched.next()).unwrap().unwrap(), 7);
         drop(node);
@@ -93,7 +99,10 @@ fn dropping_a_node_ends_its_calls() {
         });
         let again = again.expect("the port, the directory or the log remains in use");
         assert_eq!((again.node_id(), again.local_addr()), (id, addr));
-        runtime.block_on(watched.next()).expect("an answer").expect_err("the call must end with its node");
+        runtime
+            .block_on(watched.next())
+            .expect("an answer")
+            .expect_err("the call must end with its node");
     }
 }
 
@@ -103,12 +112,14 @@ fn directories_of_other_nodes_are_refused_unchanged() {
     let runtime = OctopiiRuntime::new(1);
     let dir = home.path().join("node");
     let authority = ClusterAuthority::generate().unwrap();
-    let with = |identity| Config { identity: IdentitySource::Identity(identity), ..Config::new(&dir) };
+    let with =
+        |identity| Config { identity: IdentitySource::Identity(identity), ..Config::new(&dir) };
     let node = start(&runtime, with(authority.issue(7).unwrap())).unwrap();
     runtime.block_on(node.shutdown());
     drop(node);
     let before = std::fs::read(dir.join("node.toml")).unwrap();
-    let others = [authority.issue(8).unwrap(), ClusterAuthority::generate().unwrap().issue(7).unwrap()];
+    let others =
+        [authority.issue(8).unwrap(), ClusterAuthority::generate().unwrap().issue(7).unwrap()];
     for identity in others {
         let error = loop {
             match start(&runtime, with(identity.clone())).unwrap_err() {
@@ -121,8 +132,8 @@ fn directories_of_other_nodes_are_refused_unchanged() {
     assert_eq!(std::fs::read(dir.join("node.toml")).unwrap(), before);
 }
 
-/// Regression: a node without its `wal/` voted again in earlier terms, and the cluster lost acknowledged
-/// keys.
+/// Regression: a node without its `wal/` voted again in earlier terms, and the cluster lost
+/// acknowledged keys.
 #[test]
 fn missing_or_foreign_logs_are_refused() {
     let home = tempdir().unwrap();
@@ -136,8 +147,12 @@ fn missing_or_foreign_logs_are_refused() {
     let (wal, aside) = (home.path().join("node/wal"), home.path().join("aside"));
     std::fs::rename(&wal, &aside).unwrap();
     let refused = |what: &str| {
-        let error = until_unlocked(|| start(&runtime, config(home.path(), "node"))).expect_err(what);
-        assert!(matches!(error, StartError::DataDir(DataDirError::LogLost { .. })), "{what}: {error}");
+        let error =
+            until_unlocked(|| start(&runtime, config(home.path(), "node"))).expect_err(what);
+        assert!(
+            matches!(error, StartError::DataDir(DataDirError::LogLost { .. })),
+            "{what}: {error}"
+        );
         assert!(error.to_string().contains("octopii cluster remove"), "{error}");
     };
     refused("no log");
@@ -185,7 +200,8 @@ fn exposed_keys_are_refused() {
     let runtime = OctopiiRuntime::new(1);
     runtime.block_on(start(&runtime, config(home.path(), "one")).unwrap().shutdown());
     // A link in the data directory does not make a file the node's own.
-    let secrets = [home.path().join("authority/local-authority.pem"), home.path().join("one/identity.pem")];
+    let secrets =
+        [home.path().join("authority/local-authority.pem"), home.path().join("one/identity.pem")];
     std::fs::rename(&secrets[1], home.path().join("outside.pem")).unwrap();
     std::os::unix::fs::symlink("../outside.pem", &secrets[1]).unwrap();
     for (secret, node) in secrets.iter().zip(["two", "one"]) {
@@ -194,7 +210,10 @@ fn exposed_keys_are_refused() {
             let error = until_unlocked(|| start(&runtime, config(home.path(), node))).unwrap_err();
             assert!(matches!(error, StartError::DataDir(DataDirError::Io { .. })), "{error}");
             let told = error.to_string();
-            assert!(told.contains(secret.to_str().unwrap()) && told.contains("chmod 600"), "{told}");
+            assert!(
+                told.contains(secret.to_str().unwrap()) && told.contains("chmod 600"),
+                "{told}"
+            );
         }
         std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
         until_unlocked(|| start(&runtime, config(home.path(), node))).unwrap();
@@ -254,7 +273,8 @@ fn restarted_node_keeps_its_address() {
     assert_eq!(listens(&plain), (given, 1, None), "the node has recorded an unreachable address");
 }
 
-/// The first node restarts before the others have started, and its command line no longer names the members.
+/// The first node restarts before the others have started, and its command line no longer names the
+/// members.
 #[test]
 fn restarted_node_keeps_its_initial_members() {
     let home = tempdir().unwrap();
@@ -262,7 +282,8 @@ fn restarted_node_keeps_its_initial_members() {
     let addresses = [(); 2].map(|()| crate::free_address());
     let members: BTreeMap<NodeId, Address> = (1..).zip(addresses.map(Address::from)).collect();
     let first = config(home.path(), "first");
-    let with = |id, bind, config| Config { node_id: Some(id), bind, members: members.clone(), ..config };
+    let with =
+        |id, bind, config| Config { node_id: Some(id), bind, members: members.clone(), ..config };
     drop(start(&runtime, with(1, addresses[0], first.clone())).unwrap());
     let first = until_unlocked(|| start(&runtime, first.clone())).unwrap();
     let second = start(&runtime, with(2, addresses[1], config(home.path(), "second"))).unwrap();
@@ -270,8 +291,8 @@ fn restarted_node_keeps_its_initial_members() {
     assert_eq!(first.consensus_status().unwrap().members.len(), 2);
 }
 
-/// The members of the first start have formed a cluster without this node. The next start must not fail for
-/// the same reason.
+/// The members of the first start have formed a cluster without this node. The next start must not
+/// fail for the same reason.
 #[test]
 fn recorded_members_do_not_prevent_a_start() {
     let home = tempdir().unwrap();
@@ -305,14 +326,15 @@ fn used_port_leaves_the_directory_usable() {
     start(&runtime, config(home.path(), "second")).unwrap();
 }
 
-/// Regression: the refused start assigned the directory to a node with a random id, and the corrected start
-/// failed too.
+/// Regression: the refused start assigned the directory to a node with a random id, and the
+/// corrected start failed too.
 #[test]
 fn refused_start_does_not_assign_the_directory() {
     let home = tempdir().unwrap();
     let runtime = OctopiiRuntime::new(1);
     let addr = crate::free_address();
-    let without_id = Config { bind: addr, members: [(1, addr.into())].into(), ..config(home.path(), "node") };
+    let without_id =
+        Config { bind: addr, members: [(1, addr.into())].into(), ..config(home.path(), "node") };
     let error = start(&runtime, without_id.clone()).unwrap_err();
     assert!(matches!(error, StartError::NotAMember(_)), "{error}");
     start(&runtime, Config { node_id: Some(1), ..without_id }).unwrap();
@@ -333,8 +355,8 @@ fn identity_of_another_node_is_refused() {
     assert_eq!(error.to_string(), expected.to_string());
 }
 
-/// The identity is lost, and the authority of the user has changed. Regression: the refused start left an
-/// identity of the other cluster in the directory.
+/// The identity is lost, and the authority of the user has changed. Regression: the refused start
+/// left an identity of the other cluster in the directory.
 #[test]
 fn refused_directory_gets_no_foreign_identity() {
     let home = tempdir().unwrap();
@@ -362,8 +384,12 @@ fn file_of_a_newer_format_is_not_called_damaged() {
     let (runtime, configs) = (OctopiiRuntime::new(2), octopii::testing::configs(1));
     runtime.block_on(async {
         OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap().shutdown().await;
-        std::fs::write(configs[0].data_dir.join("node.toml"), "format = 99\nnew_key = true").unwrap();
+        std::fs::write(configs[0].data_dir.join("node.toml"), "format = 99\nnew_key = true")
+            .unwrap();
         let error = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap_err();
-        assert!(matches!(error, StartError::DataDir(DataDirError::Newer { found: 99, .. })), "{error}");
+        assert!(
+            matches!(error, StartError::DataDir(DataDirError::Newer { found: 99, .. })),
+            "{error}"
+        );
     });
 }

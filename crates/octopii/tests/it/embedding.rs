@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use octopii::raft::BootstrapError;
 use octopii::rpc::{Context, Router, Status};
-use octopii::{ChunkSource, Code, Config, OctopiiNode, OctopiiRuntime, Replica, Replicated, testing};
+use octopii::{
+    ChunkSource, Code, Config, OctopiiNode, OctopiiRuntime, Replica, Replicated, testing,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce};
 
@@ -33,7 +35,8 @@ impl Replicated for Bank {
 }
 
 async fn bank(balance: u64, config: &Config, runtime: &OctopiiRuntime) -> Replica<Bank> {
-    let initial = Bank { accounts: (0..20).map(|account| (account, balance)).collect(), is_given: true };
+    let initial =
+        Bank { accounts: (0..20).map(|account| (account, balance)).collect(), is_given: true };
     OctopiiNode::builder(config.clone()).replicate(initial).start(runtime).await.unwrap()
 }
 
@@ -66,7 +69,8 @@ async fn initial_members_with_other_types_form_no_cluster() {
         }
         sum.shutdown().await;
         other.shutdown().await;
-        let corrected = [start::<Sum>(&configs[0], &runtime).await, start(&configs[1], &runtime).await];
+        let corrected =
+            [start::<Sum>(&configs[0], &runtime).await, start(&configs[1], &runtime).await];
         assert_eq!(corrected[0].propose(1).await, Ok(()));
     }
 }
@@ -111,9 +115,11 @@ async fn a_pending_recv_waits_through_a_restart_of_its_peer() {
     assert!(tokio::time::timeout(Duration::from_millis(300), &mut receiving).await.is_err());
     other.shutdown().await;
     assert!((&mut receiving).now_or_never().is_none());
-    let back = plain_node(home.path(), "other").start(&runtime).await.unwrap().peer(node.local_addr());
+    let back =
+        plain_node(home.path(), "other").start(&runtime).await.unwrap().peer(node.local_addr());
     back.send_chunk_verified(&ChunkSource::Memory("chunk".into())).await.unwrap();
-    let ((message, chunk), sent) = soon("both", async { tokio::join!(receiving, back.send("again")) }).await;
+    let ((message, chunk), sent) =
+        soon("both", async { tokio::join!(receiving, back.send("again")) }).await;
     assert_eq!((message.unwrap(), sent), ("again".into(), Ok(())));
     chunk.unwrap();
 }
@@ -125,7 +131,12 @@ async fn every_time_limit_can_be_the_longest_duration() {
     let mut nodes = Vec::new();
     for mut config in configs.iter().cloned() {
         let Config { raft, rpc, transfer, limits, .. } = &mut config;
-        [raft.request_timeout, raft.bootstrap_timeout, raft.append_timeout, raft.snapshot_timeout] = [MAX; 4];
+        [
+            raft.request_timeout,
+            raft.bootstrap_timeout,
+            raft.append_timeout,
+            raft.snapshot_timeout,
+        ] = [MAX; 4];
         [
             rpc.request_timeout,
             rpc.stream_idle,
@@ -151,9 +162,14 @@ async fn every_time_limit_can_be_the_longest_duration() {
                 Code::FailedPrecondition
             );
             node.promote_learner(other.node_id()).await.unwrap();
-            node.transfer(dir.path(), other.local_addr()).name("dir").idle_timeout(MAX).await.unwrap();
+            node.transfer(dir.path(), other.local_addr())
+                .name("dir")
+                .idle_timeout(MAX)
+                .await
+                .unwrap();
             let large = vec![0u8; 1 << 20];
-            let echo = node.rpc().call_raw(other.local_addr(), "octopii.echo", large.into(), MAX).await;
+            let echo =
+                node.rpc().call_raw(other.local_addr(), "octopii.echo", large.into(), MAX).await;
             assert_eq!(echo.unwrap().len(), 1 << 20);
         }
         for node in &nodes {
@@ -167,17 +183,20 @@ async fn every_time_limit_can_be_the_longest_duration() {
 async fn a_shutdown_releases_the_lock_of_an_interrupted_handler() {
     let (runtime, (mut configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
     configs[0].rpc.drain_timeout = Duration::from_millis(50);
-    let (shared, mut router) = (Arc::new((SetOnce::<OctopiiNode>::new(), Notify::new())), Router::new());
+    let (shared, mut router) =
+        (Arc::new((SetOnce::<OctopiiNode>::new(), Notify::new())), Router::new());
     let for_handler = Arc::clone(&shared);
     router.register("hold", move |_: Context, (): ()| {
         let shared = Arc::clone(&for_handler);
         async move {
-            let _lock = shared.0.wait().await.kv().lock_with_ttl("job", 10 * SOON).await?.release_on_drop();
+            let _lock =
+                shared.0.wait().await.kv().lock_with_ttl("job", 10 * SOON).await?.release_on_drop();
             shared.1.notify_one();
             std::future::pending::<Result<(), Status>>().await
         }
     });
-    let holder = OctopiiNode::builder(configs[0].clone()).router(router).start(&runtime).await.unwrap();
+    let holder =
+        OctopiiNode::builder(configs[0].clone()).router(router).start(&runtime).await.unwrap();
     shared.0.set(holder.clone()).unwrap();
     let leader = OctopiiNode::start(configs[1].clone(), &runtime).await.unwrap();
     let _third = OctopiiNode::start(configs[2].clone(), &runtime).await.unwrap();
@@ -211,14 +230,18 @@ async fn errors_name_the_missing_member_and_the_missing_majority() {
     configs[0].raft.request_timeout = Duration::from_millis(300);
     let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
     let missing = format!("from node 2 at {}", configs[1].bind);
-    let naming = async { while !node.kv().get("key").await.unwrap_err().message.contains(&missing) {} };
+    let naming =
+        async { while !node.kv().get("key").await.unwrap_err().message.contains(&missing) {} };
     soon("the name of the member", naming).await;
 
     let other = OctopiiNode::start(configs[1].clone(), &runtime).await.unwrap();
     lead(&node).await;
     testing::partition([&node], [&other]);
     let message = node.kv().get("key").await.unwrap_err().message;
-    assert!(!message.contains("take effect") && !message.contains("node 1, did not answer"), "{message}");
+    assert!(
+        !message.contains("take effect") && !message.contains("node 1, did not answer"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -231,7 +254,8 @@ async fn errors_name_the_end_of_the_runtime() {
     let status = kv.lock_with("job", lease).await.unwrap_err();
     assert!(status.message.contains("has stopped"), "{status}");
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let status = node.peer(silent.local_addr().unwrap()).call::<_, ()>("any", &(), SOON).await.unwrap_err();
+    let status =
+        node.peer(silent.local_addr().unwrap()).call::<_, ()>("any", &(), SOON).await.unwrap_err();
     assert!(!status.message.contains("within"), "{status}");
 }
 

@@ -95,7 +95,10 @@ pub(crate) fn configs(count: usize, snapshot_every: u64) -> (Vec<Config>, Config
     (configs, dirs)
 }
 
-pub(crate) async fn start<T: Replicated + Default>(config: &Config, runtime: &OctopiiRuntime) -> Replica<T> {
+pub(crate) async fn start<T: Replicated + Default>(
+    config: &Config,
+    runtime: &OctopiiRuntime,
+) -> Replica<T> {
     OctopiiNode::builder(config.clone()).replicate(T::default()).start(runtime).await.unwrap()
 }
 
@@ -105,7 +108,10 @@ async fn refusal<T: Replicated + Default>(config: &Config, runtime: &OctopiiRunt
 }
 
 #[track_caller]
-pub(crate) fn assert_rejected<R: std::fmt::Debug>(result: Result<R, ConsensusError>, parts: &[&str]) {
+pub(crate) fn assert_rejected<R: std::fmt::Debug>(
+    result: Result<R, ConsensusError>,
+    parts: &[&str],
+) {
     let Err(ConsensusError::Rejected(rejected)) = result else { panic!("{result:?}") };
     assert!(parts.iter().all(|part| rejected.reason().contains(part)), "{rejected}");
 }
@@ -121,7 +127,8 @@ pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> b
 
 pub(crate) async fn lead(node: &OctopiiNode) {
     eventually("the transfer", async || {
-        node.is_leader() || node.transfer_leader(node.node_id()).await.is_ok_and(|()| node.is_leader())
+        node.is_leader()
+            || node.transfer_leader(node.node_id()).await.is_ok_and(|()| node.is_leader())
     })
     .await;
 }
@@ -143,7 +150,8 @@ fn additions_wait_for_the_last_member_and_start_equal() {
         }
         upgrade(&old[0]).await;
         assert_eq!(old[0].propose(OldCommand::Deposit { amount: 100 }).await, Ok(100));
-        eventually("a snapshot", async || old[1].consensus_status().unwrap().snapshot.is_some()).await;
+        eventually("a snapshot", async || old[1].consensus_status().unwrap().snapshot.is_some())
+            .await;
         let mut new = Vec::new();
         for at in 0..2 {
             old[at].shutdown().await;
@@ -151,7 +159,10 @@ fn additions_wait_for_the_last_member_and_start_equal() {
         }
         for leader in [&*new[0], &*old[2]] {
             lead(leader).await;
-            assert_rejected(new[1].propose(NewCommand::Withdraw(30)).await, &["`Withdraw`", "node 3"]);
+            assert_rejected(
+                new[1].propose(NewCommand::Withdraw(30)).await,
+                &["`Withdraw`", "node 3"],
+            );
             assert_rejected(new[1].propose(deposit(1, Some("tip"))).await, &["note`", "node 3"]);
             new[1].propose(deposit(1, None)).await.unwrap();
             old[2].propose(OldCommand::Deposit { amount: 1 }).await.unwrap();
@@ -163,14 +174,20 @@ fn additions_wait_for_the_last_member_and_start_equal() {
         assert_eq!(old[2].read(|state| state.balance).await, Ok(104));
 
         old[2].shutdown().await;
-        assert_rejected(new[0].propose(NewCommand::Withdraw(30)).await, &["node 3 does not answer"]);
+        assert_rejected(
+            new[0].propose(NewCommand::Withdraw(30)).await,
+            &["node 3 does not answer"],
+        );
         new.push(start::<New>(&configs[2], &runtime).await);
         upgrade(&new[2]).await;
         assert_rejected(new[0].deref().propose(raw).await, &["ambiguous"]);
         assert_eq!(new[0].propose(NewCommand::Withdraw(30)).await, Ok(74));
         assert_eq!(new[1].propose(deposit(6, Some("tip"))).await, Ok(80));
         for node in &new {
-            assert_eq!(node.read(New::clone).await, Ok(New { notes: vec![Some("tip".into())], balance: 80 }));
+            assert_eq!(
+                node.read(New::clone).await,
+                Ok(New { notes: vec![Some("tip".into())], balance: 80 })
+            );
         }
 
         new[2].shutdown().await;
@@ -217,7 +234,10 @@ fn undeclared_change_is_refused_at_the_start() {
                 "{refused}"
             );
             let refused = refusal::<Cents<1>>(&configs[0], &runtime).await;
-            assert!(refused.contains("version 1 instead of 0") && refused.contains("migration"), "{refused}");
+            assert!(
+                refused.contains("version 1 instead of 0") && refused.contains("migration"),
+                "{refused}"
+            );
 
             let node = start::<New>(&configs[0], &runtime).await;
             assert_eq!(node.propose(NewCommand::Withdraw(1)).await, Ok(99));
@@ -229,11 +249,14 @@ fn undeclared_change_is_refused_at_the_start() {
 fn migration_converts_all_members_at_one_position() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
     let migrating = async |config: &Config| {
-        let migration = Migration::new(Old::default(), |old| Cents::<1> { cents: 100 * old.balance })
-            .with_commands(
-                |cents| (cents % 100 == 0).then_some(OldCommand::Deposit { amount: cents / 100 }),
-                |balance| 100 * balance,
-            );
+        let migration =
+            Migration::new(Old::default(), |old| Cents::<1> { cents: 100 * old.balance })
+                .with_commands(
+                    |cents| {
+                        (cents % 100 == 0).then_some(OldCommand::Deposit { amount: cents / 100 })
+                    },
+                    |balance| 100 * balance,
+                );
         OctopiiNode::builder(config.clone())
             .replicate(Cents::default())
             .migration(migration)
@@ -262,7 +285,10 @@ fn migration_converts_all_members_at_one_position() {
             upgrade(node).await;
         }
         // A command in bincode can be from before the migration.
-        assert_rejected(new[0].deref().propose(Bincode::encode(&5i64).unwrap()).await, &["ambiguous"]);
+        assert_rejected(
+            new[0].deref().propose(Bincode::encode(&5i64).unwrap()).await,
+            &["ambiguous"],
+        );
         assert_eq!(new[0].propose(1).await, Ok(901));
         for node in &new {
             node.shutdown().await;
@@ -349,12 +375,19 @@ fn hidden_command_is_refused_or_stops_the_member_that_lacks_it() {
         assert_eq!(new[1].propose(NewTag::Withdraw { amount: 30 }).await, Ok(70));
 
         let old = start::<OldTagged>(&configs[2], &runtime).await;
-        let reason = tokio::time::timeout(LONG, old.consensus_stopped()).await.expect("the member goes on");
-        assert!(reason.contains("Withdraw") && reason.contains("types of the other members"), "{reason}");
+        let reason =
+            tokio::time::timeout(LONG, old.consensus_stopped()).await.expect("the member goes on");
+        assert!(
+            reason.contains("Withdraw") && reason.contains("types of the other members"),
+            "{reason}"
+        );
         old.shutdown().await;
         let refused = refusal::<OldTagged>(&configs[2], &runtime).await;
         assert!(refused.contains("Withdraw"), "{refused}");
-        assert_eq!(start::<NewTagged>(&configs[2], &runtime).await.read(|state| state.0).await, Ok(70));
+        assert_eq!(
+            start::<NewTagged>(&configs[2], &runtime).await.read(|state| state.0).await,
+            Ok(70)
+        );
     });
 }
 
@@ -434,7 +467,10 @@ fn undecodable_unmarked_command_refuses_the_start_until_a_remedy_is_used() {
         let node = builder.reject_undecodable_commands().start(&runtime).await.unwrap();
         upgrade(&node).await;
         node.shutdown().await;
-        assert_eq!(start::<New>(&configs[0], &runtime).await.read(|state| state.balance).await, Ok(100));
+        assert_eq!(
+            start::<New>(&configs[0], &runtime).await.read(|state| state.balance).await,
+            Ok(100)
+        );
     });
 }
 
@@ -442,7 +478,8 @@ fn undecodable_unmarked_command_refuses_the_start_until_a_remedy_is_used() {
 fn types_stay_as_recorded_while_a_member_has_none() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
     runtime.block_on(async {
-        let (earlier, other) = (untyped(&configs[0], &runtime).await, untyped(&configs[1], &runtime).await);
+        let (earlier, other) =
+            (untyped(&configs[0], &runtime).await, untyped(&configs[1], &runtime).await);
         earlier.joined().await.unwrap();
         earlier.shutdown().await;
         let node = start::<Cents<0>>(&configs[0], &runtime).await;
@@ -470,6 +507,9 @@ fn types_stay_as_recorded_while_a_member_has_none() {
         }
         let refused = refusal::<Unsigned>(&configs[0], &runtime).await;
         assert!(refused.contains("`command` is u64 instead of i64"), "{refused}");
-        assert_eq!(start::<Cents<0>>(&configs[0], &runtime).await.read(|state| state.cents).await, Ok(100));
+        assert_eq!(
+            start::<Cents<0>>(&configs[0], &runtime).await.read(|state| state.cents).await,
+            Ok(100)
+        );
     });
 }

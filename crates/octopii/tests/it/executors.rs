@@ -103,7 +103,11 @@ fn nodes_use_only_their_own_threads() {
     let application = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let name: String = application.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
-        let b = OctopiiNode::builder(config(home.path(), "b")).router(router).start(&runtime).await.unwrap();
+        let b = OctopiiNode::builder(config(home.path(), "b"))
+            .router(router)
+            .start(&runtime)
+            .await
+            .unwrap();
         a.peer(b.local_addr()).call("thread", &(), crate::SOON).await.unwrap()
     });
     assert!(name.starts_with("octopii-"), "{name}");
@@ -137,7 +141,9 @@ fn block_on_works_inside_other_runtimes() {
             let (application, runtime) = (builder.build().unwrap(), OctopiiRuntime::new(1));
             application.block_on(async {
                 block_on_many_steps(&runtime);
-                tokio::task::LocalSet::new().run_until(async { block_on_many_steps(&runtime) }).await;
+                tokio::task::LocalSet::new()
+                    .run_until(async { block_on_many_steps(&runtime) })
+                    .await;
                 tokio::spawn(async move { block_on_many_steps(&runtime) }).await.unwrap();
             });
         });
@@ -153,7 +159,8 @@ fn block_on_works_on_the_only_thread_of_its_own_runtime() {
     });
 }
 
-/// Two tasks leave no thread for the blocking work that they wait for, and more tasks leave none for the worker.
+/// Two tasks leave no thread for the blocking work that they wait for, and more tasks leave none
+/// for the worker.
 #[test]
 fn block_on_in_too_many_tasks_fails_instead_of_hanging() {
     without_a_hang(|| {
@@ -176,7 +183,10 @@ fn block_on_in_too_many_tasks_fails_instead_of_hanging() {
         });
         for (runtime, tasks) in started {
             let results = runtime.block_on(tasks);
-            assert!(results.iter().any(Result::is_ok) && results.iter().any(Result::is_err), "{results:?}");
+            assert!(
+                results.iter().any(Result::is_ok) && results.iter().any(Result::is_err),
+                "{results:?}"
+            );
             for error in results.into_iter().filter_map(Result::err) {
                 assert!(error.to_string().contains("too many handlers"), "{error}");
             }
@@ -187,8 +197,9 @@ fn block_on_in_too_many_tasks_fails_instead_of_hanging() {
 #[tokio::test]
 async fn a_peer_keeps_its_node_and_its_runtime() {
     let home = tempdir().unwrap();
-    let start =
-        async |name| crate::plain_node(home.path(), name).start(&OctopiiRuntime::new(1)).await.unwrap();
+    let start = async |name| {
+        crate::plain_node(home.path(), name).start(&OctopiiRuntime::new(1)).await.unwrap()
+    };
     let receiver = start("a").await;
     let peer = start("b").await.peer(receiver.local_addr());
     let (sent, received) =

@@ -87,7 +87,8 @@ fn files_and_directories_are_listed_and_fetched() {
         let holder = start(&runtime, config(home.path(), "a"), |node| node.share(&logs)).await;
         // Nobody can connect to this node, so the content must use its own connection.
         let limits = Limits { handshakes: 0, ..Limits::default() };
-        let node = start(&runtime, Config { limits, ..config(home.path(), "b") }, |node| node).await;
+        let node =
+            start(&runtime, Config { limits, ..config(home.path(), "b") }, |node| node).await;
         let peer = holder.local_addr();
 
         assert_eq!(list(&node, &holder, "").await.keys().collect::<Vec<_>>(), ["logs"]);
@@ -163,7 +164,8 @@ fn refusals_say_what_is_missing() {
         assert!(error.to_string().contains("nothing is shared"), "{error}");
         assert!(!into.exists());
 
-        let twice = OctopiiNode::builder(config(home.path(), "c")).share(&open).share(open.join("../open"));
+        let twice =
+            OctopiiNode::builder(config(home.path(), "c")).share(&open).share(open.join("../open"));
         let error = twice.start(&runtime).await.unwrap_err();
         assert!(matches!(error, StartError::Share { .. }), "{error}");
     });
@@ -179,7 +181,8 @@ fn transfers_that_were_not_requested_are_refused() {
         let a = start(&runtime, config(home.path(), "a"), |node| node).await;
         let b = start(&runtime, config(home.path(), "b"), |node| node).await;
         for source in [home.path().join("file"), a.data_dir().to_owned()] {
-            let error = a.transfer(source, b.local_addr()).purpose("octopii.fetch").await.unwrap_err();
+            let error =
+                a.transfer(source, b.local_addr()).purpose("octopii.fetch").await.unwrap_err();
             assert!(error.to_string().contains("not requested"), "{error}");
         }
     });
@@ -208,14 +211,16 @@ fn file_is_fetched_by_its_digest_from_several_peers() {
             put(&root, "some/file", if name == "empty" { b"other" } else { &data });
             put(&root, "another", b"other");
             holders.push(
-                start(&runtime, config(home.path(), &format!("{name}/node")), |n| n.share(&root)).await,
+                start(&runtime, config(home.path(), &format!("{name}/node")), |n| n.share(&root))
+                    .await,
             );
         }
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let copies = home.path().join("copies");
         fs::create_dir(&copies).unwrap();
         // The liar now knows the digest of its file.
-        let fetched = node.fetch_digest(digest, [holders[1].local_addr()], home.path().join("first")).await;
+        let fetched =
+            node.fetch_digest(digest, [holders[1].local_addr()], home.path().join("first")).await;
         assert_eq!(fetched.unwrap().digest, digest);
         falsify(&home.path().join("liar/files/some/file"), &vec![1; SIZE]);
 
@@ -232,7 +237,8 @@ fn file_is_fetched_by_its_digest_from_several_peers() {
             })
             .into_future();
         let dying = async {
-            while verified.lock().unwrap().get(&addresses[2]).is_none_or(|bytes| *bytes < 20 << 20) {
+            while verified.lock().unwrap().get(&addresses[2]).is_none_or(|bytes| *bytes < 20 << 20)
+            {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             holders[2].shutdown().await;
@@ -248,10 +254,12 @@ fn file_is_fetched_by_its_digest_from_several_peers() {
         assert!(fetched.resumed + (4 << 20) > from_second, "{} of {from_second}", fetched.resumed);
 
         // Without another peer, the wrong content is an error.
-        let lie = node.fetch_digest(digest, [addresses[1]], home.path().join("lie")).await.unwrap_err();
+        let lie =
+            node.fetch_digest(digest, [addresses[1]], home.path().join("lie")).await.unwrap_err();
         assert!(matches!(lie, FetchError::Transfer(TransferError::DigestMismatch(_))), "{lie}");
         assert!(!home.path().join("lie").exists());
-        let none = node.fetch_digest(digest, &addresses[..2], home.path().join("lie")).await.unwrap_err();
+        let none =
+            node.fetch_digest(digest, &addresses[..2], home.path().join("lie")).await.unwrap_err();
         assert!(matches!(none, FetchError::NoPeer(_)), "{none}");
     });
 }
@@ -263,8 +271,10 @@ fn interrupted_fetch_continues_after_a_restart_of_the_sharing_node() {
     put(&files, "big", &data);
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
-        let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder = start(&runtime, at_port(crate::free_address().port()), |node| node.share(&files)).await;
+        let at_port =
+            |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+        let holder =
+            start(&runtime, at_port(crate::free_address().port()), |node| node.share(&files)).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let (peer, verified) = (holder.local_addr(), Arc::new(AtomicU64::new(0)));
         let seen = Arc::clone(&verified);
@@ -290,11 +300,13 @@ fn interrupted_fetch_continues_after_a_restart_of_the_sharing_node() {
     });
 }
 
-/// The sharing node offers the file twice with one id, because the existing file has the same sample.
+/// The sharing node offers the file twice with one id, because the existing file has the same
+/// sample.
 #[test]
 fn file_with_a_small_change_is_fetched_again() {
     let home = tempdir().unwrap();
-    let (files, copies, mut data) = (home.path().join("files"), home.path().join("copies"), content(500_000));
+    let (files, copies, mut data) =
+        (home.path().join("files"), home.path().join("copies"), content(500_000));
     put(&copies, "f", &data);
     data[5000] ^= 1;
     put(&files, "f", &data);

@@ -1,5 +1,5 @@
-//! Tests that Octopii's threads and those of the application do not block each other. Each test blocks one
-//! side until the other has made progress.
+//! Tests that Octopii's threads and those of the application do not block each other. Each test
+//! blocks one side until the other has made progress.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -23,7 +23,8 @@ impl Gate {
     /// Blocks the thread until the gate opens. Returns false after 30 s.
     fn block(&self) -> bool {
         let opened =
-            self.1.wait_timeout_while(self.0.lock().unwrap(), Duration::from_secs(30), |open| !*open);
+            self.1
+                .wait_timeout_while(self.0.lock().unwrap(), Duration::from_secs(30), |open| !*open);
         *opened.unwrap().0
     }
 }
@@ -57,7 +58,11 @@ fn blocked_application_does_not_stop_calls() {
                 blocked.fetch_add(1, Ordering::SeqCst);
                 gate.block()
             };
-            if i < 2 { application.spawn(async move { block() }) } else { application.spawn_blocking(block) }
+            if i < 2 {
+                application.spawn(async move { block() })
+            } else {
+                application.spawn_blocking(block)
+            }
         })
         .collect();
     while blocked.load(Ordering::SeqCst) < 3 {
@@ -72,8 +77,9 @@ fn blocked_application_does_not_stop_calls() {
         }
         peer
     });
-    runtime
-        .block_on(async { tokio::time::timeout(Duration::from_secs(20), working).await.unwrap().unwrap() });
+    runtime.block_on(async {
+        tokio::time::timeout(Duration::from_secs(20), working).await.unwrap().unwrap()
+    });
     assert!(
         a.connections().iter().all(|c| c.health == octopii::network::Health::Good),
         "{:?}",
@@ -81,7 +87,10 @@ fn blocked_application_does_not_stop_calls() {
     );
     gate.open();
     for stuck in stuck {
-        assert!(application.block_on(stuck).unwrap(), "the application was not blocked all the time");
+        assert!(
+            application.block_on(stuck).unwrap(),
+            "the application was not blocked all the time"
+        );
     }
 }
 
@@ -126,7 +135,9 @@ fn threads_follow_the_runtime_options() {
     options.name = "storage".to_owned();
     let runtime = OctopiiRuntime::with_options(options).unwrap();
     let name = runtime
-        .block_on(runtime.spawn(async { std::thread::current().name().unwrap_or_default().to_owned() }))
+        .block_on(
+            runtime.spawn(async { std::thread::current().name().unwrap_or_default().to_owned() }),
+        )
         .unwrap();
     assert!(name.starts_with("storage-"), "{name}");
     for _ in 0..1000 {

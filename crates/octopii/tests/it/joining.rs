@@ -1,13 +1,16 @@
-//! Tests of joining with a token. An avoidable error must use up neither the token nor the data directory.
+//! Tests of joining with a token. An avoidable error must use up neither the token nor the data
+//! directory.
 
 use std::path::Path;
 use std::time::Duration;
 
 use octopii::identity::{
-    ClusterAuthority, JoinClusterError, JoinToken, PeerRole, RevocationSubject, RevokeRequest, Rights,
-    TokenRequest, TokenState,
+    ClusterAuthority, JoinClusterError, JoinToken, PeerRole, RevocationSubject, RevokeRequest,
+    Rights, TokenRequest, TokenState,
 };
-use octopii::{Client, Code, Config, DataDirError, IdentitySource, OctopiiNode, OctopiiRuntime, StartError};
+use octopii::{
+    Client, Code, Config, DataDirError, IdentitySource, OctopiiNode, OctopiiRuntime, StartError,
+};
 use octopii_transport::{Executor, NodeKey};
 use tempfile::{TempDir, tempdir};
 
@@ -127,8 +130,10 @@ fn directory_without_its_identity_accepts_no_other_node() {
                 error => break error,
             }
         };
-        let told =
-            matches!(error, StartError::Join(JoinClusterError::DataDir(DataDirError::IdentityLost { .. })));
+        let told = matches!(
+            error,
+            StartError::Join(JoinClusterError::DataDir(DataDirError::IdentityLost { .. }))
+        );
         assert!(told, "{error}");
         assert_eq!(cluster.state(&another).await, TokenState::Waiting);
         assert!(!identity.exists());
@@ -153,7 +158,9 @@ fn only_operators_use_the_authority() {
                 taken.revoke_token(&waiting.verifier().short()).await.map(drop),
                 taken.revoke(&RevokeRequest::Node(1)).await,
                 taken
-                    .revoke(&RevokeRequest::Certificate(cluster.issuing.identity().hash().to_string()))
+                    .revoke(&RevokeRequest::Certificate(
+                        cluster.issuing.identity().hash().to_string(),
+                    ))
                     .await,
             ];
             for outcome in told {
@@ -189,7 +196,9 @@ fn tokens_never_reuse_ids() {
         let token = cluster.token(PeerRole::Member).await;
         let told = cluster.operator.tokens().await.unwrap();
         let told = told.iter().find(|t| t.id == token.verifier().short()).unwrap().node_id;
-        let node = OctopiiNode::start(joining(&cluster.home.path().join("n"), &token, false), &runtime).await;
+        let node =
+            OctopiiNode::start(joining(&cluster.home.path().join("n"), &token, false), &runtime)
+                .await;
         assert_eq!(node.unwrap().node_id(), told);
     });
 }
@@ -218,10 +227,20 @@ fn only_a_client_with_an_end_gets_a_second_token() {
         }
         cluster.operator.revoke(&RevokeRequest::Node(6)).await.unwrap();
         ask(10, client, &ending).await.unwrap();
-        for (id, role) in
-            [(5, member), (5, operator), (6, client), (7, client), (8, client), (9, client), (10, client)]
-        {
-            assert_eq!(ask(id, role, &all).await.map(drop), Err(Code::FailedPrecondition), "{role} {id}");
+        for (id, role) in [
+            (5, member),
+            (5, operator),
+            (6, client),
+            (7, client),
+            (8, client),
+            (9, client),
+            (10, client),
+        ] {
+            assert_eq!(
+                ask(id, role, &all).await.map(drop),
+                Err(Code::FailedPrecondition),
+                "{role} {id}"
+            );
         }
         ask(5, client, &ending).await.unwrap();
     });

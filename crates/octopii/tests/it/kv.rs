@@ -10,23 +10,28 @@ use octopii::kv::{KeyRange, KvEntry, KvEvent, WatchError};
 use octopii::raft::testing::check_replicated;
 use octopii::raft::{RestoreError, restore};
 use octopii::vfs::RealVfs;
-use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replicated, testing};
+use octopii::{
+    Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replicated, testing,
+};
 use serde::{Deserialize, Serialize};
 
 /// Runs a test with a cluster and a client of all its nodes.
 pub(crate) fn with_cluster(count: usize, test: impl AsyncFnOnce(&[OctopiiNode], Client)) {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
-        let (configs, mut nodes, patience) = (testing::configs(count), Vec::new(), Duration::from_secs(60));
+        let (configs, mut nodes, patience) =
+            (testing::configs(count), Vec::new(), Duration::from_secs(60));
         for mut config in configs.iter().cloned() {
             (config.raft.snapshot_every, config.raft.history_bytes, config.raft.request_timeout) =
                 (20, 100_000, patience);
             nodes.push(OctopiiNode::start(config, &runtime).await.unwrap());
         }
         let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
-        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
+        let identity =
+            local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
         let client =
-            Client::new(&runtime, &identity, nodes.iter().map(OctopiiNode::local_addr), patience).unwrap();
+            Client::new(&runtime, &identity, nodes.iter().map(OctopiiNode::local_addr), patience)
+                .unwrap();
         tokio::time::timeout(2 * patience, test(&nodes, client)).await.expect("the test ends");
         join_all(nodes.iter().map(OctopiiNode::shutdown)).await;
     });
@@ -47,17 +52,29 @@ fn transactions_take_effect_together_or_not_at_all() {
                 .commit()
         };
         let (first, second) = (swap().await.unwrap(), swap().await.unwrap());
-        let a =
-            KvEntry { key: "a".into(), value: "2".into(), created, modified: first.revision, lease: None };
-        assert_eq!((first.succeeded, second.succeeded, second.entries), (true, false, vec![Some(a.clone())]));
-        let refused = kv.transaction().delete("a").put_leased("c", "3", 77).commit().await.unwrap_err();
+        let a = KvEntry {
+            key: "a".into(),
+            value: "2".into(),
+            created,
+            modified: first.revision,
+            lease: None,
+        };
+        assert_eq!(
+            (first.succeeded, second.succeeded, second.entries),
+            (true, false, vec![Some(a.clone())])
+        );
+        let refused =
+            kv.transaction().delete("a").put_leased("c", "3", 77).commit().await.unwrap_err();
         assert!(refused.message.contains("lease 77 has ended"), "{refused}");
         assert_eq!(kv.entry("a").await.unwrap(), (second.revision, Some(a)));
         // Keys beyond the limit of the store must not reach it.
         let long = vec![b'x'; 70_000];
         assert_eq!(kv.put(&long, "").await.unwrap_err().code, Code::FailedPrecondition);
         assert_eq!(kv.get(&long).await.unwrap(), None);
-        assert_eq!(kv.transaction().delete_range(KeyRange::prefix(&long)).commit().await.unwrap().deleted, 0);
+        assert_eq!(
+            kv.transaction().delete_range(KeyRange::prefix(&long)).commit().await.unwrap().deleted,
+            0
+        );
         let searches = (0..17).fold(kv.transaction(), |steps, _| steps.delete_range("x".into()));
         assert!(searches.commit().await.unwrap_err().message.contains("at most 16 ranges"));
         assert_eq!(client.backup().await.err().unwrap().code, Code::PermissionDenied);
@@ -144,7 +161,10 @@ fn watch_continues_on_another_node_and_ends_if_it_is_too_slow() {
             panic!("not compacted")
         };
         assert!(first == last - 1 && changes.next().await.is_none(), "{first} of {last}");
-        assert_eq!(kv.watch("k/").from(first).await.unwrap().next().await.unwrap().unwrap().revision, first);
+        assert_eq!(
+            kv.watch("k/").from(first).await.unwrap().next().await.unwrap().unwrap().revision,
+            first
+        );
     });
 }
 
@@ -189,7 +209,13 @@ fn lock_has_one_holder_and_fences_the_previous_one() {
         assert!(next.token() > cut_off.token());
         for (lock, is_held) in [(&cut_off, false), (&next, true)] {
             assert_eq!(
-                kv.transaction().when_holding(lock).put("result", "").commit().await.unwrap().succeeded,
+                kv.transaction()
+                    .when_holding(lock)
+                    .put("result", "")
+                    .commit()
+                    .await
+                    .unwrap()
+                    .succeeded,
                 is_held
             );
         }
@@ -209,7 +235,9 @@ fn lock_is_lost_with_its_key() {
                 kv.put("other", vec![0; 50_000]).await.unwrap();
             }
             assert!(kv.try_lock("a", ttl, Duration::ZERO).await.unwrap().is_none());
-            assert!(tokio::time::timeout(Duration::from_millis(500), removed.lost()).await.is_err());
+            assert!(
+                tokio::time::timeout(Duration::from_millis(500), removed.lost()).await.is_err()
+            );
             assert!(removed.remaining() > ttl / 2 && removed.remaining() <= ttl - ttl / 10);
             kv.delete("locks/a").await.unwrap();
             kv.put("locks/b", "taken").await.unwrap();
@@ -231,7 +259,8 @@ fn wait_for_a_lock_ends_with_its_client_or_node() {
             client.close().await;
             nodes[0].shutdown().await;
         };
-        let (own, remote, ()) = tokio::join!(own.lock("job"), remote.try_lock("job", long, long), ending);
+        let (own, remote, ()) =
+            tokio::join!(own.lock("job"), remote.try_lock("job", long, long), ending);
         assert!(own.is_err() && remote.is_err(), "{own:?} {remote:?}");
     });
 }
@@ -267,8 +296,14 @@ fn state_machine_in_memory_is_restored_from_an_intact_backup_only() {
         }
         node.shutdown().await;
         let new = testing::configs(1);
-        assert!(matches!(restore(&old[0].data_dir, &mut &bytes[..]), Err(RestoreError::NotEmpty(_))));
-        assert!(matches!(restore(&new[0].data_dir, &mut &bytes[1..]), Err(RestoreError::Damaged(_))));
+        assert!(matches!(
+            restore(&old[0].data_dir, &mut &bytes[..]),
+            Err(RestoreError::NotEmpty(_))
+        ));
+        assert!(matches!(
+            restore(&new[0].data_dir, &mut &bytes[1..]),
+            Err(RestoreError::Damaged(_))
+        ));
         let mut image = std::io::repeat(0).take(64 << 20);
         assert!(matches!(restore(&new[0].data_dir, &mut image), Err(RestoreError::NotABackup(_))));
         assert!(image.limit() > 63 << 20, "the wrong file was copied");

@@ -1,4 +1,5 @@
-//! Tests of watches that a node pushes changes to: sharing, limits, and the switch to polling and back.
+//! Tests of watches that a node pushes changes to: sharing, limits, and the switch to polling and
+//! back.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,18 +27,27 @@ struct Setup {
 fn with_nodes(count: usize, max: usize, test: impl AsyncFnOnce(&Setup)) {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
-        let (configs, mut nodes, mut settings) = (testing::configs(count), Vec::new(), Settings::default());
+        let (configs, mut nodes, mut settings) =
+            (testing::configs(count), Vec::new(), Settings::default());
         settings.watches.max = max;
         for mut config in configs.iter().cloned() {
             (config.raft.history_bytes, config.raft.request_timeout) = (4 << 20, PATIENCE);
             // A shutdown must not wait for the streams of watches.
             config.rpc.drain_timeout = 10 * PATIENCE;
-            nodes
-                .push(OctopiiNode::builder(config).settings(settings.clone()).start(&runtime).await.unwrap());
+            nodes.push(
+                OctopiiNode::builder(config)
+                    .settings(settings.clone())
+                    .start(&runtime)
+                    .await
+                    .unwrap(),
+            );
         }
         let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
-        let setup =
-            Setup { runtime: runtime.clone(), authority: local_authority(&RealVfs, dir).unwrap(), nodes };
+        let setup = Setup {
+            runtime: runtime.clone(),
+            authority: local_authority(&RealVfs, dir).unwrap(),
+            nodes,
+        };
         let running = async {
             test(&setup).await;
             join_all(setup.nodes.iter().map(OctopiiNode::shutdown)).await;
@@ -48,7 +58,8 @@ fn with_nodes(count: usize, max: usize, test: impl AsyncFnOnce(&Setup)) {
 
 impl Setup {
     fn client_of(&self, nodes: impl IntoIterator<Item = SocketAddr>) -> Client {
-        let identity = self.authority.issue_as(rand::random_range(100..1 << 40), PeerRole::Client).unwrap();
+        let identity =
+            self.authority.issue_as(rand::random_range(100..1 << 40), PeerRole::Client).unwrap();
         Client::new(&self.runtime, &identity, nodes, PATIENCE).unwrap()
     }
 
@@ -80,7 +91,10 @@ fn change_travels_once_for_all_watches_of_a_client() {
         let (before, revision) = (sent(), node.kv().put(&key, vec![7; 20_000]).await.unwrap());
         for watch in &mut watches {
             let change = next(watch).await;
-            assert_eq!((change.revision, change.events[0].value.as_ref().unwrap().len()), (revision, 20_000));
+            assert_eq!(
+                (change.revision, change.events[0].value.as_ref().unwrap().len()),
+                (revision, 20_000)
+            );
         }
         assert!(sent() - before < 200_000, "{} bytes", sent() - before);
         drop(watches);
@@ -149,13 +163,22 @@ fn full_node_refuses_new_watches_and_serves_the_others() {
         setup.wait_for_watches(0, 2).await;
         for kv in [&own, &remote] {
             let mut refused = kv.watch("b").await.unwrap();
-            let Some(Err(WatchError::Refused(status))) = refused.next().await else { panic!("not refused") };
-            assert!(status.code == Code::ResourceExhausted && status.message.contains("limit of 3 watches"));
+            let Some(Err(WatchError::Refused(status))) = refused.next().await else {
+                panic!("not refused")
+            };
+            assert!(
+                status.code == Code::ResourceExhausted
+                    && status.message.contains("limit of 3 watches")
+            );
             assert!(refused.next().await.is_none());
         }
         assert_eq!(setup.nodes[0].watch_stats().refused, 2);
-        let revision = own.transaction().put([1; 600], "").put("a", "").commit().await.unwrap().revision;
-        assert_eq!([next(&mut long).await.revision, next(&mut short).await.revision], [revision; 2]);
+        let revision =
+            own.transaction().put([1; 600], "").put("a", "").commit().await.unwrap().revision;
+        assert_eq!(
+            [next(&mut long).await.revision, next(&mut short).await.revision],
+            [revision; 2]
+        );
         drop(long);
         let mut accepted = remote.watch("a").from(revision).await.unwrap();
         assert_eq!(next(&mut accepted).await.revision, revision);
@@ -194,7 +217,8 @@ fn watch_waits_for_room_on_the_next_node() {
 fn slow_watch_reads_the_history_and_returns() {
     with_nodes(1, 1000, async |setup| {
         for kv in [setup.nodes[0].kv(), setup.client()] {
-            let (mut slow, mut prompt) = (kv.watch("k").await.unwrap(), kv.watch("").await.unwrap());
+            let (mut slow, mut prompt) =
+                (kv.watch("k").await.unwrap(), kv.watch("").await.unwrap());
             setup.wait_for_watches(0, 2).await;
             let mut revisions = Vec::new();
             for _ in 0..30 {
@@ -218,7 +242,8 @@ fn revision_beyond_the_queue_of_the_node_arrives_whole() {
     with_nodes(1, 1000, async |setup| {
         let kv = setup.client();
         for part in 0..3 {
-            let puts = (0..2000).fold(kv.transaction(), |puts, n| puts.put(format!("k/{part}/{n}"), ""));
+            let puts =
+                (0..2000).fold(kv.transaction(), |puts, n| puts.put(format!("k/{part}/{n}"), ""));
             puts.commit().await.unwrap();
         }
         let mut watch = kv.watch("k/").await.unwrap();
@@ -235,7 +260,8 @@ fn revision_beyond_the_queue_of_the_node_arrives_whole() {
 fn idle_watch_continues_on_another_node_after_the_history_was_replaced() {
     with_nodes(3, 1000, async |setup| {
         let (kv, writer) = (setup.client(), setup.nodes[2].kv());
-        let (mut idle, mut busy) = (kv.watch("idle").await.unwrap(), kv.watch("busy").await.unwrap());
+        let (mut idle, mut busy) =
+            (kv.watch("idle").await.unwrap(), kv.watch("busy").await.unwrap());
         for _ in 0..10 {
             writer.put("other", vec![0; 600_000]).await.unwrap();
             assert_eq!(writer.put("busy", "").await.unwrap(), next(&mut busy).await.revision);
@@ -249,10 +275,15 @@ fn idle_watch_continues_on_another_node_after_the_history_was_replaced() {
 fn bounds_beyond_the_size_of_a_request_select_the_same_keys() {
     with_nodes(1, 1000, async |setup| {
         let (kv, longest) = (setup.client(), vec![b'k'; 65_000]);
-        let mut before = kv.watch(KeyRange { start: vec![], end: Some(vec![b'k'; 17 << 20]) }).await.unwrap();
-        let mut after = kv.watch(KeyRange { start: vec![b'k'; 17 << 20], end: None }).await.unwrap();
+        let mut before =
+            kv.watch(KeyRange { start: vec![], end: Some(vec![b'k'; 17 << 20]) }).await.unwrap();
+        let mut after =
+            kv.watch(KeyRange { start: vec![b'k'; 17 << 20], end: None }).await.unwrap();
         let (first, second) = (kv.put(&longest, "").await.unwrap(), kv.put("l", "").await.unwrap());
-        assert_eq!([next(&mut before).await.revision, next(&mut after).await.revision], [first, second]);
+        assert_eq!(
+            [next(&mut before).await.revision, next(&mut after).await.revision],
+            [first, second]
+        );
     });
 }
 
@@ -268,11 +299,15 @@ fn client_polls_a_node_that_does_not_push() {
                 async move { client.rpc().call_raw(&client.nodes()[0], method, body, PATIENCE).await }
             });
         }
-        let options = EndpointOptions { bind: ([127, 0, 0, 1], 0).into(), ..EndpointOptions::default() };
-        let proxy = Endpoint::bind(node.executor(), &setup.authority.issue(50).unwrap(), options).unwrap();
-        let _server = Server::spawn(&proxy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let options =
+            EndpointOptions { bind: ([127, 0, 0, 1], 0).into(), ..EndpointOptions::default() };
+        let proxy =
+            Endpoint::bind(node.executor(), &setup.authority.issue(50).unwrap(), options).unwrap();
+        let _server =
+            Server::spawn(&proxy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         let first = node.kv().put("k", "").await.unwrap();
-        let mut watch = setup.client_of([proxy.local_addr()]).kv().watch("k").from(first).await.unwrap();
+        let mut watch =
+            setup.client_of([proxy.local_addr()]).kv().watch("k").from(first).await.unwrap();
         assert_eq!(next(&mut watch).await.revision, first);
         assert_eq!(node.kv().put("k", "").await.unwrap(), next(&mut watch).await.revision);
         assert_eq!(node.watch_stats().watches, 0);

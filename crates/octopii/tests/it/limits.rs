@@ -6,7 +6,9 @@ use futures_util::{StreamExt, stream};
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::rpc::{ClientOptions, Context, ECHO, Router};
 use octopii::transfer::TreeLimits;
-use octopii::{Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, RuntimeOptions, testing, wal};
+use octopii::{
+    Client, Config, IdentitySource, OctopiiNode, OctopiiRuntime, RuntimeOptions, testing, wal,
+};
 use octopii_transport::EndpointOptions;
 use tempfile::tempdir;
 
@@ -39,7 +41,8 @@ fn no_default_limit_is_below_that_of_the_first_release() {
         limits.joins => 16,
         limits.connections => 4096,
         limits.connections_per_peer => 64,
-        // Calls with streams get five eighths of this limit and of four limits of `rpc`. They had all of them.
+        // Calls with streams get five eighths of this limit and of four limits of `rpc`. They had
+        // all of them.
         limits.streams_per_connection * 5 / 8 => 1024,
         limits.stream_header_timeout => secs(5),
         limits.accept_queue => 1024,
@@ -89,7 +92,10 @@ fn no_default_limit_is_below_that_of_the_first_release() {
         log.max_entry => 64 << 20,
     }
     assert_eq!(tree.bytes, u64::MAX);
-    assert!(transfer.min_free_space <= 512 << 20, "a larger reserve refuses files that were accepted");
+    assert!(
+        transfer.min_free_space <= 512 << 20,
+        "a larger reserve refuses files that were accepted"
+    );
 }
 
 #[tokio::test]
@@ -104,7 +110,9 @@ async fn a_server_holds_1024_streams_of_each_of_four_peers() {
         let node = plain_node(home.path(), name).start(&runtime).await.unwrap();
         let mut streams = Vec::new();
         for _ in 0..1024 {
-            streams.push(node.rpc().server_stream::<_, ()>(to, "subscribe", &(), SOON * 10).await.unwrap());
+            streams.push(
+                node.rpc().server_stream::<_, ()>(to, "subscribe", &(), SOON * 10).await.unwrap(),
+            );
         }
         for events in &mut streams {
             events.next().await.unwrap().unwrap();

@@ -45,7 +45,8 @@ fn renewals_need_no_command() {
             assert_eq!(kv.revision().await.unwrap(), before);
         }
         kv.revoke_lease(leases[0]).await.unwrap();
-        let renewed = join_all([leases[0], leases[1], 0, u64::MAX].map(|lease| kv.renew_lease(lease))).await;
+        let renewed =
+            join_all([leases[0], leases[1], 0, u64::MAX].map(|lease| kv.renew_lease(lease))).await;
         let codes: Vec<_> =
             renewed.into_iter().map(|renewed| renewed.err().map(|status| status.code)).collect();
         let ended = Some(Code::FailedPrecondition);
@@ -75,7 +76,8 @@ fn waiters_get_the_lock_in_order_with_one_command_each() {
             first.release().await.unwrap();
             before
         };
-        let (tokens, before) = tokio::join!(join_all(leases.iter().enumerate().map(compete)), releasing);
+        let (tokens, before) =
+            tokio::join!(join_all(leases.iter().enumerate().map(compete)), releasing);
         assert!(token < before);
         assert_eq!(tokens, Vec::from_iter(before + 1..=before + 6));
         assert_eq!(kv.get("locks/job").await.unwrap(), None);
@@ -87,7 +89,8 @@ fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
     with_cluster(1, async |nodes, client| {
         upgrade(nodes).await;
         let (kv, short) = (client.kv(), Duration::from_millis(200));
-        let (holder, rival) = (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
+        let (holder, rival) =
+            (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
         let token = kv.lock_by_lease("job", holder, Duration::ZERO).await.unwrap();
         assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token, "a repeated call");
         assert!(!kv.unlock("job", rival, token.unwrap()).await.unwrap());
@@ -110,7 +113,10 @@ fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
 
         let dying = kv.grant_lease(short).await.unwrap();
         let ended = kv.lock_by_lease("job", dying, LONG).await.unwrap_err();
-        assert!(ended.code == Code::FailedPrecondition && ended.message.contains("has ended"), "{ended}");
+        assert!(
+            ended.code == Code::FailedPrecondition && ended.message.contains("has ended"),
+            "{ended}"
+        );
         kv.revoke_lease(holder).await.unwrap();
         assert_eq!(kv.get("locks/job").await.unwrap(), None);
     });
@@ -124,7 +130,11 @@ fn queue_and_transactions_exclude_each_other() {
         let kv = client.kv();
         let claim = async || {
             let lease = kv.grant_lease(LONG).await.unwrap();
-            let claim = kv.transaction().when_absent("locks/job").put_leased("locks/job", "", lease).commit();
+            let claim = kv
+                .transaction()
+                .when_absent("locks/job")
+                .put_leased("locks/job", "", lease)
+                .commit();
             (lease, claim.await.unwrap())
         };
         let (lease, first) = claim().await;
@@ -172,8 +182,11 @@ fn earlier_store_removes_a_range_in_steps() {
         let configs = testing::configs(1);
         let mut config = configs[0].clone();
         config.raft.request_timeout = Duration::from_secs(60);
-        let node =
-            OctopiiNode::builder(config).disk_state_machine(EarlierStore).start(&runtime).await.unwrap();
+        let node = OctopiiNode::builder(config)
+            .disk_state_machine(EarlierStore)
+            .start(&runtime)
+            .await
+            .unwrap();
         let kv = &node.kv();
         try_join_all((0..71).map(|n| kv.put(format!("{n:060000}"), ""))).await.unwrap();
         let done = kv.delete_range("").await.unwrap();
@@ -189,8 +202,11 @@ fn locks_work_without_the_queue() {
         let configs = testing::configs(1);
         let mut config = configs[0].clone();
         config.raft.request_timeout = Duration::from_secs(60);
-        let node =
-            OctopiiNode::builder(config).disk_state_machine(EarlierStore).start(&runtime).await.unwrap();
+        let node = OctopiiNode::builder(config)
+            .disk_state_machine(EarlierStore)
+            .start(&runtime)
+            .await
+            .unwrap();
         let kv = &node.kv();
         let count = async |_| {
             let lock = kv.lock_with_ttl("job", LONG).await.unwrap();
@@ -201,7 +217,8 @@ fn locks_work_without_the_queue() {
         };
         join_all((0..4).map(count)).await;
         assert_eq!(kv.get("count").await.unwrap().unwrap().len(), 4);
-        let (holder, rival) = (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
+        let (holder, rival) =
+            (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
         let token = kv.lock_by_lease("job", holder, LONG).await.unwrap();
         assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token);
         assert_eq!(kv.lock_by_lease("job", rival, Duration::from_millis(50)).await.unwrap(), None);

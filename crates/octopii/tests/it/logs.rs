@@ -7,7 +7,8 @@ use octopii::{Bytes, ChunkSource, Config, OctopiiNode, OctopiiRuntime, testing};
 
 use crate::{plain_node, soon};
 
-/// Returns the log of `scenario`. The subscriber is global, so the current test runs again in a child process.
+/// Returns the log of `scenario`. The subscriber is global, so the current test runs again in a
+/// child process.
 fn log_of(filter: &str, scenario: impl AsyncFnOnce(&OctopiiRuntime)) -> String {
     const CHILD: &str = "OCTOPII_TEST_LOG";
     if std::env::var_os(CHILD).is_some() {
@@ -82,7 +83,8 @@ fn the_lines_of_a_state_machine_and_its_failure_are_logged() {
 fn a_reader_of_chunks_is_warned_of_those_that_it_has_missed() {
     let log = log_of("warn", async |runtime| {
         let home = tempfile::tempdir().unwrap();
-        let receiver = Config { chunk_queue: 1, consensus: false, ..crate::config(home.path(), "a") };
+        let receiver =
+            Config { chunk_queue: 1, consensus: false, ..crate::config(home.path(), "a") };
         let receiver = OctopiiNode::start(receiver, runtime).await.unwrap();
         let sender = plain_node(home.path(), "b").start(runtime).await.unwrap();
         for text in ["1", "2", "3"] {
@@ -114,11 +116,15 @@ fn a_reserved_handler_is_logged_but_an_abandoned_command_is_not() {
         let node = OctopiiNode::builder(config).router(router).disk_state_machine(Slow);
         let node = node.start(runtime).await.unwrap();
         node.wait_for_leader(crate::SOON).await.unwrap();
-        // The first command moves the later ones to a blocking thread, so that their deadline passes meanwhile.
+        // The first command moves the later ones to a blocking thread, so that their deadline
+        // passes meanwhile.
         for _ in 0..2 {
             drop(node.propose("command").await);
             soon("the command", async { while node.query(b"").await.is_err() {} }).await;
         }
     });
-    assert!(log.contains("rename the handler \"octopii.status\"") && !log.contains("openraft"), "{log}");
+    assert!(
+        log.contains("rename the handler \"octopii.status\"") && !log.contains("openraft"),
+        "{log}"
+    );
 }

@@ -91,7 +91,9 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// Awaits `future`, and fails the test if it hangs.
 async fn soon<F: IntoFuture>(what: &str, future: F) -> F::Output {
-    tokio::time::timeout(SOON, future).await.unwrap_or_else(|_| panic!("no end after {SOON:?}: {what}"))
+    tokio::time::timeout(SOON, future)
+        .await
+        .unwrap_or_else(|_| panic!("no end after {SOON:?}: {what}"))
 }
 
 /// Waits until `condition` is true.
@@ -109,7 +111,8 @@ fn plain_node(home: &Path, name: &str) -> NodeBuilder {
     OctopiiNode::builder(Config { consensus: false, ..config(home, name) })
 }
 
-/// Returns a configuration with the authority in the directory of the test, not in that of the user.
+/// Returns a configuration with the authority in the directory of the test, not in that of the
+/// user.
 fn config(home: &Path, name: &str) -> Config {
     Config {
         identity: IdentitySource::LocalAuthority(home.join("authority")),

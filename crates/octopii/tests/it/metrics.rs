@@ -35,7 +35,10 @@ async fn until(node: &OctopiiNode, condition: impl Fn(&Metrics) -> bool) -> Metr
 /// Waits for an event that contains `text`.
 async fn event(node: &OctopiiNode, kind: EventKind, text: &str) {
     until(node, |_| {
-        node.monitor().events().iter().any(|event| event.kind == kind && event.message.contains(text))
+        node.monitor()
+            .events()
+            .iter()
+            .any(|event| event.kind == kind && event.message.contains(text))
     })
     .await;
 }
@@ -59,7 +62,8 @@ fn calls_and_limits_are_counted_by_the_node_that_serves() {
         let mut config = without_consensus(&home, "server");
         config.rpc.max_request = 1 << 20;
         let server = OctopiiNode::builder(config).router(router).start(&runtime).await.unwrap();
-        let client = OctopiiNode::start(without_consensus(&home, "client"), &runtime).await.unwrap();
+        let client =
+            OctopiiNode::start(without_consensus(&home, "client"), &runtime).await.unwrap();
         let peer = client.connect(server.local_addr()).await.unwrap();
         let call = async |method, len| peer.call::<_, ()>(method, &vec![0u8; len], LONG).await;
         // The first calls also exchange their types.
@@ -80,7 +84,9 @@ fn calls_and_limits_are_counted_by_the_node_that_serves() {
             (4, 2)
         );
         assert_eq!(after.calls.latency.count(), after.calls.total);
-        assert!(after.calls.latency.sum() - before.calls.latency.sum() >= Duration::from_millis(60));
+        assert!(
+            after.calls.latency.sum() - before.calls.latency.sum() >= Duration::from_millis(60)
+        );
         assert_eq!(after.limit_hits["request_size"], 1);
 
         let other = client.metrics().await;
@@ -154,11 +160,18 @@ fn a_cluster_reports_its_leader_its_quorum_and_its_members() {
                 && now.disk.is_some()
         };
         let metrics = until(&cluster[0], has_served).await;
-        assert!(metrics.disk.is_some_and(|disk| disk.data_free > Some(0) && disk.log.unwrap().syncs > 0));
+        assert!(
+            metrics
+                .disk
+                .is_some_and(|disk| disk.data_free > Some(0) && disk.log.unwrap().syncs > 0)
+        );
         let proposals = metrics.consensus.unwrap().stats.proposals;
         assert_eq!((proposals.latency.count(), proposals.failed), (1, 0));
         assert!((Duration::from_micros(1)..LONG).contains(&proposals.latency.sum()));
-        assert_eq!(cluster[1].metrics().await.consensus.unwrap().stats.proposals.latency.count(), 0);
+        assert_eq!(
+            cluster[1].metrics().await.consensus.unwrap().stats.proposals.latency.count(),
+            0
+        );
         assert_eq!(cluster[1].check_ready(LONG).await, Ok(()));
 
         cluster[1].shutdown().await;
@@ -209,7 +222,11 @@ fn a_full_disk_and_a_revocation_are_events() {
     let (home, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(2));
     runtime.block_on(async {
         let (configs, disk) = (testing::configs(1), Arc::new(FreeSpace(AtomicU64::new(100 << 20))));
-        let node = OctopiiNode::builder(configs[0].clone()).vfs(disk.clone()).start(&runtime).await.unwrap();
+        let node = OctopiiNode::builder(configs[0].clone())
+            .vfs(disk.clone())
+            .start(&runtime)
+            .await
+            .unwrap();
         event(&node, EventKind::DiskLow, "room for only").await;
         node.kv().put("key", "value").await.unwrap();
         node.upgrade().await.unwrap();
@@ -217,7 +234,10 @@ fn a_full_disk_and_a_revocation_are_events() {
         event(&node, EventKind::DiskLow, "refuses to grow").await;
         node.kv().put("key", "other").await.unwrap_err();
         let metrics = until(&node, |now| now.disk.is_some()).await;
-        assert_eq!((metrics.limit_hits["store_space"], metrics.disk.unwrap().data_free), (1, Some(1 << 20)));
+        assert_eq!(
+            (metrics.limit_hits["store_space"], metrics.disk.unwrap().data_free),
+            (1, Some(1 << 20))
+        );
         assert_eq!(metrics.consensus.unwrap().stats.store_room, Some(0));
         let (status, report) = metrics.answers;
         let verdict = Verdict::new(&status.members, &[&status], &[report], &|_| false);
@@ -233,8 +253,9 @@ fn a_full_disk_and_a_revocation_are_events() {
 
         let authority = ClusterAuthority::generate().unwrap();
         let identity = IdentitySource::Identity(authority.issue(1).unwrap());
-        let node =
-            OctopiiNode::start(Config { identity, ..Config::new(home.path()) }, &runtime).await.unwrap();
+        let node = OctopiiNode::start(Config { identity, ..Config::new(home.path()) }, &runtime)
+            .await
+            .unwrap();
         assert_eq!(node.check_ready(LONG).await, Err(NotReady::NoMember));
         node.revoke(&authority.revoke(RevocationSubject::Node(9), 1).unwrap()).await.unwrap();
         event(&node, EventKind::Revoked, "node 9 was revoked").await;

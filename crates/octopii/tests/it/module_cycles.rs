@@ -10,13 +10,15 @@ const INDEPENDENT: [(&str, &str); 1] = [("octopii-transfer/sender", "octopii-tra
 /// Folder in which no module imports another one.
 const COMMANDS: &str = "octopii-cli/command";
 
-/// Folder with all layers of one feature, some below the node and some above it. Its modules count as those of its crate.
+/// Folder with all layers of one feature, some below the node and some above it. Its modules count
+/// as those of its crate.
 const SLICE: &str = "octopii/release";
 
 /// Maps modules like `octopii-wal/format/frame` to their code, without comments and unit tests.
 type Sources = BTreeMap<String, String>;
 
-/// Maps modules to the modules of the same folder that they import. A subfolder counts as one module.
+/// Maps modules to the modules of the same folder that they import. A subfolder counts as one
+/// module.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
 fn read_sources(dir: &Path, parent: &str, sources: &mut Sources) {
@@ -38,7 +40,8 @@ fn read_sources(dir: &Path, parent: &str, sources: &mut Sources) {
     }
 }
 
-/// Adds the path at the start of `code` to `paths`, or several for a group `a::{b, c}`. Returns the rest.
+/// Adds the path at the start of `code` to `paths`, or several for a group `a::{b, c}`. Returns the
+/// rest.
 fn parse_path<'a>(code: &'a str, module: &str, paths: &mut Vec<String>) -> &'a str {
     if let Some(mut group) = code.strip_prefix('{') {
         while !group.trim_start().starts_with('}') {
@@ -81,18 +84,23 @@ fn resolve<'a>(path: &str, uses: &BTreeMap<&'a str, Vec<String>>) -> &'a str {
     }
     let (module, imports) = uses.get_key_value(module).unwrap();
     let is_item = |import: &&String| {
-        import.rsplit_once('/').is_some_and(|(from, name)| name == item && from != *module && *import != path)
+        import
+            .rsplit_once('/')
+            .is_some_and(|(from, name)| name == item && from != *module && *import != path)
     };
     imports.iter().find(is_item).map_or(*module, |import| resolve(import, uses))
 }
 
 fn find_imports(sources: &Sources) -> Graph {
-    let uses =
-        sources.iter().map(|(module, code)| (module.as_str(), parse_paths(module, code, "use "))).collect();
+    let uses = sources
+        .iter()
+        .map(|(module, code)| (module.as_str(), parse_paths(module, code, "use ")))
+        .collect();
     let mut graph = Graph::new();
     for (module, code) in sources {
-        for path in
-            ["use ", "crate::", "super::"].into_iter().flat_map(|start| parse_paths(module, code, start))
+        for path in ["use ", "crate::", "super::"]
+            .into_iter()
+            .flat_map(|start| parse_paths(module, code, start))
         {
             let lifted = |module: &str| module.replace(&format!("{SLICE}/"), &format!("{SLICE}::"));
             let imported = &lifted(resolve(&path, &uses));
@@ -100,7 +108,8 @@ fn find_imports(sources: &Sources) -> Graph {
             // The first names that differ are modules of the same folder.
             let differs = module.split('/').zip(imported.split('/')).position(|(a, b)| a != b);
             if let Some(at) = differs {
-                let sibling = |module: &str| module.split('/').take(at + 1).collect::<Vec<_>>().join("/");
+                let sibling =
+                    |module: &str| module.split('/').take(at + 1).collect::<Vec<_>>().join("/");
                 graph.entry(sibling(module)).or_default().insert(sibling(imported));
             }
         }
@@ -120,24 +129,37 @@ fn modules_have_no_cycles() {
         let dir = entry.unwrap().path();
         // The simulator has only tests.
         if !dir.ends_with("octopii-sim") {
-            read_sources(&dir.join("src"), dir.file_name().unwrap().to_str().unwrap(), &mut sources);
+            read_sources(
+                &dir.join("src"),
+                dir.file_name().unwrap().to_str().unwrap(),
+                &mut sources,
+            );
         }
     }
     let graph = find_imports(&sources);
     let mut cycles: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for (from, to) in graph.iter().flat_map(|(from, imports)| imports.iter().map(move |to| (from, to))) {
+    for (from, to) in
+        graph.iter().flat_map(|(from, imports)| imports.iter().map(move |to| (from, to)))
+    {
         if reaches(&graph, to, from, &mut BTreeSet::new()) {
             let (folder, from) = from.rsplit_once('/').unwrap();
-            cycles.entry(folder).or_default().push(format!("{from} -> {}", &to[folder.len() + 1..]));
+            cycles
+                .entry(folder)
+                .or_default()
+                .push(format!("{from} -> {}", &to[folder.len() + 1..]));
         }
     }
     assert!(cycles.is_empty(), "imports that close a cycle, by folder: {cycles:#?}");
-    let commands = graph.iter().filter(|(module, _)| module.rsplit_once('/').unwrap().0 == COMMANDS);
+    let commands =
+        graph.iter().filter(|(module, _)| module.rsplit_once('/').unwrap().0 == COMMANDS);
     let commands: Vec<_> = commands.collect();
     assert!(sources.contains_key(COMMANDS), "{COMMANDS} does not exist");
     assert!(commands.is_empty(), "commands that import other commands: {commands:#?}");
     for (one, other) in INDEPENDENT {
-        assert!(graph.contains_key(one) && graph.contains_key(other), "{one} or {other} does not exist");
+        assert!(
+            graph.contains_key(one) && graph.contains_key(other),
+            "{one} or {other} does not exist"
+        );
         for (from, to) in [(one, other), (other, one)] {
             assert!(!reaches(&graph, from, to, &mut BTreeSet::new()), "{from} depends on {to}");
         }

@@ -10,7 +10,11 @@ const SOON: Duration = Duration::from_secs(60);
 
 const OPERATIONS: [&str; 7] = ["propose", "put", "get", "list", "watch", "lock", "backup"];
 
-async fn operate(node: Option<&OctopiiNode>, client: &Client, operation: &str) -> Result<(), Status> {
+async fn operate(
+    node: Option<&OctopiiNode>,
+    client: &Client,
+    operation: &str,
+) -> Result<(), Status> {
     let kv = node.map_or_else(|| client.kv(), OctopiiNode::kv);
     let command = octopii::raft::KvCommand::Delete { key: "key".into() }.encode();
     match (operation, node) {
@@ -43,12 +47,20 @@ fn only_the_operation_itself_was_not_executed() {
         let node = OctopiiNode::builder(config).router(router).start(&runtime).await.unwrap();
         let client = Client::new(&runtime, &node.identity(), [node.local_addr()], SOON).unwrap();
         started.set((node.clone(), client.clone())).unwrap();
-        for request in OPERATIONS.into_iter().flat_map(|operation| [(true, operation), (false, operation)]) {
-            // A client asks the next node only after this code, so the node's own handlers must keep it.
-            let direct = Box::pin(operate(request.0.then_some(&node), &client, request.1)).await.unwrap_err();
+        for request in
+            OPERATIONS.into_iter().flat_map(|operation| [(true, operation), (false, operation)])
+        {
+            // A client asks the next node only after this code, so the node's own handlers must
+            // keep it.
+            let direct = Box::pin(operate(request.0.then_some(&node), &client, request.1))
+                .await
+                .unwrap_err();
             assert_eq!(direct.code, Code::Unavailable, "{request:?}: {direct}");
-            let passed =
-                client.rpc().call::<_, ()>(node.local_addr(), "pay", &request, SOON).await.unwrap_err();
+            let passed = client
+                .rpc()
+                .call::<_, ()>(node.local_addr(), "pay", &request, SOON)
+                .await
+                .unwrap_err();
             assert_eq!(passed.code, Code::Unknown, "{request:?}: {passed}");
         }
         node.shutdown().await;

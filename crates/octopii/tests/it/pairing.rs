@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use octopii::transfer::{InboxPolicy, Pairing, PairingError, PairingOptions, Ticket, TicketUse, TreeInbox};
+use octopii::transfer::{
+    InboxPolicy, Pairing, PairingError, PairingOptions, Ticket, TicketUse, TreeInbox,
+};
 use octopii::{ChunkSource, OctopiiRuntime, Peer, Settings, TransferError, testing};
 use tempfile::{TempDir, tempdir};
 
@@ -71,7 +73,10 @@ fn files_and_directories_travel_in_both_directions() {
                 if permits == TicketUse::Receive { (&issuer, &holder) } else { (&holder, &issuer) };
             let into = users.path(into);
             let (sent, received) = tokio::join!(users.send(sender), users.receive(receiver, &into));
-            assert!(matches!(sent[..], [Ok(()), Ok(()), Err(TransferError::Source(_))]), "{sent:?}");
+            assert!(
+                matches!(sent[..], [Ok(()), Ok(()), Err(TransferError::Source(_))]),
+                "{sent:?}"
+            );
             assert_eq!(received.unwrap(), 1);
             assert_eq!(std::fs::read(into.join("file")).unwrap(), vec![7; 5_000_000]);
             assert_eq!(std::fs::read(into.join("photos/2026/a.jpg")).unwrap(), b"a photo");
@@ -80,7 +85,8 @@ fn files_and_directories_travel_in_both_directions() {
     });
 }
 
-/// The holder's process is killed, and the same command runs again. Another user cannot use the ticket.
+/// The holder's process is killed, and the same command runs again. Another user cannot use the
+/// ticket.
 #[test]
 fn a_ticket_works_again_for_its_first_holder_only() {
     let users = Users::new();
@@ -160,7 +166,8 @@ fn a_side_that_only_sends_receives_nothing() {
         let issuer = users.issue(TicketUse::Receive).await;
         let holder = users.join("holder", issuer.ticket()).await.unwrap();
         let peer = holder.node().peer(issuer.node().local_addr());
-        let error = peer.send_chunk_verified(&ChunkSource::File(users.path("file"))).await.unwrap_err();
+        let error =
+            peer.send_chunk_verified(&ChunkSource::File(users.path("file"))).await.unwrap_err();
         assert!(error.to_string().contains("only sends"), "{error}");
         let error = peer.transfer(users.path("photos")).await.unwrap_err();
         assert!(error.to_string().contains("only sends"), "{error}");
@@ -180,8 +187,9 @@ fn an_item_is_not_repeated_when_the_link_returns_to_udp() {
     users.runtime.block_on(Box::pin(async {
         let (mut settings, options) = (Settings::default(), users.options("issuer"));
         settings.endpoint.tcp = true;
-        let issuer =
-            Pairing::issue_with(&users.runtime, TicketUse::Send, options, &[], &settings).await.unwrap();
+        let issuer = Pairing::issue_with(&users.runtime, TicketUse::Send, options, &[], &settings)
+            .await
+            .unwrap();
         let holder = users.join("holder", issuer.ticket()).await.unwrap();
         testing::partition([issuer.node()], [holder.node()]);
         let has_tcp = || holder.node().connections().iter().any(|it| it.over_tcp);
@@ -196,7 +204,8 @@ fn an_item_is_not_repeated_when_the_link_returns_to_udp() {
             Ok::<_, ()>(())
         });
         let both = async { tokio::join!(sending, issuer.receive()) };
-        let (sent, received) = tokio::time::timeout(Duration::from_secs(60), Box::pin(both)).await.unwrap();
+        let (sent, received) =
+            tokio::time::timeout(Duration::from_secs(60), Box::pin(both)).await.unwrap();
         assert_eq!((sent.unwrap(), received.unwrap()), (vec![Ok(())], 0));
     }));
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use octopii::rpc::{Context, Router};
 use octopii::transfer::{
-    Destination, EntryOutcome, Location, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    Topology, TransferError, TreeDestination, TreeInbox, TreeOffer, TreePolicy,
+    Destination, EntryOutcome, Location, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
+    Refusal, Topology, TransferError, TreeDestination, TreeInbox, TreeOffer, TreePolicy,
 };
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{ChunkSource, Code, Config, OctopiiNode, OctopiiRuntime};
@@ -26,7 +26,8 @@ fn chunks_and_messages_are_received_by_sender() {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
         let b = OctopiiNode::start(config(home.path(), "b"), &runtime).await.unwrap();
         let c = OctopiiNode::start(config(home.path(), "c"), &runtime).await.unwrap();
-        let at_b = (a.connect(b.local_addr()).await.unwrap(), c.connect(b.local_addr()).await.unwrap());
+        let at_b =
+            (a.connect(b.local_addr()).await.unwrap(), c.connect(b.local_addr()).await.unwrap());
         let from_a = b.connect(a.local_addr()).await.unwrap();
         let from_c = b.connect(c.local_addr()).await.unwrap();
 
@@ -36,7 +37,9 @@ fn chunks_and_messages_are_received_by_sender() {
         // The chunk from `c` arrived first, but this call returns the one from `a`.
         let chunk = from_a.recv_chunk_verified().await.unwrap();
         assert_eq!((chunk.digest, chunk.size), (receipt.digest, 50_000));
-        let Location::File(path) = chunk.location else { panic!("a received chunk must be a file") };
+        let Location::File(path) = chunk.location else {
+            panic!("a received chunk must be a file")
+        };
         assert_eq!(std::fs::read(path).unwrap(), vec![1; 50_000]);
         assert_eq!(from_c.recv_chunk_verified().await.unwrap().offer.peer.node_id, c.node_id());
 
@@ -59,7 +62,11 @@ fn calls_with_another_type_fail() {
     router.register("same", |_: Context, n: u64| async move { Ok(n) });
     runtime.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
-        let b = OctopiiNode::builder(config(home.path(), "b")).router(router).start(&runtime).await.unwrap();
+        let b = OctopiiNode::builder(config(home.path(), "b"))
+            .router(router)
+            .start(&runtime)
+            .await
+            .unwrap();
         let (peer, limit) = (a.peer(b.local_addr()), Duration::from_secs(20));
         let status = peer.call::<_, u64>("same", &700, limit).await.unwrap_err();
         assert_eq!(status.code, Code::InvalidArgument, "{status}");
@@ -83,8 +90,13 @@ fn failed_peer_does_not_affect_the_others() {
         let file = home.path().join("file.bin");
         std::fs::write(&file, vec![9; 3_000_000]).unwrap();
         let peers = vec![stranger.local_addr(), b.local_addr()];
-        let results =
-            a.transfer_chunk_to_peers(ChunkSource::File(file.clone()), peers, Duration::from_secs(10)).await;
+        let results = a
+            .transfer_chunk_to_peers(
+                ChunkSource::File(file.clone()),
+                peers,
+                Duration::from_secs(10),
+            )
+            .await;
         assert!(!results[0].success && !results[0].checksum_verified);
         let told = results[0].error.as_ref().unwrap().to_string();
         assert!(told.contains("not a member of this cluster"), "{told}");
@@ -149,7 +161,10 @@ async fn chunks_can_be_taken_after_both_nodes_have_stopped() {
     sender.shutdown().await;
     until("the end of the connection", || receiver.connections().is_empty()).await;
     assert_eq!(content(connected.recv_chunk_verified().await.unwrap()), "1");
-    assert_eq!(content(receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap()), "2");
+    assert_eq!(
+        content(receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap()),
+        "2"
+    );
     receiver.shutdown().await;
     assert_eq!(content(connected.recv_chunk_verified().await.unwrap()), "3");
     assert!(connected.recv_chunk_verified().await.is_err());
@@ -162,7 +177,8 @@ async fn a_busy_peer_displaces_only_its_own_chunks() {
     let receiver = OctopiiNode::start(receiver, &runtime).await.unwrap();
     let quiet = plain_node(home.path(), "b").start(&runtime).await.unwrap();
     let busy = plain_node(home.path(), "c").start(&runtime).await.unwrap();
-    for (sender, text) in [(&quiet, "only"), (&busy, "1"), (&busy, "2"), (&busy, "3"), (&busy, "4")] {
+    for (sender, text) in [(&quiet, "only"), (&busy, "1"), (&busy, "2"), (&busy, "3"), (&busy, "4")]
+    {
         sender.peer(receiver.local_addr()).send_chunk_verified(&chunk(text)).await.unwrap();
     }
     for (sender, text) in [(&quiet, "only"), (&busy, "3"), (&busy, "4")] {
@@ -178,7 +194,8 @@ async fn unread_messages_of_one_peer_block_no_other() {
     receiver.messages.queue = 4;
     let receiver = OctopiiNode::start(receiver, &runtime).await.unwrap();
     let quiet = plain_node(home.path(), "b").start(&runtime).await.unwrap();
-    let busy = Config { consensus: false, call_timeout: crate::SOON * 2, ..config(home.path(), "c") };
+    let busy =
+        Config { consensus: false, call_timeout: crate::SOON * 2, ..config(home.path(), "c") };
     let busy = OctopiiNode::start(busy, &runtime).await.unwrap();
     let noise: Vec<_> = (0..20)
         .map(|_| busy.peer(receiver.local_addr()))
@@ -210,19 +227,25 @@ async fn a_peer_that_is_named_twice_receives_once() {
 
     let mut outcomes = sender.transfer_to_all(&tree, [to, to]).await;
     for (name, topology) in [("direct", Topology::Direct), ("chain", Topology::Chain)] {
-        outcomes
-            .extend(sender.transfer_to_all(tree.join("file"), [to, to]).name(name).topology(topology).await);
+        outcomes.extend(
+            sender.transfer_to_all(tree.join("file"), [to, to]).name(name).topology(topology).await,
+        );
     }
-    assert!(outcomes.len() == 6 && outcomes.iter().all(|(_, outcome)| outcome.is_ok()), "{outcomes:?}");
+    assert!(
+        outcomes.len() == 6 && outcomes.iter().all(|(_, outcome)| outcome.is_ok()),
+        "{outcomes:?}"
+    );
     let results = sender.transfer_chunk_to_peers(chunk("memory"), vec![to, to], crate::SOON).await;
     assert!(results.len() == 2 && results.iter().all(|result| result.success), "{results:?}");
-    let names = std::fs::read_dir(receiver.inbox_dir()).unwrap().map(|entry| entry.unwrap().file_name());
+    let names =
+        std::fs::read_dir(receiver.inbox_dir()).unwrap().map(|entry| entry.unwrap().file_name());
     let names: Vec<_> = names.filter(|name| !name.as_encoded_bytes().starts_with(b".")).collect();
     assert_eq!(names.len(), 4, "{names:?}");
 
     // The silent socket stands for a peer that is away. One receiver must not make a quorum of two.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let sending = sender.transfer_to_all(chunk("quorum"), [to, to, silent.local_addr().unwrap()]).quorum(2);
+    let sending =
+        sender.transfer_to_all(chunk("quorum"), [to, to, silent.local_addr().unwrap()]).quorum(2);
     let outcomes = sending.timeout(Duration::from_secs(1)).await;
     assert!(!matches!(outcomes[2].1, Ok(_) | Err(TransferError::Unfinished)), "{outcomes:?}");
 }
@@ -288,19 +311,29 @@ async fn a_panic_of_a_receive_policy_does_not_look_like_a_lost_connection() {
     let tree = home.path().join("tree");
     std::fs::create_dir(&tree).unwrap();
     std::fs::write(tree.join("file"), vec![7; 6 << 20]).unwrap();
-    for (method, decides) in [("accept", true), ("terms", true), ("progress", false), ("received", false)] {
+    for (method, decides) in
+        [("accept", true), ("terms", true), ("progress", false), ("received", false)]
+    {
         let policy = Panics(method, home.path().join(method).join("trees"), Arc::default());
         let receiver = plain_node(home.path(), method).receive("own", policy.clone());
         let receiver = receiver.receive_trees("own", policy.clone()).start(&runtime).await.unwrap();
         for source in [tree.join("file"), tree.clone()] {
-            match sender.transfer(&source, receiver.local_addr()).purpose("own").rate_limit(20 << 20).await {
+            match sender
+                .transfer(&source, receiver.local_addr())
+                .purpose("own")
+                .rate_limit(20 << 20)
+                .await
+            {
                 Ok(_) => assert!(!decides, "{method}"),
                 Err(error) => {
                     let is_named = error.to_string().contains("the receive policy has panicked");
                     assert!(decides && is_named && !error.is_retryable(), "{method}: {error}");
                 }
             }
-            assert!(policy.2.swap(0, Ordering::SeqCst) > 0, "{method} was not called for {source:?}");
+            assert!(
+                policy.2.swap(0, Ordering::SeqCst) > 0,
+                "{method} was not called for {source:?}"
+            );
         }
     }
 }

@@ -42,7 +42,8 @@ fn with_site(test: impl AsyncFnOnce(&Path, OctopiiNode, OctopiiNode)) {
         put(home.path(), path, b"1");
     }
     runtime.block_on(async {
-        let holder = start(&runtime, config(home.path(), "a"), |n| n.share(home.path().join("site"))).await;
+        let holder =
+            start(&runtime, config(home.path(), "a"), |n| n.share(home.path().join("site"))).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         test(home.path(), holder, node).await;
     });
@@ -152,7 +153,8 @@ fn checksum_and_links_reach_the_sharing_node() {
 #[test]
 fn archive_needs_the_permission_of_the_share() {
     with_site(async |home, holder, node| {
-        let error = node.fetch(holder.local_addr(), "site", home.join("copy")).archive().await.unwrap_err();
+        let error =
+            node.fetch(holder.local_addr(), "site", home.join("copy")).archive().await.unwrap_err();
         assert_eq!(code(&error), Some(Code::PermissionDenied), "{error}");
         assert!(!home.join("copy").exists());
     });
@@ -175,8 +177,14 @@ fn one_path_is_shared_without_its_siblings() {
         .await;
         let node = start(&runtime, config(home, "b"), |node| node).await;
         let fetch = |path: &str| node.fetch(holder.local_addr(), path, home.join("copies/"));
-        assert_eq!(list(&node, &holder, "").await.keys().collect::<Vec<_>>(), ["link", "odd", "root"]);
-        assert_eq!(list(&node, &holder, "link").await, [("link".to_owned(), (SharedKind::File, 6))].into());
+        assert_eq!(
+            list(&node, &holder, "").await.keys().collect::<Vec<_>>(),
+            ["link", "odd", "root"]
+        );
+        assert_eq!(
+            list(&node, &holder, "link").await,
+            [("link".to_owned(), (SharedKind::File, 6))].into()
+        );
         assert_eq!(fs::read(fetch("link").await.unwrap().path).unwrap(), b"target");
         fetch("odd").name(odd).await.unwrap();
         assert_eq!(fs::read(home.join("copies").join(odd).join("menu")).unwrap(), b"menu");
@@ -198,7 +206,8 @@ fn one_path_is_shared_without_its_siblings() {
 /// Reads events until the copy has these files.
 async fn until_synced(watch: &mut FetchWatch, copy: &Path, expected: &str) {
     loop {
-        let event = timeout(Duration::from_secs(60), watch.next()).await.expect(expected).unwrap().unwrap();
+        let event =
+            timeout(Duration::from_secs(60), watch.next()).await.expect(expected).unwrap().unwrap();
         if matches!(event, FetchEvent::Fetched { in_sync: true, .. }) && files(copy) == expected {
             return;
         }
@@ -212,11 +221,15 @@ fn watch_follows_changes_and_a_restart_of_the_sharing_node() {
     put(&site, "sub/a", b"");
     put(&site, "other/b", b"");
     runtime.block_on(async {
-        let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder = start(&runtime, at_port(crate::free_address().port()), |node| node.share(&site)).await;
+        let at_port =
+            |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+        let holder =
+            start(&runtime, at_port(crate::free_address().port()), |node| node.share(&site)).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let peer = holder.local_addr();
-        for (path, expected) in [("site/sub/a", Code::FailedPrecondition), ("site/none", Code::NotFound)] {
+        for (path, expected) in
+            [("site/sub/a", Code::FailedPrecondition), ("site/none", Code::NotFound)]
+        {
             let mut watch = node.fetch(peer, path, &copy).watch().unwrap();
             assert_eq!(code(&watch.next().await.unwrap().unwrap_err()), Some(expected));
             assert!(watch.next().await.is_none());
@@ -248,7 +261,8 @@ fn watch_follows_changes_and_a_restart_of_the_sharing_node() {
     });
 }
 
-/// The file appears after the listing of its directory, and the fetch ends before the peer reports it.
+/// The file appears after the listing of its directory, and the fetch ends before the peer reports
+/// it.
 #[test]
 fn watch_is_not_in_sync_while_the_peer_holds_a_change_back() {
     let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
@@ -263,8 +277,9 @@ fn watch_is_not_in_sync_while_the_peer_holds_a_change_back() {
             }
         });
         let mut watch = fetch.watch().unwrap();
-        let mut next =
-            async || timeout(Duration::from_secs(60), watch.next()).await.unwrap().unwrap().unwrap();
+        let mut next = async || {
+            timeout(Duration::from_secs(60), watch.next()).await.unwrap().unwrap().unwrap()
+        };
         while !matches!(next().await, FetchEvent::Fetched { in_sync: true, .. }) {}
         assert_eq!(files(&copy), "early late");
     });
@@ -276,8 +291,10 @@ fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
     let (dumps, data) = (home.path().join("dumps"), content(40 << 20));
     put(&dumps, "big", &data);
     runtime.block_on(async {
-        let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder = start(&runtime, at_port(crate::free_address().port()), |node| node.share(&dumps)).await;
+        let at_port =
+            |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+        let holder =
+            start(&runtime, at_port(crate::free_address().port()), |node| node.share(&dumps)).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let (peer, (writer, mut reader)) = (holder.local_addr(), duplex(1 << 20));
         let fetching = node.fetch_into(peer, "dumps/big", writer).retries(100).into_future();

@@ -1,4 +1,5 @@
-//! Sharing nodes by hand, which have only the method of version 0.1.0 or ignore the options of a request.
+//! Sharing nodes by hand, which have only the method of version 0.1.0 or ignore the options of a
+//! request.
 //!
 //! The messages follow `docs/formats/transfer.md`.
 
@@ -78,14 +79,16 @@ impl Holder {
     async fn send(self, to: SocketAddr, request: FetchRequest) -> Result<(), Status> {
         let script = self.script.lock().unwrap().clone();
         for set in script {
-            let mut options = TreeOptions { links: Links::KeepInside, ..TreeOptions::new("octopii.fetch") };
+            let mut options =
+                TreeOptions { links: Links::KeepInside, ..TreeOptions::new("octopii.fetch") };
             options.send.id = Some(TransferId(u128::from_le_bytes(request.transfer)));
             set(&mut options);
             // A script asks for an archive with this data.
             let archive = options.send.meta == "archive";
             let mut request = TreeRequest::from(options);
             request.archive = archive;
-            let sent = self.transfer.send_tree_with(&self.source, vec![(to, request)]).await.remove(0);
+            let sent =
+                self.transfer.send_tree_with(&self.source, vec![(to, request)]).await.remove(0);
             sent.map_err(|e| Status::new(Code::Aborted, e.to_string()))?;
         }
         Ok(())
@@ -122,7 +125,8 @@ fn with_holder(is_old: bool, test: impl AsyncFnOnce(Pair<'_>)) {
         let identity = authority.issue_as(77, PeerRole::Member).unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
         let endpoint = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
-        let transfer = Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
+        let transfer =
+            Transfer::start(&endpoint, RealVfs::shared(), TransferOptions::default()).unwrap();
         let holder = Holder { transfer, source: home.join("site"), script: Arc::default() };
         let (mut router, serving) = (Router::new(), holder.clone());
         let serve = move |context: Context, request| {
@@ -131,11 +135,13 @@ fn with_holder(is_old: bool, test: impl AsyncFnOnce(Pair<'_>)) {
         };
         match is_old {
             true => router.register_server_stream("octopii.fetch", serve),
-            false => router.register_server_stream("octopii.pull", move |context, request: PullRequest| {
-                serve(context, request.fetch)
-            }),
+            false => router
+                .register_server_stream("octopii.pull", move |context, request: PullRequest| {
+                    serve(context, request.fetch)
+                }),
         };
-        let _server = Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let _server =
+            Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         test(Pair { home, node, holder, addr: endpoint.local_addr() }).await;
     });
 }

@@ -1,7 +1,9 @@
-//! Runs random public operations on three nodes, drops their futures at random polls, and shuts nodes down or cuts them
-//! off at random moments. Nothing may hang, panic or leak, and no abandoned put may overtake a later one.
+//! Runs random public operations on three nodes, drops their futures at random polls, and shuts
+//! nodes down or cuts them off at random moments. Nothing may hang, panic or leak, and no abandoned
+//! put may overtake a later one.
 //!
-//! `OCTOPII_SEEDS=0..200` runs more seeds. A seed selects the operations, but the threads decide their timing.
+//! `OCTOPII_SEEDS=0..200` runs more seeds. A seed selects the operations, but the threads decide
+//! their timing.
 
 use std::future::poll_fn;
 use std::path::PathBuf;
@@ -44,10 +46,12 @@ fn nothing_hangs_panics_leaks_or_overtakes() {
         print(panic);
     }));
     let seeds = std::env::var("OCTOPII_SEEDS").unwrap_or("0..1".to_owned());
-    let (first, end) = seeds.split_once("..").expect("OCTOPII_SEEDS must be a range such as 0..200");
+    let (first, end) =
+        seeds.split_once("..").expect("OCTOPII_SEEDS must be a range such as 0..200");
     for seed in first.parse::<u64>().unwrap()..end.parse().unwrap() {
         println!("OCTOPII_SEEDS={seed}..{}", seed + 1);
-        let application = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let application =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         application.block_on(Box::pin(run(seed)));
         assert_eq!(*PANICS.lock().unwrap(), [""; 0]);
     }
@@ -77,7 +81,10 @@ async fn run(seed: u64) {
                 }
             }
         };
-        assert!(soon("a read", read).await.as_deref() == Some(b"new"), "{key} is lost or overtaken");
+        assert!(
+            soon("a read", read).await.as_deref() == Some(b"new"),
+            "{key} is lost or overtaken"
+        );
     }
 
     for at in 0..3 {
@@ -133,13 +140,17 @@ impl World {
         router.register_server_stream("count", |_: Context, (): ()| async {
             Ok(stream::iter(0..50u64).map(Ok))
         });
-        router.register_client_stream("length", |_: Context, items: Requests<u64>| items.count().map(Ok));
+        router.register_client_stream("length", |_: Context, items: Requests<u64>| {
+            items.count().map(Ok)
+        });
         let (mut config, mut settings) = (self.configs[at].clone(), Settings::default());
         (config.call_timeout, config.raft.request_timeout, config.rpc.drain_timeout) =
             (LIMIT, LIMIT, LIMIT / 10);
         settings.endpoint.connect_timeout = Some(LIMIT);
-        let builder =
-            OctopiiNode::builder(config).settings(settings).router(router).share(self.path("shared"));
+        let builder = OctopiiNode::builder(config)
+            .settings(settings)
+            .router(router)
+            .share(self.path("shared"));
         let node = soon("a start", builder.start(&self.runtime)).await.unwrap();
         self.nodes.lock().unwrap()[at] = Some(node.clone());
         let receiving = tokio::spawn(async move { while node.next_message().await.is_some() {} });
@@ -155,7 +166,8 @@ impl World {
     /// Waits until every node can write.
     async fn settle(&self) {
         for at in 0..3 {
-            soon("a leader", async { while self.node(at).kv().put("ready", "").await.is_err() {} }).await;
+            soon("a leader", async { while self.node(at).kv().put("ready", "").await.is_err() {} })
+                .await;
         }
     }
 
@@ -178,24 +190,31 @@ impl World {
         self.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Uses one node until the disturbances are over. Returns the keys whose last put was acknowledged.
+    /// Uses one node until the disturbances are over. Returns the keys whose last put was
+    /// acknowledged.
     async fn work(&self, user: usize, mut rng: StdRng) -> Vec<String> {
         let mut acknowledged = Vec::new();
         for step in (0..).take_while(|_| !self.is_over.load(Ordering::Relaxed)) {
             let (node, name) = (self.node(user % 3), format!("{user}-{step}"));
             let polls = if rng.random_bool(0.6) { rng.random_range(1..6) } else { usize::MAX };
-            // The first user of each node only writes, so that slow operations do not leave the order untested.
+            // The first user of each node only writes, so that slow operations do not leave the
+            // order untested.
             if user < 3 {
-                let (kv, old) = (node.kv(), vec![1; if rng.random_bool(0.1) { 200_000 } else { 3 }]);
-                soon("a put", drop_after(rng.random_range(1..3), kv.put(&name, old).map(drop).boxed_local()))
-                    .await;
+                let (kv, old) =
+                    (node.kv(), vec![1; if rng.random_bool(0.1) { 200_000 } else { 3 }]);
+                soon(
+                    "a put",
+                    drop_after(rng.random_range(1..3), kv.put(&name, old).map(drop).boxed_local()),
+                )
+                .await;
                 if soon("a put", kv.put(&name, "new")).await.is_ok() {
                     acknowledged.push(name);
                 }
             } else {
                 let (kind, to) = (rng.random_range(0..OPERATIONS), rng.random_range(0..3));
                 let operation = self.operation(kind, &node, to, name).boxed_local();
-                soon(&format!("operation {kind} with {polls} polls"), drop_after(polls, operation)).await;
+                soon(&format!("operation {kind} with {polls} polls"), drop_after(polls, operation))
+                    .await;
             }
             sleep(Duration::from_millis(rng.random_range(1..20))).await;
         }
@@ -211,12 +230,15 @@ impl World {
             0 => drop(peer.call::<_, ()>(ECHO, &(), LIMIT).await),
             1 => drop(peer.call::<_, usize>("sleep", &100u64, LIMIT).await),
             2 => {
-                if let Ok(items) = node.rpc().server_stream::<_, u64>(addr, "count", &(), LIMIT).await {
+                if let Ok(items) =
+                    node.rpc().server_stream::<_, u64>(addr, "count", &(), LIMIT).await
+                {
                     items.count().await;
                 }
             }
             3 => {
-                if let Ok(mut upload) = node.rpc().client_stream::<u64, usize>(addr, "length", LIMIT).await
+                if let Ok(mut upload) =
+                    node.rpc().client_stream::<u64, usize>(addr, "length", LIMIT).await
                     && upload.send(&1).await.is_ok()
                     && let Ok(length) = upload.finish().await
                 {
@@ -251,7 +273,9 @@ impl World {
             18 => drop(node.wait_for_leader(LIMIT).await),
             19 => drop(node.metrics().await),
             20 => drop(node.transfer_leader(to as u64 + 1).await),
-            21 => drop(timeout(LIMIT * 2, node.releases().put("site", self.path("shared/small"))).await),
+            21 => drop(
+                timeout(LIMIT * 2, node.releases().put("site", self.path("shared/small"))).await,
+            ),
             22 => drop(timeout(LIMIT, node.releases().follow("site", self.path(&name))).await),
             23 => drop(timeout(LIMIT, node.releases().get("site", None, self.path(&name))).await),
             24 => drop(

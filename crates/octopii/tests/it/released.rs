@@ -12,8 +12,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use octopii::{
-    Advice, ClusterAuthority, Config, EntryFailure, ExistingTree, INBOX, IdentitySource, Links, OctopiiNode,
-    OctopiiRuntime, RealVfs, Revoked, Settings, TreeInbox, TreeOptions, TreeReport, Vfs,
+    Advice, ClusterAuthority, Config, EntryFailure, ExistingTree, INBOX, IdentitySource, Links,
+    OctopiiNode, OctopiiRuntime, RealVfs, Revoked, Settings, TreeInbox, TreeOptions, TreeReport,
+    Vfs,
 };
 use octopii_vfs::OpenMode;
 use tempfile::tempdir;
@@ -35,8 +36,11 @@ fn first_release_sends_directories() {
     runtime.block_on(async {
         let sender = OctopiiNode::start(config(1), &runtime).await.unwrap();
         let policy = TreeInbox::new(&inbox).existing(ExistingTree::Update).links(true);
-        let receiver =
-            OctopiiNode::builder(config(2)).receive_trees(INBOX, policy).start(&runtime).await.unwrap();
+        let receiver = OctopiiNode::builder(config(2))
+            .receive_trees(INBOX, policy)
+            .start(&runtime)
+            .await
+            .unwrap();
         let peer = sender.peer(receiver.local_addr());
 
         let sent = peer.send_tree(&photos).await.unwrap();

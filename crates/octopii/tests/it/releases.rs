@@ -45,7 +45,8 @@ fn run(members: usize, test: impl AsyncFnOnce(&World)) {
             nodes.push(OctopiiNode::start(config.clone(), &runtime).await.unwrap());
         }
         nodes[0].wait_for_leader(SOON).await.unwrap();
-        let releases = client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
+        let releases =
+            client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
         let home = tempfile::tempdir().unwrap();
         let world = World { runtime: runtime.clone(), nodes, configs, home, releases };
         tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
@@ -129,10 +130,15 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let (name, kind) = (PathBuf::from(entry.file_name()), entry.file_type().unwrap());
         if kind.is_dir() {
-            found.extend(tree(&entry.path()).into_iter().map(|(path, content)| (name.join(path), content)));
+            found.extend(
+                tree(&entry.path()).into_iter().map(|(path, content)| (name.join(path), content)),
+            );
             found.insert(name, b"directory".to_vec());
         } else if kind.is_symlink() {
-            found.insert(name, format!("link to {}", fs::read_link(entry.path()).unwrap().display()).into());
+            found.insert(
+                name,
+                format!("link to {}", fs::read_link(entry.path()).unwrap().display()).into(),
+            );
         } else {
             found.insert(name, fs::read(entry.path()).unwrap_or_default());
         }
@@ -177,21 +183,31 @@ fn acknowledged_version_outlives_a_member_and_stays_out_of_the_log() {
         world.write("build/model", &model);
         world.write("build/empty file", "");
         fs::create_dir(build.join("empty directory")).unwrap();
-        fs::set_permissions(world.write("build/bin/run", "#!/bin/sh"), fs::Permissions::from_mode(0o4755))
-            .unwrap();
+        fs::set_permissions(
+            world.write("build/bin/run", "#!/bin/sh"),
+            fs::Permissions::from_mode(0o4755),
+        )
+        .unwrap();
         symlink("/usr/bin/python3", build.join("bin/python")).unwrap();
         symlink("../../missing", build.join("bin/lost")).unwrap();
         let published = world.nodes[1].releases().put("site", &build).await.unwrap();
-        assert_eq!((published.is_new(), published.files(), published.bytes()), (true, 5, 1_500_009));
+        assert_eq!(
+            (published.is_new(), published.files(), published.bytes()),
+            (true, 5, 1_500_009)
+        );
         let holders = (0..3).filter(|at| world.copy(*at, published.version()).exists());
         assert!(holders.count() >= 2);
 
         world.nodes[1].shutdown().await;
-        assert_eq!(world.releases.get("site", None, world.path("copy")).await, Ok(published.version()));
+        assert_eq!(
+            world.releases.get("site", None, world.path("copy")).await,
+            Ok(published.version())
+        );
         assert!(tree(&world.path("copy")) == tree(&build));
         assert_eq!(fs::metadata(world.path("copy/bin/run")).unwrap().mode() & 0o7777, 0o555);
-        let outside =
-            tree(&world.configs[1].data_dir).into_iter().filter(|(path, _)| !path.starts_with("releases"));
+        let outside = tree(&world.configs[1].data_dir)
+            .into_iter()
+            .filter(|(path, _)| !path.starts_with("releases"));
         for (path, content) in outside {
             assert!(
                 content.len() < model.len() || !content.windows(16).any(|it| *it == model[..16]),
@@ -211,7 +227,10 @@ fn head_moves_only_when_a_majority_holds_the_version() {
         }
         world.write("build/a", "2");
         let error = world.nodes[0].releases().put("site", world.path("build")).await.unwrap_err();
-        assert!(error.message.contains("no majority") && error.message.contains("node 3"), "{error}");
+        assert!(
+            error.message.contains("no majority") && error.message.contains("node 3"),
+            "{error}"
+        );
         let release = world.releases.status("site").await.unwrap();
         assert_eq!((release.current(), release.versions().len()), (Some(first), 1));
     });
@@ -226,7 +245,10 @@ fn content_decides_and_not_size_and_time() {
         world.follow().once().await.unwrap();
 
         // A fresh checkout.
-        fs::File::open(path).unwrap().set_modified(SystemTime::now() + Duration::from_secs(99)).unwrap();
+        fs::File::open(path)
+            .unwrap()
+            .set_modified(SystemTime::now() + Duration::from_secs(99))
+            .unwrap();
         let again = world.releases.put("site", &source).await.unwrap();
         assert_eq!((again.version(), again.is_new()), (first, false));
 
@@ -235,7 +257,8 @@ fn content_decides_and_not_size_and_time() {
         assert!(second.is_new() && second.sent_bytes() < 1000, "{second:?}");
         assert_eq!(world.follow().once().await.unwrap().version(), second.version());
         assert!(tree(&world.path("srv/current")) == tree(&source));
-        let older = |name| fs::metadata(world.path(&format!("srv/versions/{first}/files/{name}"))).unwrap();
+        let older =
+            |name| fs::metadata(world.path(&format!("srv/versions/{first}/files/{name}"))).unwrap();
         let newer = |name| fs::metadata(world.path("srv/current").join(name)).unwrap();
         assert_eq!(older("model").ino(), newer("model").ino());
         assert!(older("a").mtime() < newer("a").mtime());
@@ -256,7 +279,8 @@ fn moved_and_changed_files_travel_little_with_any_times() {
             let file = fs::File::open(world.write(&format!("build/{name}"), content)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
         };
-        let put = async || world.releases.put("site", world.path("build")).await.unwrap().sent_bytes();
+        let put =
+            async || world.releases.put("site", world.path("build")).await.unwrap().sent_bytes();
         // In a reproducible build, a changed shard looks like its moved neighbour.
         let (mut shard, small, large) = (noise(2 << 20), noise(200_000), noise(1_200_000));
         write("neighbour", &noise(shard.len()), 1);
@@ -291,7 +315,11 @@ fn collection_spares_an_upload_in_progress() {
             until("the removal", || !world.copy(0, first).exists()).await;
         };
         let (published, ()) = tokio::join!(slow.into_future(), rivals);
-        world.releases.get("site", Some(published.unwrap().version()), world.path("copy")).await.unwrap();
+        world
+            .releases
+            .get("site", Some(published.unwrap().version()), world.path("copy"))
+            .await
+            .unwrap();
         assert!(tree(&world.path("copy")) == tree(&world.path("slow")));
     });
 }
@@ -301,11 +329,23 @@ fn bad_input_changes_nothing() {
     run(1, async |world| {
         let (first, releases) = (world.put("1").await, &world.releases);
         fs::create_dir_all(world.path("empty/sub")).unwrap();
-        assert_eq!(releases.put("site", world.path("empty")).await.unwrap_err().code, Code::InvalidArgument);
-        assert_eq!(releases.put("../up", world.path("build")).await.unwrap_err().code, Code::InvalidArgument);
-        assert_eq!(releases.switch_to("site", first + 1, None).await.unwrap_err().code, Code::NotFound);
+        assert_eq!(
+            releases.put("site", world.path("empty")).await.unwrap_err().code,
+            Code::InvalidArgument
+        );
+        assert_eq!(
+            releases.put("../up", world.path("build")).await.unwrap_err().code,
+            Code::InvalidArgument
+        );
+        assert_eq!(
+            releases.switch_to("site", first + 1, None).await.unwrap_err().code,
+            Code::NotFound
+        );
         assert_eq!(releases.undo("site").await.unwrap_err().code, Code::NotFound);
-        assert_eq!(releases.remove_version("site", first).await.unwrap_err().code, Code::FailedPrecondition);
+        assert_eq!(
+            releases.remove_version("site", first).await.unwrap_err().code,
+            Code::FailedPrecondition
+        );
         world.write("build/a", "2");
         let rival = releases.put("site", world.path("build")).if_current(0);
         assert_eq!(rival.await.unwrap_err().code, Code::Aborted);
@@ -315,7 +355,12 @@ fn bad_input_changes_nothing() {
         follow("site").await.unwrap();
         assert!(follow("typo").await.unwrap_err().message.contains("belongs to"));
         assert!(
-            releases.put("site", world.path("other")).await.unwrap_err().message.contains("other/current")
+            releases
+                .put("site", world.path("other"))
+                .await
+                .unwrap_err()
+                .message
+                .contains("other/current")
         );
 
         world.write("srv/index.html", "mine");
@@ -345,7 +390,10 @@ fn damaged_copy_is_never_passed_on_and_is_replaced() {
 
         fs::remove_file(world.copy(2, version).join("sub/b")).unwrap();
         let findings = world.releases.verify("site", None).await.unwrap();
-        assert_eq!(findings.iter().map(|it| it.error().is_some()).collect::<Vec<_>>(), [false, false, true]);
+        assert_eq!(
+            findings.iter().map(|it| it.error().is_some()).collect::<Vec<_>>(),
+            [false, false, true]
+        );
         world.until_all_hold().await;
         for member in 0..3 {
             assert_eq!(tree(&world.copy(member, version)), tree(&world.path("build")));
@@ -371,7 +419,8 @@ fn publishing_and_following_are_rights_of_their_own() {
             );
             assert_eq!(denied.remove("site").await.unwrap_err().code, Code::PermissionDenied);
         }
-        let names: Vec<_> = follower.list().await.unwrap().iter().map(|it| it.name().to_owned()).collect();
+        let names: Vec<_> =
+            follower.list().await.unwrap().iter().map(|it| it.name().to_owned()).collect();
         assert_eq!(names, ["site"]);
         assert_eq!(
             follower.get("secret", None, world.path("copy")).await.unwrap_err().code,
@@ -392,7 +441,8 @@ fn holder_stays_while_a_version_needs_it() {
     run(3, async |world| {
         fs::write(world.configs[2].data_dir.join("releases"), "").unwrap();
         world.write("build/a", "1");
-        let version = world.nodes[0].releases().put("site", world.path("build")).await.unwrap().version();
+        let version =
+            world.nodes[0].releases().put("site", world.path("build")).await.unwrap().version();
         let error = world.nodes[0].remove_member(2).await.unwrap_err().to_string();
         assert!(error.contains(&format!("holds version {version} of the release site")), "{error}");
         fs::remove_file(world.configs[2].data_dir.join("releases")).unwrap();
@@ -408,7 +458,8 @@ fn source_that_changes_after_its_digest_gives_no_version() {
         (home.path().join("page"), home.path().join("site"), Arc::new(OnceLock::new()));
     runtime.block_on(Box::pin(async {
         let own = plain_node(home.path(), "own").start(&runtime).await.unwrap();
-        let router = direct::serve(Arc::clone(&cell), own.node_id(), site.clone(), async |_| Ok(()));
+        let router =
+            direct::serve(Arc::clone(&cell), own.node_id(), site.clone(), async |_| Ok(()));
         let host = plain_node(home.path(), "host").router(router).start(&runtime).await.unwrap();
         cell.get_or_init(|| host.clone());
         fs::write(&source, "old").unwrap();
@@ -424,7 +475,9 @@ fn source_that_changes_after_its_digest_gives_no_version() {
 #[test]
 fn source_that_changes_behind_the_upload_gives_no_version() {
     run(1, async |world| {
-        for (changed, text, is_published) in [("a", "new", false), ("added", "", false), ("a", "old", true)] {
+        for (changed, text, is_published) in
+            [("a", "new", false), ("added", "", false), ("a", "old", true)]
+        {
             world.write("build/a", "old");
             world.write("build/model", noise(200_000));
             let (path, once) = (world.path("build").join(changed), std::sync::Once::new());
@@ -435,7 +488,9 @@ fn source_that_changes_behind_the_upload_gives_no_version() {
             });
             let outcome = releases.put("site", world.path("build")).await;
             assert_eq!(outcome.is_ok(), is_published, "{changed}: {outcome:?}");
-            assert!(outcome.err().is_none_or(|error| error.message.contains("the source has changed")));
+            assert!(
+                outcome.err().is_none_or(|error| error.message.contains("the source has changed"))
+            );
         }
     });
 }
@@ -474,13 +529,16 @@ fn large_file_of_a_damaged_holder_is_refused() {
 #[test]
 fn put_outlives_the_only_node_of_its_client() {
     run(3, async |world| {
-        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else { unreachable!() };
+        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else {
+            unreachable!()
+        };
         let identity = local_authority(&RealVfs, dir)
             .unwrap()
             .issue_with(101, PeerRole::Operator, &Rights::default())
             .unwrap();
-        let releases =
-            Client::new(&world.runtime, &identity, [world.configs[2].bind], SOON).unwrap().releases();
+        let releases = Client::new(&world.runtime, &identity, [world.configs[2].bind], SOON)
+            .unwrap()
+            .releases();
         let put = releases.put("site", world.write("model", noise(400_000))).plan(&slowly(200_000));
         let stopping = async {
             world.until("the pin", |it| it.versions().len() == 1).await;
@@ -499,7 +557,8 @@ fn member_with_a_failed_disk_is_no_holder() {
     run(3, async |world| {
         let version = world.put("1").await;
         world.until_all_hold().await;
-        let fail = |member: usize| replace_with_a_file(&world.configs[member].data_dir.join("releases"));
+        let fail =
+            |member: usize| replace_with_a_file(&world.configs[member].data_dir.join("releases"));
         fail(1);
         world.releases.verify("site", None).await.unwrap();
         assert!(!world.releases.status("site").await.unwrap().versions()[0].holders().contains(&2));
@@ -518,7 +577,8 @@ fn forced_removal_names_the_versions_that_it_loses() {
         let version = world.put("1").await;
         world.until_all_hold().await;
         for member in 0..2 {
-            fs::write(world.configs[member].data_dir.join("releases/site/inherited"), "damaged").unwrap();
+            fs::write(world.configs[member].data_dir.join("releases/site/inherited"), "damaged")
+                .unwrap();
             fs::remove_file(world.copy(member, version).join("a")).unwrap();
         }
         world.releases.verify("site", None).await.unwrap();

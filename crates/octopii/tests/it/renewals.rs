@@ -66,11 +66,18 @@ fn with_gates(test: impl AsyncFnOnce(&[OctopiiNode], &[Gate])) {
             (testing::configs(3), [(); 3].map(|()| Gate::default()), Vec::new());
         for (mut config, gate) in configs.iter().cloned().zip(gates.clone()) {
             config.raft.request_timeout = PATIENCE;
-            nodes.push(OctopiiNode::builder(config).disk_state_machine(gate).start(&runtime).await.unwrap());
+            nodes.push(
+                OctopiiNode::builder(config)
+                    .disk_state_machine(gate)
+                    .start(&runtime)
+                    .await
+                    .unwrap(),
+            );
         }
         for node in &nodes {
             while node.upgrade().await.is_err() {}
-            // The first request checks the kind of the state machine. A closed gate would delay it, and hide a wrong renewal.
+            // The first request checks the kind of the state machine. A closed gate would delay it,
+            // and hide a wrong renewal.
             node.kv().revision().await.unwrap();
         }
         timeout(PATIENCE / 2, test(&nodes, &gates)).await.expect("the test ends");
@@ -79,7 +86,9 @@ fn with_gates(test: impl AsyncFnOnce(&[OctopiiNode], &[Gate])) {
 }
 
 fn leaders(nodes: &[OctopiiNode]) -> BTreeSet<usize> {
-    let leads = |at: &usize| nodes[*at].consensus_status().is_some_and(|status| status.role == Role::Leader);
+    let leads = |at: &usize| {
+        nodes[*at].consensus_status().is_some_and(|status| status.role == Role::Leader)
+    };
     (0..nodes.len()).filter(leads).collect()
 }
 
@@ -94,8 +103,9 @@ fn renewals_pass_a_long_command() {
             }
         }
         gates.iter().for_each(|gate| gate.set_closed(true));
-        let (kv, terms) =
-            (nodes[0].kv(), || nodes.iter().map(|node| node.consensus_status().unwrap().term).max());
+        let (kv, terms) = (nodes[0].kv(), || {
+            nodes.iter().map(|node| node.consensus_status().unwrap().term).max()
+        });
         let term = terms();
         let renewing = async {
             join_all(gates.iter().map(Gate::reached)).await;

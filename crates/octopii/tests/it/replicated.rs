@@ -25,7 +25,11 @@ impl Replicated for Counters {
 }
 
 async fn start(config: &Config, runtime: &OctopiiRuntime) -> Replica<Counters> {
-    OctopiiNode::builder(config.clone()).replicate(Counters::default()).start(runtime).await.unwrap()
+    OctopiiNode::builder(config.clone())
+        .replicate(Counters::default())
+        .start(runtime)
+        .await
+        .unwrap()
 }
 
 #[test]
@@ -50,7 +54,10 @@ fn replicated_state_survives_restarts() {
             let replica = &replicas[i % 3];
             assert_eq!(replica.propose(("a".into(), 2)).await.unwrap(), Ok(2 * i as u64));
         }
-        assert_eq!(replicas[0].propose(("a".into(), 0)).await.unwrap(), Err("a: nothing to add".into()));
+        assert_eq!(
+            replicas[0].propose(("a".into(), 0)).await.unwrap(),
+            Err("a: nothing to add".into())
+        );
         for replica in &replicas {
             assert_eq!(
                 replica.read(|counters| counters.0["a"]).await.unwrap(),
@@ -81,7 +88,9 @@ fn nodes_and_clients_share_the_key_value_handle() {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let cluster = testing::cluster(3, &runtime).await.unwrap();
-        let octopii::IdentitySource::LocalAuthority(dir) = &cluster.configs()[0].identity else { panic!() };
+        let octopii::IdentitySource::LocalAuthority(dir) = &cluster.configs()[0].identity else {
+            panic!()
+        };
         let authority = local_authority(&octopii::vfs::RealVfs, dir).unwrap();
         let identity = authority.issue_as(1_000, octopii::identity::PeerRole::Client).unwrap();
         let addresses = cluster.iter().map(|node| node.local_addr());

@@ -1,4 +1,5 @@
-//! Tests that commands, replies and states of replicated types stay as they are, or fail without an effect.
+//! Tests that commands, replies and states of replicated types stay as they are, or fail without an
+//! effect.
 
 #[path = "../../../octopii-rpc/tests/it/samples.rs"]
 #[expect(unused_macros, unused_imports, reason = "this test combines all types in one")]
@@ -43,8 +44,18 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Replicated
 
 #[test]
 fn random_values_arrive_equal_and_survive_a_snapshot() {
-    type All =
-        (Order, Flat, Internal, Adjacent, Untagged, External, OneWay, Labelled, Exotic, serde_json::Value);
+    type All = (
+        Order,
+        Flat,
+        Internal,
+        Adjacent,
+        Untagged,
+        External,
+        OneWay,
+        Labelled,
+        Exotic,
+        serde_json::Value,
+    );
     fn any<T: Sample>(rng: &mut StdRng) -> T {
         T::random(rng)
     }
@@ -53,7 +64,8 @@ fn random_values_arrive_equal_and_survive_a_snapshot() {
     runtime.block_on(async {
         let (node, mut sent) = (start::<List<All>>(&configs[0], &runtime).await, Vec::new());
         eventually("a purge", async || {
-            let value: All = (any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r));
+            let value: All =
+                (any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r));
             assert_eq!(node.propose(value.clone()).await.as_ref(), Ok(&value));
             sent.push(value);
             sent.len() >= 100 && node.consensus_status().unwrap().purged.is_some()
@@ -96,7 +108,10 @@ fn bad_commands_have_no_effect() {
 
         let before = node.consensus_status().unwrap().last_log;
         assert_rejected(node.propose(Err((noted(), Pair(1, Some(2))))).await, &["note"]);
-        assert_rejected(node.propose(Err((Ambiguous::Plain { amount: 1 }, Pair(1, None)))).await, &["tuple"]);
+        assert_rejected(
+            node.propose(Err((Ambiguous::Plain { amount: 1 }, Pair(1, None)))).await,
+            &["tuple"],
+        );
         assert_rejected(
             node.deref().propose([vec![0], vec![1; 100_000], vec![0]].concat()).await,
             &["nested"],
@@ -119,7 +134,10 @@ fn size_limit_is_that_of_bincode() {
     runtime.block_on(async {
         let node = start::<List<Vec<u8>>>(&config, &runtime).await;
         assert_eq!(node.propose(vec![255; 990]).await, Ok(vec![255; 990]));
-        assert!(matches!(node.propose(vec![255; 1001]).await, Err(ConsensusError::TooLarge { .. })));
+        assert!(matches!(
+            node.propose(vec![255; 1001]).await,
+            Err(ConsensusError::TooLarge { .. })
+        ));
     });
 }
 
@@ -153,7 +171,10 @@ fn bad_reply_fails_its_caller_and_bad_snapshot_keeps_the_log() {
         let node = start::<Careless>(&configs[0], &runtime).await;
         for _ in 0..20 {
             let error = node.propose(()).await.unwrap_err();
-            assert!(matches!(&error, ConsensusError::UnknownReply(why) if why.contains("secret")), "{error}");
+            assert!(
+                matches!(&error, ConsensusError::UnknownReply(why) if why.contains("secret")),
+                "{error}"
+            );
             // The node looks for a due snapshot every 20 ms.
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -181,7 +202,8 @@ impl Replicated for Gated {
 #[test]
 #[expect(clippy::await_holding_lock, reason = "the lock blocks the leader")]
 fn leader_with_a_blocked_apply_hands_over() {
-    let (runtimes, (mut configs, _dirs)) = ([(); 3].map(|()| OctopiiRuntime::new(2)), configs(3, 100_000));
+    let (runtimes, (mut configs, _dirs)) =
+        ([(); 3].map(|()| OctopiiRuntime::new(2)), configs(3, 100_000));
     configs[0].raft.request_timeout = Duration::from_secs(2);
     runtimes[1].block_on(async {
         let mut nodes = Vec::new();
@@ -198,7 +220,11 @@ fn leader_with_a_blocked_apply_hands_over() {
         .await;
         let gate = gate.unwrap();
         let held = gate.lock().unwrap();
-        assert_eq!(nodes[1].propose(()).await, Ok(2), "the retry at the next leader is applied once");
+        assert_eq!(
+            nodes[1].propose(()).await,
+            Ok(2),
+            "the retry at the next leader is applied once"
+        );
         drop(held);
         eventually("the old leader", async || nodes[0].read(|state| state.0).await == Ok(2)).await;
     });

@@ -22,7 +22,9 @@ async fn members(configs: &Configs, runtime: &OctopiiRuntime, router: &Router) -
         config.limits.stream_window = 1 << 20;
         config.limits.connection_window = 16 << 20;
         config.profile = Some(Profile::Wan);
-        nodes.push(OctopiiNode::builder(config).router(router.clone()).start(runtime).await.unwrap());
+        nodes.push(
+            OctopiiNode::builder(config).router(router.clone()).start(runtime).await.unwrap(),
+        );
     }
     nodes[0].kv().put("before", "1").await.unwrap();
     nodes
@@ -32,7 +34,10 @@ async fn assert_both_work(nodes: &[OctopiiNode]) {
     for (node, other) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
         for len in [1, 100_000] {
             node.kv().put("after", vec![7; len]).await.unwrap();
-            node.rpc().call_raw(other.local_addr(), ECHO, Bytes::from(vec![7; len]), SOON).await.unwrap();
+            node.rpc()
+                .call_raw(other.local_addr(), ECHO, Bytes::from(vec![7; len]), SOON)
+                .await
+                .unwrap();
         }
     }
 }
@@ -53,8 +58,12 @@ fn unread_downloads_stop_neither_calls_nor_consensus() {
         let nodes = members(&configs, &runtime, &router).await;
         let mut unread = Vec::new();
         for _ in 0..20 {
-            let opening =
-                nodes[0].rpc().server_stream::<_, String>(nodes[1].local_addr(), "export", &(), DAY);
+            let opening = nodes[0].rpc().server_stream::<_, String>(
+                nodes[1].local_addr(),
+                "export",
+                &(),
+                DAY,
+            );
             unread.push(opening.await.unwrap());
         }
         let mut before = usize::MAX;
@@ -77,12 +86,17 @@ fn subscriptions_fail_at_their_limit_and_leave_room_for_calls_and_consensus() {
         let mut open = Vec::new();
         for (node, other) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
             let subscribe = async || {
-                let mut events =
-                    node.rpc().server_stream::<_, ()>(other.local_addr(), "subscribe", &(), DAY).await?;
+                let mut events = node
+                    .rpc()
+                    .server_stream::<_, ()>(other.local_addr(), "subscribe", &(), DAY)
+                    .await?;
                 events.next().await.unwrap().map(|()| events)
             };
             let status = loop {
-                match tokio::time::timeout(SOON, subscribe()).await.expect("a subscription never waits") {
+                match tokio::time::timeout(SOON, subscribe())
+                    .await
+                    .expect("a subscription never waits")
+                {
                     Ok(events) => open.push(events),
                     Err(status) => break status,
                 }

@@ -1,5 +1,5 @@
-//! Tests of replacing the key of a running node: which nodes may issue the certificate, and the state after a
-//! failed change.
+//! Tests of replacing the key of a running node: which nodes may issue the certificate, and the
+//! state after a failed change.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,7 +27,11 @@ const SOON: Duration = Duration::from_secs(20);
 
 /// Configuration of an issuing node.
 fn issuing(home: &Path, file: &Path) -> Config {
-    Config { authority: Some(file.to_owned()), consensus: false, ..Config::new(home.join("issuing")) }
+    Config {
+        authority: Some(file.to_owned()),
+        consensus: false,
+        ..Config::new(home.join("issuing"))
+    }
 }
 
 fn authority(home: &Path) -> (ClusterAuthority, PathBuf) {
@@ -38,7 +42,11 @@ fn authority(home: &Path) -> (ClusterAuthority, PathBuf) {
 }
 
 /// Starts a node with its key in the data directory. It does not issue certificates.
-async fn victim(home: &Path, authority: &ClusterAuthority, runtime: &OctopiiRuntime) -> OctopiiNode {
+async fn victim(
+    home: &Path,
+    authority: &ClusterAuthority,
+    runtime: &OctopiiRuntime,
+) -> OctopiiNode {
     let dir = home.join("victim");
     std::fs::create_dir(&dir).unwrap();
     write_secret(&dir.join("identity.pem"), &authority.issue(7).unwrap().to_pem());
@@ -63,19 +71,26 @@ impl ForgingIssuer {
     ) -> Self {
         let identity = authority.issue_as(66, role).unwrap();
         let endpoint = Endpoint::bind(executor, &identity, EndpointOptions::default()).unwrap();
-        let (asked, rpc) = (Arc::new(AtomicUsize::new(0)), RpcClient::new(&endpoint, StreamKind::Rpc));
+        let (asked, rpc) =
+            (Arc::new(AtomicUsize::new(0)), RpcClient::new(&endpoint, StreamKind::Rpc));
         let counting = Arc::clone(&asked);
         let mut router = Router::new();
         router.register_raw(RENEW, move |_: Context, request: Bytes| {
             counting.fetch_add(1, Ordering::Relaxed);
             answer(request, rpc.clone())
         });
-        let server = Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let server =
+            Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
         Self { endpoint, asked, _server: server }
     }
 
     /// Creates a forger that returns certificates for node 7 from the authority `by`.
-    fn forging(executor: &Executor, ours: &ClusterAuthority, role: PeerRole, by: ClusterAuthority) -> Self {
+    fn forging(
+        executor: &Executor,
+        ours: &ClusterAuthority,
+        role: PeerRole,
+        by: ClusterAuthority,
+    ) -> Self {
         Self::new(executor, ours, role, move |request, _| {
             let key = request[..32].try_into().unwrap();
             let certified = by.certify(7, PeerRole::Member, &key).unwrap();
@@ -111,7 +126,8 @@ fn forged_certificates_are_refused() {
         let issuing = OctopiiNode::start(issuing(home.path(), &file), &runtime).await.unwrap();
         let victim = victim(home.path(), &ours, &runtime).await;
         let on_disk = || std::fs::read(victim.data_dir().join("identity.pem")).unwrap();
-        let (before, hash, executor) = (on_disk(), victim.identity().hash(), victim.executor().clone());
+        let (before, hash, executor) =
+            (on_disk(), victim.identity().hash(), victim.executor().clone());
         let passed_on = Arc::new(Mutex::new(None));
         let own = || ours.successor().unwrap().without_predecessors();
         let forgers = [
@@ -131,7 +147,10 @@ fn forged_certificates_are_refused() {
         for role in [PeerRole::Client, PeerRole::Operator] {
             let authority = ClusterAuthority::from_pem(&ours.to_pem()).unwrap();
             let forger = ForgingIssuer::forging(&executor, &ours, role, authority);
-            let error = victim.rotate_identity(Some(forger.endpoint.local_addr().into())).await.unwrap_err();
+            let error = victim
+                .rotate_identity(Some(forger.endpoint.local_addr().into()))
+                .await
+                .unwrap_err();
             assert!(matches!(error, RotateError::NotIssued(_)), "{error}");
             assert!(error.to_string().contains("instead of a member"), "{error}");
             assert_eq!(forger.asked.load(Ordering::Relaxed), 0);
@@ -191,8 +210,8 @@ impl VfsLayer for GatedVfs {
     }
 }
 
-/// A node stops while its disk is slow. The next start must not get the directory before the last write of
-/// the stopped node has ended. Otherwise this write would overwrite newer data.
+/// A node stops while its disk is slow. The next start must not get the directory before the last
+/// write of the stopped node has ended. Otherwise this write would overwrite newer data.
 #[test]
 fn directory_stays_locked_until_writes_end() {
     let home = tempdir().unwrap();
@@ -229,7 +248,8 @@ fn directory_stays_locked_until_writes_end() {
     });
 }
 
-/// An operator cancels the call while the disk is slow. Afterwards the node must use the identity on disk.
+/// An operator cancels the call while the disk is slow. Afterwards the node must use the identity
+/// on disk.
 #[test]
 fn dropped_rotation_completes() {
     let home = tempdir().unwrap();
@@ -288,8 +308,10 @@ fn node_refuses_identities_that_peers_would_refuse() {
         let good = authority.issue(7).unwrap();
         // Another authority of the same cluster has issued the certificate.
         let stranger = authority.successor().unwrap().issue(7).unwrap().to_pem();
-        let section = |pem: &str, n| format!("-----BEGIN{}", pem.split("-----BEGIN").nth(n).unwrap());
-        let unchained = section(&stranger, 1) + &section(&good.to_pem(), 2) + &section(&stranger, 4);
+        let section =
+            |pem: &str, n| format!("-----BEGIN{}", pem.split("-----BEGIN").nth(n).unwrap());
+        let unchained =
+            section(&stranger, 1) + &section(&good.to_pem(), 2) + &section(&stranger, 4);
         let identity = IdentitySource::File(file.clone());
         let config = Config { identity, consensus: false, ..Config::new(home.path().join("data")) };
         write_secret(&file, &unchained);
@@ -299,7 +321,8 @@ fn node_refuses_identities_that_peers_would_refuse() {
         std::fs::write(&file, good.to_pem()).unwrap();
         let node = OctopiiNode::start(config, &runtime).await.unwrap();
         let revoked = authority.issue(7).unwrap();
-        let revocation = authority.revoke(RevocationSubject::Certificate(revoked.hash()), 1).unwrap();
+        let revocation =
+            authority.revoke(RevocationSubject::Certificate(revoked.hash()), 1).unwrap();
         node.revoke(&revocation).await.unwrap();
         for (pem, reason) in [
             (unchained, "none of the trusted"),
@@ -315,7 +338,9 @@ fn node_refuses_identities_that_peers_would_refuse() {
         }
         std::fs::remove_file(&file).unwrap();
         std::os::unix::fs::symlink("/dev/null", &file).unwrap();
-        assert!(node.reload_identity().await.unwrap_err().to_string().contains("only a regular file"));
+        assert!(
+            node.reload_identity().await.unwrap_err().to_string().contains("only a regular file")
+        );
         node.shutdown().await;
     });
 }

@@ -1,4 +1,5 @@
-//! Tests that the data of format 2 opens. `tests/fixtures/data-dir-2/README.md` describes the fixture.
+//! Tests that the data of format 2 opens. `tests/fixtures/data-dir-2/README.md` describes the
+//! fixture.
 
 #[path = "../fixtures/data-dir-2/ledger.rs"]
 mod ledger;
@@ -71,7 +72,10 @@ fn store_has_its_values_history_and_leases() {
             let mut history = kv.watch("key").from(4).await.unwrap();
             for i in 1..=60 {
                 let change = history.next().await.unwrap().unwrap();
-                assert_eq!((change.revision, change.events[0].value.clone()), (3 + i, Some(value(i))));
+                assert_eq!(
+                    (change.revision, change.events[0].value.clone()),
+                    (3 + i, Some(value(i)))
+                );
             }
             let events = history.next().await.unwrap().unwrap().events;
             let values: Vec<_> = events.into_iter().map(|event| event.value).collect();
@@ -103,12 +107,17 @@ fn replicated_type_has_its_snapshot_and_the_commands_after_it() {
     let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     for round in 0..2 {
         runtime.block_on(async {
-            let builder = OctopiiNode::builder(config(home.path(), "ledger")).replicate(Ledger::default());
+            let builder =
+                OctopiiNode::builder(config(home.path(), "ledger")).replicate(Ledger::default());
             let node = builder.start(&runtime).await.unwrap();
             let food = Account { balance: -300 + i64::from(round), note: None };
-            let expected = Ledger { accounts: [rent(), ("food".into(), food)].into(), commands: 54 + round };
+            let expected =
+                Ledger { accounts: [rent(), ("food".into(), food)].into(), commands: 54 + round };
             assert_eq!(node.read(Ledger::clone).await.unwrap(), expected);
-            assert!(node.consensus_status().unwrap().purged.is_some(), "only the snapshot has the beginning");
+            assert!(
+                node.consensus_status().unwrap().purged.is_some(),
+                "only the snapshot has the beginning"
+            );
             let reply = node.propose(Command::Book("food".into(), 1)).await.unwrap();
             assert_eq!(reply, Ok(-299 + i64::from(round)));
             node.shutdown().await;
@@ -149,17 +158,29 @@ fn changed_types_are_refused_and_a_migration_opens_the_data() {
     let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     let builder = || OctopiiNode::builder(config(home.path(), "ledger"));
     runtime.block_on(async {
-        let refused =
-            builder().replicate(Dated::<0>::default()).start(&runtime).await.unwrap_err().to_string();
+        let refused = builder()
+            .replicate(Dated::<0>::default())
+            .start(&runtime)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("in entry") && refused.contains("migration"), "{refused}");
-        let refused = builder().replicate(Longer::default()).start(&runtime).await.unwrap_err().to_string();
+        let refused =
+            builder().replicate(Longer::default()).start(&runtime).await.unwrap_err().to_string();
         assert!(
-            refused.contains("snapshot") && refused.contains("migration") && !refused.contains("damaged"),
+            refused.contains("snapshot")
+                && refused.contains("migration")
+                && !refused.contains("damaged"),
             "{refused}"
         );
 
         let migration = Migration::new(Ledger::default(), Dated::<1>);
-        let node = builder().replicate(Dated::default()).migration(migration).start(&runtime).await.unwrap();
+        let node = builder()
+            .replicate(Dated::default())
+            .migration(migration)
+            .start(&runtime)
+            .await
+            .unwrap();
         assert_eq!(node.propose((Command::Book("food".into(), 1), Some(2026))).await, Ok(Ok(-299)));
     });
 }
@@ -184,7 +205,11 @@ fn backups_restore() {
         node.shutdown().await;
 
         let (_, config, _dir) = restore("ledger.backup");
-        let node = OctopiiNode::builder(config).replicate(Ledger::default()).start(&runtime).await.unwrap();
+        let node = OctopiiNode::builder(config)
+            .replicate(Ledger::default())
+            .start(&runtime)
+            .await
+            .unwrap();
         let expected = Ledger { accounts: [rent()].into(), commands: 51 };
         assert_eq!(node.read(Ledger::clone).await.unwrap(), expected);
         node.shutdown().await;
@@ -195,7 +220,10 @@ fn backups_restore() {
 fn partial_file_resumes_and_received_directory_is_updated() {
     let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     let (home, inbox) = (home.path(), home.path().join("store/inbox"));
-    adopt_copy(&inbox.join(".octopii-trees").join(hashed("photos")).join("owner"), &inbox.join("photos"));
+    adopt_copy(
+        &inbox.join(".octopii-trees").join(hashed("photos")).join("owner"),
+        &inbox.join("photos"),
+    );
     let large = [&b"first"[..], &vec![7; 8 << 20], b"last"].concat();
     fs::create_dir(home.join("shared")).unwrap();
     fs::write(home.join("shared/large"), &large).unwrap();
@@ -206,9 +234,11 @@ fn partial_file_resumes_and_received_directory_is_updated() {
         OctopiiNode::start(config(home, "store"), &runtime).await.unwrap().shutdown().await;
         let node = OctopiiNode::start(config(home, "store"), &runtime).await.unwrap();
         let sender = Config { node_id: Some(2), consensus: false, ..config(home, "sender") };
-        let sender = OctopiiNode::builder(sender).share(home.join("shared")).start(&runtime).await.unwrap();
+        let sender =
+            OctopiiNode::builder(sender).share(home.join("shared")).start(&runtime).await.unwrap();
 
-        let fetch = node.fetch_digest(Digest::of(&large), [sender.local_addr()], inbox.join("large"));
+        let fetch =
+            node.fetch_digest(Digest::of(&large), [sender.local_addr()], inbox.join("large"));
         assert_eq!(fetch.await.unwrap().resumed, 4 << 20);
         assert!(fs::read(inbox.join("large")).unwrap() == large);
 

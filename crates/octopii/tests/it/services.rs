@@ -20,8 +20,8 @@ use octopii::rpc::{CallOptions, Context, Requests, Router};
 use octopii::testing::{self, Configs};
 use octopii::transfer::Digest;
 use octopii::{
-    Address, Bytes, ChunkSource, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replica,
-    Replicated, Status,
+    Address, Bytes, ChunkSource, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime,
+    Replica, Replicated, Status,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -45,18 +45,29 @@ async fn serve(config: &Config, router: Router, runtime: &OctopiiRuntime) -> Oct
 async fn pair(router: Router) -> (OctopiiNode, OctopiiNode, Configs) {
     let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(2);
-    (serve(&configs[0], Router::new(), &runtime).await, serve(&configs[1], router, &runtime).await, configs)
+    (
+        serve(&configs[0], Router::new(), &runtime).await,
+        serve(&configs[1], router, &runtime).await,
+        configs,
+    )
 }
 
 fn authority(config: &Config) -> ClusterAuthority {
-    let IdentitySource::LocalAuthority(dir) = &config.identity else { panic!("not a test configuration") };
+    let IdentitySource::LocalAuthority(dir) = &config.identity else {
+        panic!("not a test configuration")
+    };
     octopii::identity::local_authority(&octopii::vfs::RealVfs, dir).unwrap()
 }
 
 fn client(configs: &[Config], id: u64, rights: &Rights, runtime: &OctopiiRuntime) -> Client {
     let identity = authority(&configs[0]).issue_with(id, PeerRole::Client, rights).unwrap();
-    Client::new(runtime, &identity, configs.iter().map(|config| config.bind), Duration::from_secs(15))
-        .unwrap()
+    Client::new(
+        runtime,
+        &identity,
+        configs.iter().map(|config| config.bind),
+        Duration::from_secs(15),
+    )
+    .unwrap()
 }
 
 fn noise(len: usize, seed: u64) -> Vec<u8> {
@@ -81,10 +92,9 @@ fn site(text: &str) -> tempfile::TempDir {
 fn counting() -> Router {
     let mut router = Router::new();
     router.register("double", |_: Context, n: u64| async move { Ok(2 * n) });
-    router.register_server_stream(
-        "count",
-        |_: Context, n: u64| async move { Ok(stream::iter((0..n).map(Ok))) },
-    );
+    router.register_server_stream("count", |_: Context, n: u64| async move {
+        Ok(stream::iter((0..n).map(Ok)))
+    });
     router
 }
 
@@ -120,11 +130,19 @@ impl Replicated for Queue {
     }
 }
 
-async fn replicas<T: Replicated + Default>(configs: &[Config], runtime: &OctopiiRuntime) -> Vec<Replica<T>> {
+async fn replicas<T: Replicated + Default>(
+    configs: &[Config],
+    runtime: &OctopiiRuntime,
+) -> Vec<Replica<T>> {
     let mut nodes = Vec::new();
     for config in configs {
-        nodes
-            .push(OctopiiNode::builder(config.clone()).replicate(T::default()).start(runtime).await.unwrap());
+        nodes.push(
+            OctopiiNode::builder(config.clone())
+                .replicate(T::default())
+                .start(runtime)
+                .await
+                .unwrap(),
+        );
     }
     for node in &nodes {
         node.wait_for_leader(SOON).await.unwrap();
@@ -133,7 +151,10 @@ async fn replicas<T: Replicated + Default>(configs: &[Config], runtime: &Octopii
 }
 
 /// Starts peers that each share a directory `blobs`, and returns these directories too.
-async fn sharing(count: usize, runtime: &OctopiiRuntime) -> (Vec<OctopiiNode>, Vec<PathBuf>, Configs) {
+async fn sharing(
+    count: usize,
+    runtime: &OctopiiRuntime,
+) -> (Vec<OctopiiNode>, Vec<PathBuf>, Configs) {
     let configs = testing::configs(count);
     let mut nodes = Vec::new();
     let mut dirs = Vec::new();

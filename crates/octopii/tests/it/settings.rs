@@ -14,8 +14,11 @@ const DEADLINE: Duration = Duration::from_secs(60);
 fn one_file_configures_calls_and_connections() {
     let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
     let file = home.path().join("octopii.toml");
-    std::fs::write(&file, "consensus = false\n[client]\nmax_response = 20000\n[endpoint]\nmtu = 1200")
-        .unwrap();
+    std::fs::write(
+        &file,
+        "consensus = false\n[client]\nmax_response = 20000\n[endpoint]\nmtu = 1200",
+    )
+    .unwrap();
     let consensus = Config::load(Some(&file)).unwrap().consensus;
     let settings = Settings::load(Some(&file)).unwrap();
     let builder = |name| OctopiiNode::builder(Config { consensus, ..config(home.path(), name) });
@@ -29,7 +32,9 @@ fn one_file_configures_calls_and_connections() {
         let plain = builder("plain").start(&runtime).await.unwrap();
         let limited = builder("limited").settings(settings.clone()).start(&runtime).await.unwrap();
         let (addr, body) = (server.local_addr(), Bytes::from_static(b"ab"));
-        let client = Client::with_settings(&runtime, &plain.identity(), [addr], DEADLINE, &settings).unwrap();
+        let client =
+            Client::with_settings(&runtime, &plain.identity(), [addr], DEADLINE, &settings)
+                .unwrap();
 
         assert_eq!(
             plain.rpc().call_raw(addr, "repeat", body.clone(), DEADLINE).await.unwrap().len(),
@@ -48,7 +53,8 @@ fn invalid_settings_leave_no_data_directory() {
     let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(1));
     let mut settings = Settings::default();
     settings.endpoint.idle_timeout = Some(Duration::from_secs(1));
-    let starting = OctopiiNode::builder(config(home.path(), "node")).settings(settings).start(&runtime);
+    let starting =
+        OctopiiNode::builder(config(home.path(), "node")).settings(settings).start(&runtime);
     let error = runtime.block_on(starting).unwrap_err().to_string();
     assert!(error.contains("endpoint.keep_alive"), "{error}");
     assert!(!home.path().join("node").exists());

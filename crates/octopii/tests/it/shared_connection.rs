@@ -6,7 +6,8 @@ use tempfile::tempdir;
 
 use crate::config;
 
-/// Regression: transfers and calls took each other's streams. The transfer failed, and calls stalled for 5 s.
+/// Regression: transfers and calls took each other's streams. The transfer failed, and calls
+/// stalled for 5 s.
 #[test]
 fn calls_and_a_transfer_share_a_connection() {
     let home = tempdir().unwrap();
@@ -15,12 +16,17 @@ fn calls_and_a_transfer_share_a_connection() {
     router.register("double", |_: octopii::rpc::Context, n: u64| async move { Ok(n * 2) });
     runtime.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
-        let b = OctopiiNode::builder(config(home.path(), "b")).router(router).start(&runtime).await.unwrap();
+        let b = OctopiiNode::builder(config(home.path(), "b"))
+            .router(router)
+            .start(&runtime)
+            .await
+            .unwrap();
         let peer = a.connect(b.local_addr()).await.unwrap();
         let file = home.path().join("bulk.bin");
         std::fs::write(&file, vec![5; 64 << 20]).unwrap();
         let bulk = peer.clone();
-        let transfer = runtime.spawn(async move { bulk.send_chunk_verified(&ChunkSource::File(file)).await });
+        let transfer =
+            runtime.spawn(async move { bulk.send_chunk_verified(&ChunkSource::File(file)).await });
         let mut calls = 0u64;
         while !transfer.is_finished() {
             let doubled: u64 = peer.call("double", &calls, crate::SOON).await.unwrap();

@@ -11,7 +11,8 @@ fn application_cannot_change_the_topic_of_consensus() {
     runtime.block_on(async {
         let mut settings = Settings::default();
         settings.wal.segment_size = Some(1 << 20);
-        let start = || OctopiiNode::builder(configs[0].clone()).settings(settings.clone()).start(&runtime);
+        let start =
+            || OctopiiNode::builder(configs[0].clone()).settings(settings.clone()).start(&runtime);
         let node = start().await.unwrap();
         node.kv().put("key", "value").await.unwrap();
         let log = node.wal().unwrap().clone();
@@ -19,7 +20,8 @@ fn application_cannot_change_the_topic_of_consensus() {
         for _ in 0..15 {
             outbox.append(vec![7; 100_000]).unwrap().durable().await.unwrap();
         }
-        let lagging: Vec<_> = log.lagging_topics().into_iter().map(|lagging| lagging.topic).collect();
+        let lagging: Vec<_> =
+            log.lagging_topics().into_iter().map(|lagging| lagging.topic).collect();
         assert_eq!(lagging, ["outbox"]);
 
         let mut cursor = raft.cursor("reader").unwrap();
@@ -42,7 +44,9 @@ fn application_cannot_change_the_topic_of_consensus() {
             raft.append_async("entry").await,
             log.commit_async(first).await,
         ];
-        for (n, change) in changes.into_iter().chain(others.map(|batch| log.commit(batch))).enumerate() {
+        for (n, change) in
+            changes.into_iter().chain(others.map(|batch| log.commit(batch))).enumerate()
+        {
             assert!(matches!(change, Err(Error::ProtectedTopic { .. })), "change {n}: {change:?}");
         }
         log.close().unwrap();

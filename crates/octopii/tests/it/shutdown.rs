@@ -11,7 +11,8 @@ use octopii::identity::ClusterAuthority;
 use octopii::network::ConnectError;
 use octopii::rpc::{Context, LocalCall, Router};
 use octopii::transfer::{
-    Destination, FailureCode, Offer, Pairing, PairingError, PairingOptions, Refusal, Source, TicketUse,
+    Destination, FailureCode, Offer, Pairing, PairingError, PairingOptions, Refusal, Source,
+    TicketUse,
 };
 use octopii::{Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime, testing};
 use tempfile::{TempDir, tempdir};
@@ -44,8 +45,8 @@ impl Members {
     }
 }
 
-/// An application may keep peers and other handles after the shutdown. Each of them refers to the node's port
-/// and directory.
+/// An application may keep peers and other handles after the shutdown. Each of them refers to the
+/// node's port and directory.
 #[test]
 fn shutdown_frees_port_and_directory() {
     let cluster = Members::new(1);
@@ -80,7 +81,8 @@ fn shutdown_frees_port_and_directory() {
     });
 }
 
-/// The connection to the killed process of the member is silent, so neither side can close it in order.
+/// The connection to the killed process of the member is silent, so neither side can close it in
+/// order.
 #[test]
 fn shutdown_does_not_wait_for_lost_connections() {
     let cluster = Members::new(2);
@@ -104,12 +106,15 @@ fn shutdown_does_not_wait_for_lost_connections() {
 #[test]
 fn a_dropped_node_starts_again_after_a_peer_has_restarted() {
     let (members, runtime) = (Members::new(2), OctopiiRuntime::new(2));
-    let start =
-        |id| crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(members.config(id), &runtime)));
+    let start = |id| {
+        crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(members.config(id), &runtime)))
+    };
     let mut nodes = vec![start(1).unwrap(), start(2).unwrap()];
     for id in [1, 2, 1] {
         let writing = async { while nodes[1].kv().put("key", "value").await.is_err() {} };
-        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), writing).await }).unwrap();
+        runtime
+            .block_on(async { tokio::time::timeout(Duration::from_secs(60), writing).await })
+            .unwrap();
         drop(nodes.remove(0));
         nodes.push(start(id).unwrap());
     }
@@ -143,9 +148,14 @@ fn endless_operations(
         assert!(matches!(node.peer(to).recv().await, Err(ConnectError::EndpointClosed)));
     });
     spawn!("recv_chunk_verified", |node, _| {
-        assert!(matches!(node.peer(to).recv_chunk_verified().await, Err(ConnectError::EndpointClosed)));
+        assert!(matches!(
+            node.peer(to).recv_chunk_verified().await,
+            Err(ConnectError::EndpointClosed)
+        ));
     });
-    spawn!("consensus_stopped", |node, _| assert!(node.consensus_stopped().await.contains("shut down")));
+    spawn!("consensus_stopped", |node, _| assert!(
+        node.consensus_stopped().await.contains("shut down")
+    ));
     spawn!("send", |node, _| assert!(node.peer(to).send("unread").await.is_err()));
     spawn!("call", |node, _| assert!(node.peer(to).call::<_, ()>("wait", &(), DAY).await.is_err()));
     spawn!("server_stream", |node, _| {
@@ -153,7 +163,8 @@ fn endless_operations(
             assert!(responses.next().await.unwrap().is_err());
         }
     });
-    let follow = node.guest(1, false, to).methods().into_iter().find(|method| method.name == "follow");
+    let follow =
+        node.guest(1, false, to).methods().into_iter().find(|method| method.name == "follow");
     if let Some(follow) = follow {
         spawn!("call of a guest", |node, _| {
             let call = LocalCall::new(&follow, vec!["null".into()], DAY);
@@ -166,11 +177,16 @@ fn endless_operations(
     });
     spawn!("transfer with retries", |node, home| {
         assert!(
-            node.transfer(home.join("shared/large"), to).rate_limit(1000).retries(u32::MAX).await.is_err()
+            node.transfer(home.join("shared/large"), to)
+                .rate_limit(1000)
+                .retries(u32::MAX)
+                .await
+                .is_err()
         );
     });
     spawn!("transfer of a directory", |node, home| {
-        let sending = node.transfer(home.join("shared"), to).name("slow").rate_limit(1000).retries(u32::MAX);
+        let sending =
+            node.transfer(home.join("shared"), to).name("slow").rate_limit(1000).retries(u32::MAX);
         assert!(sending.await.is_err());
     });
     spawn!("transfer of a silent stream", |node, _| {
@@ -182,7 +198,8 @@ fn endless_operations(
         while watch.next().await.is_some() {}
     });
     spawn!("fetch with retries", |node, home| {
-        let fetching = node.fetch(to, "shared/large", home.join("copy")).rate_limit(1000).retries(u32::MAX);
+        let fetching =
+            node.fetch(to, "shared/large", home.join("copy")).rate_limit(1000).retries(u32::MAX);
         assert!(fetching.await.is_err());
     });
     spawn!("fetch into a full pipe", |node, _| {
@@ -200,21 +217,27 @@ async fn assert_everything_ends(end: impl AsyncFnOnce(&OctopiiNode, &OctopiiRunt
     let (home, runtimes) = (tempdir().unwrap(), [OctopiiRuntime::new(1), OctopiiRuntime::new(1)]);
     let home = home.path();
     std::fs::create_dir_all(home.join("shared/small")).unwrap();
-    std::fs::write(home.join("shared/large"), (0..4 << 20).map(|n| n as u8).collect::<Vec<_>>()).unwrap();
+    std::fs::write(home.join("shared/large"), (0..4 << 20).map(|n| n as u8).collect::<Vec<_>>())
+        .unwrap();
     let mut config = Config { consensus: false, call_timeout: DAY, ..crate::config(home, "node") };
     config.rpc.drain_timeout = Duration::from_millis(50);
-    let node = OctopiiNode::builder(config).router(endless_methods()).start(&runtimes[0]).await.unwrap();
+    let node =
+        OctopiiNode::builder(config).router(endless_methods()).start(&runtimes[0]).await.unwrap();
     let peer = plain_node(home, "peer").router(endless_methods()).share(home.join("shared"));
     let peer = peer.start(&runtimes[1]).await.unwrap();
 
     let pending = endless_operations(&node, peer.local_addr(), home);
-    until("the watches", || home.join("mirror").exists() && peer.inbox_dir().join("small").exists()).await;
+    until("the watches", || {
+        home.join("mirror").exists() && peer.inbox_dir().join("small").exists()
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     for (name, task) in &pending {
         assert!(!task.is_finished(), "ended before the node: {name}");
     }
     end(&node, &runtimes[0]).await;
-    let all: Vec<_> = pending.into_iter().chain(endless_operations(&node, peer.local_addr(), home)).collect();
+    let all: Vec<_> =
+        pending.into_iter().chain(endless_operations(&node, peer.local_addr(), home)).collect();
     // Shorter than the idle timeout of a transfer.
     let limit = tokio::time::Instant::now() + SOON / 2;
     let mut failed = Vec::new();
@@ -246,10 +269,12 @@ async fn the_wait_for_the_holder_of_a_ticket_ends_with_the_node() {
     assert!(matches!(received, Err(PairingError::ShutDown)), "{received:?}");
 }
 
-/// The handler and the policy own their node, so the node must also drop them, or it would never be freed.
+/// The handler and the policy own their node, so the node must also drop them, or it would never be
+/// freed.
 #[tokio::test]
 async fn a_handler_can_shut_its_node_down() {
-    let (home, runtime, configs) = (tempdir().unwrap(), OctopiiRuntime::new(2), testing::configs(1));
+    let (home, runtime, configs) =
+        (tempdir().unwrap(), OctopiiRuntime::new(2), testing::configs(1));
     let own = Arc::new(SetOnce::<OctopiiNode>::new());
     let (mut router, for_handler, for_policy) = (Router::new(), Arc::clone(&own), Arc::clone(&own));
     router.register("stop", move |_: Context, (): ()| {
@@ -269,13 +294,17 @@ async fn a_handler_can_shut_its_node_down() {
     own.set(node.clone()).unwrap();
     node.kv().put("key", "value").await.unwrap();
 
-    let caller =
-        Config { identity: config.identity.clone(), consensus: false, ..Config::new(home.path().join("a")) };
+    let caller = Config {
+        identity: config.identity.clone(),
+        consensus: false,
+        ..Config::new(home.path().join("a"))
+    };
     let caller = OctopiiNode::start(caller, &runtime).await.unwrap();
     let status = caller.peer(node.local_addr()).call::<_, ()>("stop", &(), SOON).await.unwrap_err();
     assert!(status.code.is_outcome_unknown(), "{status}");
     let again =
-        crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(config.clone(), &runtime))).unwrap();
+        crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(config.clone(), &runtime)))
+            .unwrap();
     assert_eq!(again.kv().get("key").await.unwrap().unwrap(), b"value");
     until("the end of the handler and the policy", || Arc::strong_count(&own) == 1).await;
 }
@@ -286,7 +315,8 @@ async fn a_dropped_shutdown_completes() {
     let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
     futures_util::FutureExt::now_or_never(node.shutdown());
     assert!(soon("the end of the loop", node.next_message()).await.is_none());
-    crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(configs[0].clone(), &runtime))).unwrap();
+    crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(configs[0].clone(), &runtime)))
+        .unwrap();
 }
 
 #[tokio::test]

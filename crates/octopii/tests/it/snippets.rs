@@ -33,7 +33,10 @@ fn documented_lines_run() {
 
         let chunk = ChunkSource::File(PathBuf::from("bigfile.dat"));
         let results = node.transfer_chunk_to_peers(chunk, peers, timeout).await; // peers: Vec<SocketAddr>, concurrently
-        assert!(results.iter().all(|result| result.success && result.checksum_verified), "{results:?}");
+        assert!(
+            results.iter().all(|result| result.success && result.checksum_verified),
+            "{results:?}"
+        );
 
         let chunk = ChunkSource::File(PathBuf::from("bigfile.dat"));
         peer.send(rpc_message).await; // fast

@@ -1,4 +1,5 @@
-//! Tests of the application's state machines on nodes: their errors, and members with different ones.
+//! Tests of the application's state machines on nodes: their errors, and members with different
+//! ones.
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -9,12 +10,13 @@ use std::time::Duration;
 use octopii::identity::{PeerRole, local_authority};
 use octopii::kv::WatchError;
 use octopii::raft::{
-    BootstrapError, ConsensusError, DiskStateMachine, Entries, KvQuery, MachineError, Rejected, Role,
-    SnapshotSource, StateMachine, StateView, StateWriter, restore,
+    BootstrapError, ConsensusError, DiskStateMachine, Entries, KvQuery, MachineError, Rejected,
+    Role, SnapshotSource, StateMachine, StateView, StateWriter, restore,
 };
 use octopii::vfs::RealVfs;
 use octopii::{
-    Bytes, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replicated, StartError,
+    Bytes, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replicated,
+    StartError,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -27,7 +29,11 @@ const LONG: Duration = Duration::from_secs(60);
 struct Records;
 
 impl DiskStateMachine for Records {
-    fn apply(&self, state: &mut StateWriter<'_>, mut command: &[u8]) -> Result<Bytes, MachineError> {
+    fn apply(
+        &self,
+        state: &mut StateWriter<'_>,
+        mut command: &[u8],
+    ) -> Result<Bytes, MachineError> {
         state.put(b"last", command.to_vec())?;
         let mut id = [0; 4];
         command.read_exact(&mut id)?;
@@ -129,13 +135,21 @@ const KINDS: [&str; 4] =
     ["key-value store", "state machine on disk", "state machine in memory", "replicated type"];
 
 /// Starts a node with the state machine at this position of `KINDS`.
-async fn start(kind: usize, config: &Config, runtime: &OctopiiRuntime) -> Result<OctopiiNode, StartError> {
+async fn start(
+    kind: usize,
+    config: &Config,
+    runtime: &OctopiiRuntime,
+) -> Result<OctopiiNode, StartError> {
     let builder = OctopiiNode::builder(config.clone());
     match kind {
         0 => builder.start(runtime).await,
         1 => records(config, runtime).await,
         2 => builder.state_machine(Count(0)).start(runtime).await,
-        _ => builder.replicate(Count(0)).start(runtime).await.map(|replica| OctopiiNode::clone(&replica)),
+        _ => builder
+            .replicate(Count(0))
+            .start(runtime)
+            .await
+            .map(|replica| OctopiiNode::clone(&replica)),
     }
 }
 
@@ -168,9 +182,14 @@ fn another_kind_can_neither_join_nor_start() {
             first.joined().await.unwrap();
             for other in (0..4).filter(|other| *other != own) {
                 let joiner = start(other, &configs[1], &runtime).await.unwrap();
-                assert_names_kinds(&first.add_learner(2, joiner.local_addr()).await.unwrap_err(), own, other);
+                assert_names_kinds(
+                    &first.add_learner(2, joiner.local_addr()).await.unwrap_err(),
+                    own,
+                    other,
+                );
                 if other == 0 && own == 1 {
-                    let error = joiner.join_cluster(&[first.local_addr().into()], None).await.unwrap_err();
+                    let error =
+                        joiner.join_cluster(&[first.local_addr().into()], None).await.unwrap_err();
                     assert_names_kinds(&error, own, other);
                 }
                 joiner.shutdown().await;
@@ -181,7 +200,11 @@ fn another_kind_can_neither_join_nor_start() {
             joiner.shutdown().await;
             first.shutdown().await;
             for other in (0..4).filter(|other| *other != own && (own, *other) != (2, 3)) {
-                assert_names_kinds(&start(other, &configs[1], &runtime).await.unwrap_err(), own, other);
+                assert_names_kinds(
+                    &start(other, &configs[1], &runtime).await.unwrap_err(),
+                    own,
+                    other,
+                );
             }
             start(own, &configs[1], &runtime).await.unwrap().shutdown().await;
         }
@@ -192,8 +215,10 @@ fn another_kind_can_neither_join_nor_start() {
 fn initial_members_of_different_kinds_form_no_cluster() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
     runtime.block_on(async {
-        let nodes =
-            [start(1, &configs[0], &runtime).await.unwrap(), start(0, &configs[1], &runtime).await.unwrap()];
+        let nodes = [
+            start(1, &configs[0], &runtime).await.unwrap(),
+            start(0, &configs[1], &runtime).await.unwrap(),
+        ];
         for node in &nodes {
             let error = node.joined().await.unwrap_err();
             assert!(matches!(error, BootstrapError::OtherMachine(_)), "{error}");
@@ -229,13 +254,16 @@ fn existing_cluster_adopts_its_kind_when_all_voters_agree() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
     runtime.block_on(async {
         let start_all = async |kinds: [usize; 3]| {
-            let starting = configs.iter().zip(kinds).map(|(config, kind)| start(kind, config, &runtime));
+            let starting =
+                configs.iter().zip(kinds).map(|(config, kind)| start(kind, config, &runtime));
             futures_util::future::try_join_all(starting).await.unwrap()
         };
         let stop = async |nodes: Vec<OctopiiNode>| {
             for node in nodes {
-                eventually("the membership", async || !node.consensus_status().unwrap().members.is_empty())
-                    .await;
+                eventually("the membership", async || {
+                    !node.consensus_status().unwrap().members.is_empty()
+                })
+                .await;
                 node.shutdown().await;
             }
         };
@@ -247,7 +275,11 @@ fn existing_cluster_adopts_its_kind_when_all_voters_agree() {
         configs.iter().for_each(|config| std::fs::remove_file(record_of(config)).unwrap());
 
         let nodes = start_all([1, 1, 0]).await;
-        assert_names_kinds(&tokio::time::timeout(LONG, nodes[2].consensus_stopped()).await.unwrap(), 0, 1);
+        assert_names_kinds(
+            &tokio::time::timeout(LONG, nodes[2].consensus_stopped()).await.unwrap(),
+            0,
+            1,
+        );
         assert_eq!(nodes[2].consensus_status().unwrap().role, Role::Stopped);
         nodes[2].shutdown().await;
         // The others ask again meanwhile.
@@ -259,8 +291,12 @@ fn existing_cluster_adopts_its_kind_when_all_voters_agree() {
     });
 }
 
-/// Lets `prepare` stop and change the third node of a store, and starts that node with another kind. It must stop for good.
-async fn assert_must_be_replaced(runtime: &OctopiiRuntime, prepare: impl AsyncFnOnce(&OctopiiNode, PathBuf)) {
+/// Lets `prepare` stop and change the third node of a store, and starts that node with another
+/// kind. It must stop for good.
+async fn assert_must_be_replaced(
+    runtime: &OctopiiRuntime,
+    prepare: impl AsyncFnOnce(&OctopiiNode, PathBuf),
+) {
     let (configs, _dirs) = configs(3, 100_000);
     let starting = configs.iter().map(|config| start(0, config, runtime));
     let nodes = futures_util::future::try_join_all(starting).await.unwrap();
@@ -323,7 +359,8 @@ fn lone_voter_adopts_its_kind_only_after_a_new_command() {
 fn learner_of_another_kind_gets_no_vote() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 100_000));
     runtime.block_on(async {
-        let (first, learner) = (start(2, &configs[0], &runtime).await, start(2, &configs[1], &runtime).await);
+        let (first, learner) =
+            (start(2, &configs[0], &runtime).await, start(2, &configs[1], &runtime).await);
         let (first, learner) = (first.unwrap(), learner.unwrap());
         first.add_learner(2, learner.local_addr()).await.unwrap();
         learner.query(b"").await.unwrap();
@@ -351,7 +388,10 @@ fn backup_is_restored_only_with_its_kind() {
         for _ in 0..2 {
             assert_names_kinds(&start(0, &new[0], &runtime).await.unwrap_err(), 0, 1);
         }
-        assert_eq!(records(&new[0], &runtime).await.unwrap().query(b"0001").await.unwrap(), " value");
+        assert_eq!(
+            records(&new[0], &runtime).await.unwrap().query(b"0001").await.unwrap(),
+            " value"
+        );
     });
 }
 
@@ -378,7 +418,8 @@ fn store_sends_no_requests_to_another_state_machine() {
         let builder = OctopiiNode::builder(configs[0].clone()).disk_state_machine(listener.clone());
         let node = builder.start(&runtime).await.unwrap();
         let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
-        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
+        let identity =
+            local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
         for kv in [node.kv(), client.kv()] {
             // First, because a watch that is not refused would wait for ever.
@@ -464,7 +505,8 @@ fn failed_restore_is_the_error_of_the_join() {
         ];
         for error in errors {
             assert!(
-                error.contains("`StateMachine::restore` has failed: the count is in a newer format"),
+                error
+                    .contains("`StateMachine::restore` has failed: the count is in a newer format"),
                 "{error}"
             );
         }
@@ -478,17 +520,21 @@ fn node_without_members_says_so() {
     runtime.block_on(async {
         let node = start(0, &configs[1], &runtime).await.unwrap();
         let IdentitySource::LocalAuthority(dir) = &configs[1].identity else { panic!() };
-        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
+        let identity =
+            local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
         for kv in [node.kv(), client.kv()] {
-            for status in [kv.put("key", "value").await.unwrap_err(), kv.get("key").await.unwrap_err()] {
+            for status in
+                [kv.put("key", "value").await.unwrap_err(), kv.get("key").await.unwrap_err()]
+            {
                 assert_eq!(status.code, Code::Unavailable);
                 assert!(status.message.contains("node 2 belongs to no cluster"), "{status}");
             }
         }
         let error = node.query(b"").await.unwrap_err();
         assert!(
-            matches!(error, ConsensusError::NoLeader { .. }) && error.to_string().contains("`members`"),
+            matches!(error, ConsensusError::NoLeader { .. })
+                && error.to_string().contains("`members`"),
             "{error}"
         );
     });

@@ -16,7 +16,8 @@ fn one_call_sends_files_directories_memory_and_streams() {
     runtime.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
         let b = OctopiiNode::start(config(home.path(), "b"), &runtime).await.unwrap();
-        let (file, site, inbox) = (home.path().join("f.bin"), home.path().join("site"), b.inbox_dir());
+        let (file, site, inbox) =
+            (home.path().join("f.bin"), home.path().join("site"), b.inbox_dir());
         fs::write(&file, vec![7; 3_000_000]).unwrap();
         fs::create_dir(&site).unwrap();
         fs::write(site.join("index.html"), "hello").unwrap();
@@ -41,7 +42,11 @@ fn one_call_sends_files_directories_memory_and_streams() {
         let peer = a.peer(b.local_addr());
         peer.transfer(b"memory".to_vec()).name("m").compress(3).await.unwrap();
         let (progress, mut updates) = ProgressStream::new();
-        peer.transfer(Source::stream(&b"stream"[..])).name("s").on_progress(progress).await.unwrap();
+        peer.transfer(Source::stream(&b"stream"[..]))
+            .name("s")
+            .on_progress(progress)
+            .await
+            .unwrap();
         assert!(updates.next().await.is_some());
         assert_eq!(fs::read(inbox.join("m")).unwrap(), b"memory");
         assert_eq!(fs::read(inbox.join("s")).unwrap(), b"stream");
@@ -62,8 +67,10 @@ fn each_peer_has_a_result_of_its_own() {
         let peers = [b.local_addr().to_string(), "no port".to_owned(), c.local_addr().to_string()];
         for source in [&site, &site.join("index.html")] {
             let results = a.transfer_to_all(source, &peers).await;
-            let outcome = |result: &Result<Receipt, _>| result.as_ref().map(|receipt| receipt.bytes).ok();
-            let results: Vec<_> = results.iter().map(|(peer, result)| (*peer, outcome(result))).collect();
+            let outcome =
+                |result: &Result<Receipt, _>| result.as_ref().map(|receipt| receipt.bytes).ok();
+            let results: Vec<_> =
+                results.iter().map(|(peer, result)| (*peer, outcome(result))).collect();
             assert_eq!(results, [(&peers[0], Some(5)), (&peers[1], None), (&peers[2], Some(5))]);
         }
         for node in [&b, &c] {

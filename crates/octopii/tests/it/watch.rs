@@ -19,7 +19,8 @@ fn read_tree(root: &Path) -> BTreeMap<PathBuf, (SystemTime, Option<Vec<u8>>)> {
     let (mut tree, mut todo) = (BTreeMap::new(), vec![PathBuf::new()]);
     while let Some(path) = todo.pop() {
         // Files can vanish while a test writes.
-        let Ok(modified) = fs::metadata(root.join(&path)).and_then(|metadata| metadata.modified()) else {
+        let Ok(modified) = fs::metadata(root.join(&path)).and_then(|metadata| metadata.modified())
+        else {
             continue;
         };
         let entries = fs::read_dir(root.join(&path)).into_iter().flatten().flatten();
@@ -52,7 +53,8 @@ async fn until_equal(watch: &mut Watch, source: &Path, copies: &[PathBuf]) {
 fn build(root: &Path) {
     let mut random = 1_u64;
     let mut below = |limit: u64| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        random =
+            random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (random >> 33) % limit
     };
     for step in 0..1000 {
@@ -89,7 +91,10 @@ fn copies_equal_the_source_after_a_build() {
         let writing = site.clone();
         let writer = std::thread::spawn(move || build(&writing));
         let mut states = BTreeMap::new();
-        while !writer.is_finished() || states.len() < peers.len() || states.values().any(|in_step| !in_step) {
+        while !writer.is_finished()
+            || states.len() < peers.len()
+            || states.values().any(|in_step| !in_step)
+        {
             match next(&mut watch).await {
                 WatchEvent::Sent { peer, in_step, .. } => states.insert(peer.to_string(), in_step),
                 event => panic!("{event:?}"),
@@ -132,7 +137,9 @@ fn restarted_peer_receives_missed_changes() {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
-        let b = receiver(Config { bind: crate::free_address(), ..config(home.path(), "b") }, &runtime).await;
+        let b =
+            receiver(Config { bind: crate::free_address(), ..config(home.path(), "b") }, &runtime)
+                .await;
         let (site, addr) = (home.path().join("site"), b.local_addr());
         fs::create_dir_all(site.join("d")).unwrap();
         fs::write(site.join("d/old"), "old").unwrap();

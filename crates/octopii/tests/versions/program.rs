@@ -1,6 +1,7 @@
 //! One side of the table of versions, for `just compat`: `service_versions old|new DIR`.
 //!
-//! A released library runs the old types, and this library the new ones. Each side serves, and calls the other one.
+//! A released library runs the old types, and this library the new ones. Each side serves, and
+//! calls the other one.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test fails by panicking")]
 
@@ -41,7 +42,8 @@ fn main() {
         identity: IdentitySource::LocalAuthority(dir.join("authority")),
         ..Config::new(dir.join(side))
     };
-    let node = runtime.block_on(OctopiiNode::builder(config).router(router).start(&runtime)).unwrap();
+    let node =
+        runtime.block_on(OctopiiNode::builder(config).router(router).start(&runtime)).unwrap();
     let to = meet("address", node.local_addr().to_string()).parse().unwrap();
     let carry = |way, value: &_| match is_old {
         true => runtime.block_on(old::Client::carry(node.rpc(), to, way, value)),
@@ -53,7 +55,9 @@ fn main() {
         for way in to_old {
             match carry(way, &case.value) {
                 // A released side refuses every hidden field that it lacks.
-                Err(status) if case.is_hidden => assert!(status.message.contains("would lose"), "{status}"),
+                Err(status) if case.is_hidden => {
+                    assert!(status.message.contains("would lose"), "{status}")
+                }
                 outcome => case.check::<Old>(way, outcome),
             }
         }

@@ -1,4 +1,5 @@
-//! Two versions of a service, with each kind of change. `just compat` also compiles this file with released libraries.
+//! Two versions of a service, with each kind of change. `just compat` also compiles this file with
+//! released libraries.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

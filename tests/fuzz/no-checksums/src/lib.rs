@@ -1,4 +1,5 @@
-//! The functions of `crc32c` that Octopii uses. Every checksum is 0, so the fuzzer's inputs pass all checks.
+//! The functions of `crc32c` that Octopii uses. Every checksum is 0, so the fuzzer's inputs pass
+//! all checks.
 
 /// Returns 0.
 pub fn crc32c(_data: &[u8]) -> u32 {

@@ -36,10 +36,16 @@ pub(crate) fn measure(dir: &Path, mbit: u32, queues: &[f64], orders: &[First]) -
     let (file, rate) = (dir.join("busy.bin"), f64::from(mbit) * 1e6 / 8.0);
     // Neither flow can end during the measurement.
     write_random(&file, (rate * (LEAD + SETTLING + MEASURED).as_secs_f64()) as usize)?;
-    for (&first, &queue) in orders.iter().flat_map(|first| queues.iter().map(move |queue| (first, queue))) {
+    for (&first, &queue) in
+        orders.iter().flat_map(|first| queues.iter().map(move |queue| (first, queue)))
+    {
         let sockets = tempfile::tempdir()?;
-        let link =
-            Link::busy(sockets.path(), mbit, ROUND_TRIP, (rate * ROUND_TRIP.as_secs_f64() * queue) as u64)?;
+        let link = Link::busy(
+            sockets.path(),
+            mbit,
+            ROUND_TRIP,
+            (rate * ROUND_TRIP.as_secs_f64() * queue) as u64,
+        )?;
         link.client().run(&format!("ip route add {} dev eth0 congctl cubic", link.server_ip))?;
         link.server().run(&format!("nft '{COUNTERS}'"))?;
         let servers = Servers::start(dir, link)?;

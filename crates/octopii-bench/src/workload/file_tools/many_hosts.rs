@@ -1,4 +1,5 @@
-//! One file over ssh to many hosts, each behind its own limited link, compared with one scp for each host.
+//! One file over ssh to many hosts, each behind its own limited link, compared with one scp for
+//! each host.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,7 +21,13 @@ struct Machines {
     dir: tempfile::TempDir,
 }
 
-pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize, hosts: usize, mbit: u32) -> Outcome<()> {
+pub(crate) fn measure(
+    dir: &Path,
+    rounds: usize,
+    mib: usize,
+    hosts: usize,
+    mbit: u32,
+) -> Outcome<()> {
     println!(
         "\n### {mib} MiB over ssh, with links of {mbit} Mbit/s\n\n| tool | hosts | seconds |\n|---|---|---|"
     );
@@ -54,8 +61,8 @@ impl Machines {
         Ok(Self { _servers: servers, network, dir })
     }
 
-    /// Runs `line` with the destinations on the first `hosts` as its arguments. Returns the seconds until the copies are
-    /// durable. Then compares and removes them.
+    /// Runs `line` with the destinations on the first `hosts` as its arguments. Returns the seconds
+    /// until the copies are durable. Then compares and removes them.
     fn copy(&self, line: &str, hosts: usize) -> Outcome<f64> {
         let dir = self.dir.path();
         let mut client = self.network.nodes[0].command("sh");

@@ -17,8 +17,7 @@ use crate::hosts::{Link, output};
 const SLOW: u32 = 200;
 
 /// Copies the first 18,000 regular files of the directory `$0` to `tree`.
-pub(crate) const COPY_TREE: &str =
-    r#"(cd "$0" && find . -type f -print0) | sort -z | head -zn 18000 | rsync -t0 --files-from=- "$0" tree"#;
+pub(crate) const COPY_TREE: &str = r#"(cd "$0" && find . -type f -print0) | sort -z | head -zn 18000 | rsync -t0 --files-from=- "$0" tree"#;
 
 pub(crate) const CREATE_ROWS: &str = "create table rows(id integer primary key, value blob);
     insert into rows select value, randomblob(200) from generate_series(1, 1000000)";
@@ -43,7 +42,8 @@ pub(crate) enum Job {
     Database,
 }
 
-/// Measures `jobs`. The real files come from the directory `tree`. Without `chosen` tools, each job has its usual ones.
+/// Measures `jobs`. The real files come from the directory `tree`. Without `chosen` tools, each job
+/// has its usual ones.
 pub(crate) fn measure(
     dir: &Path,
     rounds: usize,
@@ -56,10 +56,13 @@ pub(crate) fn measure(
          | job | tool | seconds | CPU seconds | MiB on the network | ratio | lowest to highest |\n\
          |---|---|---|---|---|---|---|"
     );
-    let run = |program: &str, args: &[&str]| output(Command::new(program).args(args).current_dir(dir));
+    let run =
+        |program: &str, args: &[&str]| output(Command::new(program).args(args).current_dir(dir));
     for &job in jobs {
-        let there = if matches!(job, Job::Tmpfs | Job::BlockedUdp) { Path::new("/dev/shm") } else { dir };
-        let servers = Servers::start(there, Link::two_hosts((job == Job::SlowTree).then_some(SLOW))?)?;
+        let there =
+            if matches!(job, Job::Tmpfs | Job::BlockedUdp) { Path::new("/dev/shm") } else { dir };
+        let servers =
+            Servers::start(there, Link::two_hosts((job == Job::SlowTree).then_some(SLOW))?)?;
         let mut tools = vec![Tool::OctopiiSsh, Tool::Syq, Tool::RsyncSsh];
         let (name, source, older) = match job {
             Job::File | Job::Tmpfs => {
@@ -84,7 +87,8 @@ pub(crate) fn measure(
                 run("sh", &["-ec", COPY_TREE, &tree.canonicalize()?.to_string_lossy()])?;
                 let sizes = run("find", &["tree", "-type", "f", "-printf", "%s\n"])?;
                 let mib = sizes.lines().map(str::parse::<usize>).sum::<Result<usize, _>>()? / MIB;
-                let rate = if job == Job::Tree { String::new() } else { format!(", {SLOW} Mbit/s") };
+                let rate =
+                    if job == Job::Tree { String::new() } else { format!(", {SLOW} Mbit/s") };
                 (format!("{} files, {mib} MiB{rate}", sizes.lines().count()), "tree", None)
             }
             Job::Database => {
@@ -100,13 +104,17 @@ pub(crate) fn measure(
         };
         let tools = if chosen.is_empty() { &tools } else { chosen };
         let (servers, source, older) = (&servers, &dir.join(source), older.as_deref());
-        let subject = |&tool| -> Subject<'_, Cost> { Box::new(move || servers.copy(tool, source, older)) };
+        let subject =
+            |&tool| -> Subject<'_, Cost> { Box::new(move || servers.copy(tool, source, older)) };
         let costs = in_turn(rounds, &mut tools.iter().map(subject).collect::<Vec<_>>())?;
         for (tool, own) in tools.iter().zip(&costs) {
             print_row(&name, *tool, own, &costs[0]);
         }
         if job == Job::Tmpfs && tools.contains(&Tool::Octopii) {
-            println!("| {name} | Octopii, busiest thread | | {:.2} | | | |", servers.busiest_thread(source)?);
+            println!(
+                "| {name} | Octopii, busiest thread | | {:.2} | | | |",
+                servers.busiest_thread(source)?
+            );
         }
     }
     Ok(())

@@ -98,7 +98,8 @@ impl Servers {
         self.dir.path().join("there")
     }
 
-    /// Copies a file or a directory durably, compares the copy, and removes it. The copy replaces `older`.
+    /// Copies a file or a directory durably, compares the copy, and removes it. The copy replaces
+    /// `older`.
     pub(super) fn copy(&self, tool: Tool, source: &Path, older: Option<&Path>) -> Outcome<Cost> {
         let copy = self.inbox().join(source.file_name().ok_or("the source has no name")?);
         if let Some(older) = older {
@@ -121,7 +122,8 @@ impl Servers {
         Ok(Cost { seconds, cpu_seconds, sent_bytes: self.link.sent_bytes()? - sent })
     }
 
-    /// Sends a file to `octopii recv`. Returns the processor time of the busiest thread on either side, in seconds.
+    /// Sends a file to `octopii recv`. Returns the processor time of the busiest thread on either
+    /// side, in seconds.
     pub(super) fn busiest_thread(&self, source: &Path) -> Outcome<f64> {
         let before = cpu::seconds_by_thread(&self.octopii.id());
         let mut after = before.clone();
@@ -131,24 +133,34 @@ impl Servers {
             std::thread::sleep(Duration::from_millis(10));
         }
         after.extend(cpu::seconds_by_thread(&self.octopii.id()));
-        std::fs::remove_file(self.inbox().join(source.file_name().ok_or("the source has no name")?))?;
-        Ok(after.iter().map(|(id, seconds)| seconds - before.get(id).unwrap_or(&0.0)).fold(0.0, f64::max))
+        std::fs::remove_file(
+            self.inbox().join(source.file_name().ok_or("the source has no name")?),
+        )?;
+        Ok(after
+            .iter()
+            .map(|(id, seconds)| seconds - before.get(id).unwrap_or(&0.0))
+            .fold(0.0, f64::max))
     }
 
     fn client(&self, tool: Tool, source: &Path) -> Outcome<Command> {
         let ip = self.link.server_ip;
         let line = match tool {
-            Tool::Octopii => format!(r#"exec "$0" send --identity octopii-operator.pem "$1" {ip}:4700"#),
+            Tool::Octopii => {
+                format!(r#"exec "$0" send --identity octopii-operator.pem "$1" {ip}:4700"#)
+            }
             Tool::OctopiiSsh => {
                 format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there""#)
             }
-            Tool::OctopiiRsync => format!(r#""$0" rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
+            Tool::OctopiiRsync => {
+                format!(r#""$0" rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#)
+            }
             Tool::OctopiiLocal => r#"exec "$0" rsync -a "$1" there/"#.to_owned(),
             Tool::RsyncLocal => r#"exec rsync -a "$1" there/"#.to_owned(),
             Tool::RsyncDaemon => format!(r#"exec rsync -a "$1" rsync://{ip}/there/"#),
             Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
             Tool::Syq | Tool::SyqSha256 => {
-                let check = if tool == Tool::Syq { "" } else { "--integrity-checking transfer=sha256" };
+                let check =
+                    if tool == Tool::Syq { "" } else { "--integrity-checking transfer=sha256" };
                 format!(
                     r#"SYQ_NO_UPDATE_CHECK=1 syq rsync -a {check} --rsync-path "$(command -v syq)" \
                        -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#

@@ -8,17 +8,20 @@ use octopii_bench::Outcome;
 use crate::hosts::{Daemon, Host, output};
 use crate::process::octopii_command;
 
-/// Options for a client in the directory of the keys. The cipher is the fastest one on processors with AES instructions.
+/// Options for a client in the directory of the keys. The cipher is the fastest one on processors
+/// with AES instructions.
 pub(super) const SSH_OPTIONS: &str = "-F none -i user -c aes128-gcm@openssh.com -o StrictHostKeyChecking=no \
                                       -o UserKnownHostsFile=/dev/null -o BatchMode=yes";
 
 /// Creates the keys of the hosts and of the user in `dir`.
 pub(super) fn create_keys(dir: &Path) -> Outcome<()> {
-    let line = "mkdir -p /run/sshd; for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done";
+    let line =
+        "mkdir -p /run/sshd; for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done";
     output(Command::new("sh").args(["-ec", line]).current_dir(dir)).map(drop)
 }
 
-/// Starts sshd with the keys in `keys`. Its logins get the directory `home`, and find `octopii` in their `PATH`.
+/// Starts sshd with the keys in `keys`. Its logins get the directory `home`, and find `octopii` in
+/// their `PATH`.
 pub(super) fn start_server(host: &Host, keys: &Path, home: &Path) -> Outcome<Daemon> {
     let program = octopii_command()?;
     let programs = program.parent().ok_or("the command has no directory")?.display();
@@ -31,5 +34,7 @@ pub(super) fn start_server(host: &Host, keys: &Path, home: &Path) -> Outcome<Dae
     );
     std::fs::write(&file, settings)?;
     // sshd requires an absolute path to itself.
-    Daemon::start(host.command("/usr/sbin/sshd").args(["-D", "-e", "-f"]).arg(file).stderr(Stdio::null()))
+    Daemon::start(
+        host.command("/usr/sbin/sshd").args(["-D", "-e", "-f"]).arg(file).stderr(Stdio::null()),
+    )
 }

@@ -1,4 +1,5 @@
-//! Two ways to release a directory on the same machines: Octopii, and Garage with rclone and a pointer in etcd.
+//! Two ways to release a directory on the same machines: Octopii, and Garage with rclone and a
+//! pointer in etcd.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ pub(super) const PUBLISHER: usize = 0;
 pub(super) const MEMBERS: Range<usize> = 1..4;
 pub(super) const WRITER: usize = 4;
 
-/// Variables of rclone and etcdctl, and the secrets of a Garage that only these namespaces can reach.
+/// Variables of rclone and etcdctl, and the secrets of a Garage that only these namespaces can
+/// reach.
 const VARIABLES: &str = "RCLONE_CONFIG=/dev/null RCLONE_CONFIG_GARAGE_TYPE=s3 RCLONE_S3_PROVIDER=Other \
     RCLONE_S3_REGION=garage RCLONE_S3_NO_CHECK_BUCKET=true RCLONE_S3_ACCESS_KEY_ID=GK000000000000000000000001 \
     RCLONE_S3_SECRET_ACCESS_KEY=0000000000000000000000000000000000000000000000000000000000000001 \
@@ -96,19 +98,24 @@ impl Machines {
     }
 
     pub(super) fn start_octopii(&self, followers: Range<usize>) -> Outcome<System> {
-        self.run(r#""$0" cluster init; "$0" cluster issue --id 99 --role client --out writer.pem"#)?;
+        self.run(
+            r#""$0" cluster init; "$0" cluster issue --id 99 --role client --out writer.pem"#,
+        )?;
         let (members, mut processes) =
             (each_member(|i, ip| format!("--member {i}={ip}:4701"), " "), Vec::new());
         for i in MEMBERS {
             self.run(&format!(r#""$0" cluster issue --id {i} --out {i}.pem"#))?;
             let ip = LimitedNetwork::ip(i);
-            let line =
-                format!(r#"exec "$0" node --data-dir node{i} --identity {i}.pem --bind {ip}:4701 {members}"#);
+            let line = format!(
+                r#"exec "$0" node --data-dir node{i} --identity {i}.pem --bind {ip}:4701 {members}"#
+            );
             processes.push(Daemon::start(&mut self.shell(i, &line))?);
         }
         self.wait_for(r#""$0" release list"#)?;
         for i in followers {
-            self.run(&format!(r#""$0" cluster issue --id {i} --role client --follow site --out {i}.pem"#))?;
+            self.run(&format!(
+                r#""$0" cluster issue --id {i} --role client --follow site --out {i}.pem"#
+            ))?;
             let line = format!(r#"exec "$0" release follow site Octopii{i} --identity {i}.pem"#);
             processes.push(Daemon::start(&mut self.shell(i, &line))?);
         }
@@ -125,13 +132,16 @@ impl Machines {
     /// The followers begin with links to `v1`, which spares them a download that is not measured.
     pub(super) fn start_peer(&self) -> Outcome<System> {
         let (dir, mut processes) = (self.dir.path(), Vec::new());
-        let own = rcgen::generate_simple_self_signed(MEMBERS.map(LimitedNetwork::ip).collect::<Vec<_>>())?;
+        let own = rcgen::generate_simple_self_signed(
+            MEMBERS.map(LimitedNetwork::ip).collect::<Vec<_>>(),
+        )?;
         std::fs::write(dir.join("cert"), own.cert.pem())?;
         std::fs::write(dir.join("key"), own.signing_key.serialize_pem())?;
         std::fs::write(dir.join("follow.sh"), include_str!("follow.sh"))?;
         let members = each_member(|i, ip| format!("etcd{i}=https://{ip}:2380"), ",");
         for i in MEMBERS {
-            let (ip, data) = (LimitedNetwork::ip(i), dir.join(format!("garage{i}")).display().to_string());
+            let (ip, data) =
+                (LimitedNetwork::ip(i), dir.join(format!("garage{i}")).display().to_string());
             let config = format!(
                 "metadata_dir = '{data}/meta'\ndata_dir = '{data}/data'\nreplication_factor = 3\n\
                  metadata_fsync = true\ndata_fsync = true\nrpc_bind_addr = '{ip}:3901'\nrpc_public_addr = '{ip}:3901'\n\
@@ -164,7 +174,8 @@ impl Machines {
         self.wait_for("etcdctl endpoint health")?;
         for i in self.followers.clone() {
             self.run(&format!("mkdir Garage{i}; cp -al v1 Garage{i}/1"))?;
-            let line = format!("cd Garage{i}; exec etcdctl watch --rev 1 site -- sh -e ../follow.sh");
+            let line =
+                format!("cd Garage{i}; exec etcdctl watch --rev 1 site -- sh -e ../follow.sh");
             processes.push(Daemon::start(&mut self.shell(i, &line))?);
         }
         Ok(System {

@@ -34,7 +34,8 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
     std::fs::write(dir.join("cert"), own.cert.pem())?;
     std::fs::write(dir.join("key"), own.signing_key.serialize_pem())?;
-    let sockets = (0..9).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+    let sockets =
+        (0..9).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let free: Vec<SocketAddr> =
         sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
     let members = [0, 1, 2].map(|n| format!("etcd{n}=https://{}", free[3 + n])).join(",");
@@ -47,12 +48,16 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
              --client-cert-auth --trusted-ca-file cert --cert-file cert --key-file key \
              --peer-client-cert-auth --peer-trusted-ca-file cert --peer-cert-file cert --peer-key-file key"
         );
-        Daemon::start(Command::new("etcd").args(args.split(' ')).current_dir(dir).stderr(Stdio::null()))
+        Daemon::start(
+            Command::new("etcd").args(args.split(' ')).current_dir(dir).stderr(Stdio::null()),
+        )
     };
     let processes = (0..3).map(start).collect::<Outcome<_>>()?;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let leads = |addr: &&SocketAddr| {
-        let args = format!("--cacert cert --cert cert --key key --endpoints https://{addr} endpoint status");
+        let args = format!(
+            "--cacert cert --cert cert --key key --endpoints https://{addr} endpoint status"
+        );
         output(Command::new("etcdctl").args(args.split(' ')).current_dir(dir))
             .is_ok_and(|status| status.contains("true"))
     };
@@ -83,10 +88,13 @@ pub(super) async fn connect(
 ) -> Outcome<Etcd> {
     let stream = tokio::net::TcpStream::connect(leader).await?;
     stream.set_nodelay(true)?;
-    let stream =
-        tokio_rustls::TlsConnector::from(Arc::clone(&tls)).connect(leader.ip().into(), stream).await?;
-    let (requests, connection) =
-        h2::client::Builder::new().initial_connection_window_size(16 << 20).handshake(stream).await?;
+    let stream = tokio_rustls::TlsConnector::from(Arc::clone(&tls))
+        .connect(leader.ip().into(), stream)
+        .await?;
+    let (requests, connection) = h2::client::Builder::new()
+        .initial_connection_window_size(16 << 20)
+        .handshake(stream)
+        .await?;
     tokio::spawn(connection);
     Ok(Etcd { requests, leader, plain, tls })
 }
@@ -102,7 +110,8 @@ impl Etcd {
         self.plain
     }
 
-    /// Calls a method with these bytes as the first fields of its request. Each has less than 16 KiB.
+    /// Calls a method with these bytes as the first fields of its request. Each has less than
+    /// 16 KiB.
     async fn call(&self, uri: &'static str, fields: &[&[u8]]) -> Outcome<()> {
         let fields = fields.iter().zip(1..).map(|(field, number)| bytes_field(number, field));
         self.send(uri, &fields.collect::<Vec<_>>().concat()).await
@@ -114,8 +123,12 @@ impl Etcd {
         Self::finish(response).await
     }
 
-    async fn open(&self, uri: &'static str) -> Outcome<(h2::client::ResponseFuture, h2::SendStream<Bytes>)> {
-        let request = http::Request::post(uri).header("content-type", "application/grpc").body(())?;
+    async fn open(
+        &self,
+        uri: &'static str,
+    ) -> Outcome<(h2::client::ResponseFuture, h2::SendStream<Bytes>)> {
+        let request =
+            http::Request::post(uri).header("content-type", "application/grpc").body(())?;
         Ok(self.requests.clone().ready().await?.send_request(request, false)?)
     }
 
@@ -126,7 +139,9 @@ impl Etcd {
             body.flow_control().release_capacity(data?.len())?;
         }
         match body.trailers().await? {
-            Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => Ok(()),
+            Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => {
+                Ok(())
+            }
             other => Err(format!("etcd has refused a request: {other:?}").into()),
         }
     }

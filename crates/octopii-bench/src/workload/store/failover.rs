@@ -21,7 +21,8 @@ use crate::memory;
 /// Writers beside the one that measures the pause.
 const LOAD: Load = Load { clients: 16, value: Some(100), ..GROWTH };
 
-/// Name, signal, whether there is load, and the position of the client's first node, counted from the leader.
+/// Name, signal, whether there is load, and the position of the client's first node, counted from
+/// the leader.
 const CASES: [(&str, &str, bool, usize); 6] = [
     ("killed, idle, client of a follower", "-KILL", false, 1),
     ("killed, idle, client of the leader", "-KILL", false, 0),
@@ -40,10 +41,13 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
         let mut leader = nodes.serving(0).await?;
         // Unused blocking threads end after 10 s.
         sleep(Duration::from_secs(11)).await;
-        let idle = [&alone.processes[0], &nodes.processes[leader], &nodes.processes[(leader + 1) % 3]];
+        let idle =
+            [&alone.processes[0], &nodes.processes[leader], &nodes.processes[(leader + 1) % 3]];
         let before = idle.map(wakeups);
         sleep(time).await;
-        for ((role, process), before) in ["alone", "leader", "follower"].into_iter().zip(idle).zip(before) {
+        for ((role, process), before) in
+            ["alone", "leader", "follower"].into_iter().zip(idle).zip(before)
+        {
             println!(
                 "- {role}: {:.1} wakeups per second",
                 (wakeups(process)? as f64 - before? as f64) / time.as_secs_f64()
@@ -80,20 +84,32 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
     })
 }
 
-/// Sends a signal to the leader, and returns the time of the longest write until a second later. Fails if a write does.
-async fn longest_write(kv: &Kv, leader: &Daemon, signal: &str, is_loaded: bool) -> Outcome<Duration> {
+/// Sends a signal to the leader, and returns the time of the longest write until a second later.
+/// Fails if a write does.
+async fn longest_write(
+    kv: &Kv,
+    leader: &Daemon,
+    signal: &str,
+    is_loaded: bool,
+) -> Outcome<Duration> {
     kv.put("key", "before").await?;
     let is_over = Arc::new(AtomicBool::new(false));
     let is_load_over = Arc::clone(&is_over);
     let loading = async {
         match is_loaded {
-            true => LOAD.run_while(kv, move |_| !is_load_over.load(Ordering::Relaxed)).await.map(drop),
+            true => {
+                LOAD.run_while(kv, move |_| !is_load_over.load(Ordering::Relaxed)).await.map(drop)
+            }
             false => Ok(()),
         }
     };
     let measuring = async {
         sleep(Duration::from_millis(rand::random_range(300..450))).await;
-        if !Command::new("sh").args(["-c", &format!("kill {signal} {}", leader.id())]).status()?.success() {
+        if !Command::new("sh")
+            .args(["-c", &format!("kill {signal} {}", leader.id())])
+            .status()?
+            .success()
+        {
             return Err("cannot send a signal to the leader".into());
         }
         let (signalled, mut longest) = (Instant::now(), Duration::ZERO);
@@ -113,6 +129,8 @@ fn wakeups(process: &Daemon) -> Outcome<u64> {
     let (id, name) = (process.id(), "voluntary_ctxt_switches:");
     let threads = std::fs::read_dir(format!("/proc/{id}/task"))?;
     threads
-        .map(|thread| memory::field(&id, &format!("task/{}/status", thread?.file_name().display()), name))
+        .map(|thread| {
+            memory::field(&id, &format!("task/{}/status", thread?.file_name().display()), name)
+        })
         .sum()
 }

@@ -1,4 +1,5 @@
-//! The JSON gateway beside that of etcd. Each client has its own connection to the leader, without TLS.
+//! The JSON gateway beside that of etcd. Each client has its own connection to the leader, without
+//! TLS.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -26,21 +27,27 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration, mib: usize) -> 
     println!("| | Octopii, per second | etcd | ratio |\n|---|---|---|---|");
     let (runtime, dir) = (OctopiiRuntime::new(1), tempfile::tempdir_in(dir)?);
     runtime.block_on(async {
-        let sockets = (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+        let sockets =
+            (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
         let ports: Vec<_> =
             sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
         let nodes = Nodes::start_with_http(&runtime, dir.path(), 3, ports.clone())?;
         let (etcd, processes) = etcd::start(dir.path()).await?;
         let leader = nodes.serving(0).await?;
-        let (token, _) = nodes.client(leader)?.create_http_token(&HttpTokenRequest::default()).await?;
+        let (token, _) =
+            nodes.client(leader)?.create_http_token(&HttpTokenRequest::default()).await?;
         let load = Load { clients: 64, value: Some(100), ..super::GROWTH };
         for (name, is_once) in [("puts", false), ("with `Idempotency-Key`", true)] {
             let (mut ours, mut theirs) = (Vec::new(), Vec::new());
             for _ in 0..rounds {
-                let gateway = Gateway::new(ports[leader], Api::Octopii { token: token.clone(), is_once });
+                let gateway =
+                    Gateway::new(ports[leader], Api::Octopii { token: token.clone(), is_once });
                 ours.push(load.run_for(&gateway, time).await?.per_second);
-                theirs
-                    .push(load.run_for(&Gateway::new(etcd.plain_addr(), Api::Etcd), time).await?.per_second);
+                theirs.push(
+                    load.run_for(&Gateway::new(etcd.plain_addr(), Api::Etcd), time)
+                        .await?
+                        .per_second,
+                );
             }
             let mut ratios: Vec<f64> = ours.iter().zip(&theirs).map(|(a, b)| a / b).collect();
             println!(
@@ -58,8 +65,10 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration, mib: usize) -> 
         let (process, begun) = (alone.processes[0].id(), Instant::now());
         let before = memory::kib(&process)?;
         upload(ports[0], &token, mib)?;
-        let (added, rate) =
-            (memory::peak_kib(&process)?.saturating_sub(before), mib as f64 / begun.elapsed().as_secs_f64());
+        let (added, rate) = (
+            memory::peak_kib(&process)?.saturating_sub(before),
+            mib as f64 / begun.elapsed().as_secs_f64(),
+        );
         println!(
             "\nAn upload of {mib} MiB adds {:.1} MiB to the node, at {rate:.0} MiB/s.",
             added as f64 / 1024.0
@@ -72,7 +81,10 @@ fn upload(addr: SocketAddr, token: &str, mib: usize) -> Outcome<()> {
     let (mut stream, mut block) = (std::net::TcpStream::connect(addr)?, vec![0; 1 << 20]);
     rand::fill(&mut block[..]);
     let length = mib << 20;
-    write!(stream, "PUT /v1/inbox/large HTTP/1.1\r\nHost: {addr}\r\nAuthorization: Bearer {token}\r\n")?;
+    write!(
+        stream,
+        "PUT /v1/inbox/large HTTP/1.1\r\nHost: {addr}\r\nAuthorization: Bearer {token}\r\n"
+    )?;
     write!(stream, "Content-Length: {length}\r\nConnection: close\r\n\r\n")?;
     let sent = (0..mib).try_for_each(|_| stream.write_all(&block));
     let (mut stream, mut response) = (BufReader::new(stream), String::new());
@@ -119,7 +131,11 @@ impl Gateway {
         let (head, body) = connection.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
-        if head.status.is_success() { Ok(()) } else { Err(format!("{}: {body:?}", head.status).into()) }
+        if head.status.is_success() {
+            Ok(())
+        } else {
+            Err(format!("{}: {body:?}", head.status).into())
+        }
     }
 }
 
@@ -130,8 +146,11 @@ impl Store for Gateway {
             Api::Octopii { token, is_once } => {
                 let request = http::Request::put(format!("/v1/kv/{key}"))
                     .header("authorization", format!("Bearer {token}"));
-                self.send(if *is_once { request.header("idempotency-key", key) } else { request }, value)
-                    .await
+                self.send(
+                    if *is_once { request.header("idempotency-key", key) } else { request },
+                    value,
+                )
+                .await
             }
             Api::Etcd => {
                 let body = format!(

@@ -84,7 +84,10 @@ async fn idle_cost(processes: &[Daemon], time: Duration) -> Outcome<String> {
     let used = || {
         processes.iter().try_fold((0, 0.0), |(bytes, seconds), process| {
             let id = process.id();
-            Outcome::Ok((bytes + memory::field(&id, "io", "write_bytes:")?, seconds + cpu::seconds_of(&id)?))
+            Outcome::Ok((
+                bytes + memory::field(&id, "io", "write_bytes:")?,
+                seconds + cpu::seconds_of(&id)?,
+            ))
         })
     };
     // The grants must be on disk first.

@@ -29,12 +29,21 @@ impl Store for octopii::Kv {
 }
 
 pub(super) trait Watched: Store {
-    /// Starts a watch for each key, and waits until the node has them all. Its readers report each event.
-    async fn watch(&self, keys: Vec<String>, events: UnboundedSender<()>) -> Outcome<JoinSet<Outcome<()>>>;
+    /// Starts a watch for each key, and waits until the node has them all. Its readers report each
+    /// event.
+    async fn watch(
+        &self,
+        keys: Vec<String>,
+        events: UnboundedSender<()>,
+    ) -> Outcome<JoinSet<Outcome<()>>>;
 }
 
 impl Watched for octopii::Kv {
-    async fn watch(&self, keys: Vec<String>, events: UnboundedSender<()>) -> Outcome<JoinSet<Outcome<()>>> {
+    async fn watch(
+        &self,
+        keys: Vec<String>,
+        events: UnboundedSender<()>,
+    ) -> Outcome<JoinSet<Outcome<()>>> {
         let (revision, mut readers) = (self.put("ready", "").await?, JoinSet::new());
         for key in keys {
             let (mut watch, events) =
@@ -78,17 +87,20 @@ impl Load {
         self.run_while(store, move |_| begun.elapsed() < time).await
     }
 
-    /// Sends requests as long as `goes_on` returns true for their number. Fails with the first failed one.
+    /// Sends requests as long as `goes_on` returns true for their number. Fails with the first
+    /// failed one.
     pub(super) async fn run_while(
         self,
         store: &impl Store,
         goes_on: impl Fn(u64) -> bool + Clone + Send + 'static,
     ) -> Outcome<Speed> {
-        let (mut clients, count, begun) = (JoinSet::new(), Arc::new(AtomicU64::new(0)), Instant::now());
+        let (mut clients, count, begun) =
+            (JoinSet::new(), Arc::new(AtomicU64::new(0)), Instant::now());
         for _ in 0..self.clients {
             let (store, count, goes_on) = (store.clone(), Arc::clone(&count), goes_on.clone());
             clients.spawn(async move {
-                let (mut random, mut key, mut times) = (SmallRng::from_os_rng(), [0; 16], Vec::new());
+                let (mut random, mut key, mut times) =
+                    (SmallRng::from_os_rng(), [0; 16], Vec::new());
                 while let number = count.fetch_add(1, Ordering::Relaxed)
                     && goes_on(number)
                 {

@@ -35,8 +35,10 @@ impl Nodes {
         count: usize,
         http: Vec<SocketAddr>,
     ) -> Outcome<Self> {
-        let sockets = (0..=count).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
-        let addresses = sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
+        let sockets =
+            (0..=count).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+        let addresses =
+            sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
         let (authority, dir) = (ClusterAuthority::generate()?, tempfile::tempdir_in(parent)?);
         for id in 0..=count as u64 {
             create_file_durable(
@@ -45,16 +47,24 @@ impl Nodes {
                 authority.issue(id)?.to_pem().as_bytes(),
             )?;
         }
-        let mut nodes =
-            Self { processes: Vec::new(), addresses, http, authority, runtime: runtime.clone(), dir };
+        let mut nodes = Self {
+            processes: Vec::new(),
+            addresses,
+            http,
+            authority,
+            runtime: runtime.clone(),
+            dir,
+        };
         (0..count).try_for_each(|id| nodes.start_node(id))?;
         Ok(nodes)
     }
 
     pub(super) fn start_node(&mut self, id: usize) -> Outcome<()> {
-        let (mut command, members) = (Command::new(octopii_command()?), 0..self.addresses.len() - 1);
+        let (mut command, members) =
+            (Command::new(octopii_command()?), 0..self.addresses.len() - 1);
         command.args(
-            format!("node --data-dir {id} --identity {id}.pem --bind {}", self.addresses[id]).split(' '),
+            format!("node --data-dir {id} --identity {id}.pem --bind {}", self.addresses[id])
+                .split(' '),
         );
         command.args(self.http.get(id).map(|addr| format!("--http={addr}")));
         if members.contains(&id) {
@@ -68,14 +78,22 @@ impl Nodes {
     pub(super) fn is_receiving(&self, id: usize) -> Outcome<bool> {
         let files = std::fs::read_dir(self.dir.path().join(format!("{id}/state/incoming")))?;
         let files = files.collect::<Result<Vec<_>, _>>()?;
-        Ok(files.iter().any(|file| file.path().extension().is_none_or(|extension| extension != "snap")))
+        Ok(files
+            .iter()
+            .any(|file| file.path().extension().is_none_or(|extension| extension != "snap")))
     }
 
     pub(super) fn store_bytes(&self, id: usize) -> Outcome<u64> {
         // `du` fails if a compaction removes a file meanwhile, but still prints the total.
-        let output =
-            Command::new("du").arg("-sB1").arg(self.dir.path().join(format!("{id}/state/store"))).output()?;
-        Ok(String::from_utf8(output.stdout)?.split_whitespace().next().ok_or("du prints no size")?.parse()?)
+        let output = Command::new("du")
+            .arg("-sB1")
+            .arg(self.dir.path().join(format!("{id}/state/store")))
+            .output()?;
+        Ok(String::from_utf8(output.stdout)?
+            .split_whitespace()
+            .next()
+            .ok_or("du prints no size")?
+            .parse()?)
     }
 
     /// Returns a client of one node.
@@ -85,7 +103,8 @@ impl Nodes {
 
     /// Returns a client that asks these nodes, in this order.
     pub(super) fn client_of(&self, ids: &[usize]) -> Outcome<Client> {
-        let identity = self.authority.issue_as(rand::random_range(10..1 << 40), PeerRole::Operator)?;
+        let identity =
+            self.authority.issue_as(rand::random_range(10..1 << 40), PeerRole::Operator)?;
         Ok(Client::new(
             &self.runtime,
             &identity,
@@ -102,9 +121,11 @@ impl Nodes {
             let client = self.client(id)?;
             match client.kv().revision().await {
                 Ok(_) => {
-                    return Ok(
-                        client.status_of(self.addresses[id]).await?.leader.ok_or("no leader")? as usize
-                    );
+                    return Ok(client
+                        .status_of(self.addresses[id])
+                        .await?
+                        .leader
+                        .ok_or("no leader")? as usize);
                 }
                 Err(error) if Instant::now() > deadline => return Err(error.into()),
                 Err(_) => {}

@@ -26,11 +26,13 @@ pub(crate) fn compare(dir: &Path, count: usize, rounds: usize, time: Duration) -
     runtime.block_on(async {
         let nodes = Nodes::start(&runtime, dir.path(), 3)?;
         let leader = nodes.serving(0).await?;
-        let clients = (0..CLIENTS).map(|_| Ok(nodes.client(leader)?.kv())).collect::<Outcome<Vec<_>>>()?;
+        let clients =
+            (0..CLIENTS).map(|_| Ok(nodes.client(leader)?.kv())).collect::<Outcome<Vec<_>>>()?;
         let ours = measure(&clients, &nodes.processes, count, rounds, time).await?;
         // Small runs leave this out.
         let limit = WatchSettings::default().max;
-        let refusal = if 25 * count >= limit { Some(refusal(&clients, limit).await?) } else { None };
+        let refusal =
+            if 25 * count >= limit { Some(refusal(&clients, limit).await?) } else { None };
         drop((clients, nodes));
 
         let (first, processes) = etcd::start(dir.path()).await?;
@@ -42,7 +44,10 @@ pub(crate) fn compare(dir: &Path, count: usize, rounds: usize, time: Duration) -
 
         println!("\n### Watches of {CLIENTS} clients\n\n| load | Octopii | etcd |\n|---|---|---|");
         let loads = [
-            format!("puts/s of 64 writers beside 0 / {} / {count} watches of other keys", count / 10),
+            format!(
+                "puts/s of 64 writers beside 0 / {} / {count} watches of other keys",
+                count / 10
+            ),
             format!("put to event with {count} watches, p50"),
             format!("idle CPU with {count} watches: three nodes + clients"),
             format!("put to the last event of {count} watches of one key, p50"),
@@ -68,7 +73,8 @@ async fn measure(
 ) -> Outcome<[String; 5]> {
     // The memory comes first, because later watches would use freed memory.
     Watches::start(clients, CLIENTS, own_key).await?.end().await;
-    let resident = || processes.iter().map(|process| memory::kib(&process.id())).sum::<Outcome<u64>>();
+    let resident =
+        || processes.iter().map(|process| memory::kib(&process.id())).sum::<Outcome<u64>>();
     let (before, watches) = (resident()?, Watches::start(clients, 10 * count, own_key).await?);
     let kib = (resident()? as f64 - before as f64) / (10 * count) as f64;
     watches.end().await;
@@ -141,7 +147,11 @@ struct Watches {
 }
 
 impl Watches {
-    async fn start(clients: &[impl Watched], count: usize, key: impl Fn(usize) -> String) -> Outcome<Self> {
+    async fn start(
+        clients: &[impl Watched],
+        count: usize,
+        key: impl Fn(usize) -> String,
+    ) -> Outcome<Self> {
         let ((sender, events), mut readers) = (mpsc::unbounded_channel(), Vec::new());
         for (first, client) in clients.iter().enumerate().take(count) {
             let keys = (first..count).step_by(clients.len()).map(&key).collect();
@@ -150,7 +160,8 @@ impl Watches {
         Ok(Self { _readers: readers, events })
     }
 
-    /// Puts one key after the other for `time`. Returns the median time until each has caused all its `events`.
+    /// Puts one key after the other for `time`. Returns the median time until each has caused all
+    /// its `events`.
     async fn delay(
         &mut self,
         writer: &impl Watched,
@@ -167,7 +178,8 @@ impl Watches {
                 }
                 Outcome::Ok(asked.elapsed())
             };
-            let both = async { tokio::try_join!(writer.write(key.as_bytes(), vec![0; 100]), receiving) };
+            let both =
+                async { tokio::try_join!(writer.write(key.as_bytes(), vec![0; 100]), receiving) };
             delays.push(timeout(PATIENCE, both).await??.1);
         }
         Ok(quantile(&mut delays, 0.5))

@@ -43,7 +43,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration, mib: usize) -> 
 
     let (link, authority) =
         (Link::distant(dir, 100, Duration::from_millis(50), 1.0)?, ClusterAuthority::generate()?);
-    let members: Vec<_> = MEMBERS.iter().zip(1..).map(|(addr, id)| format!("--member={id}={addr}")).collect();
+    let members: Vec<_> =
+        MEMBERS.iter().zip(1..).map(|(addr, id)| format!("--member={id}={addr}")).collect();
     let mut followers = Vec::new();
     for (addr, id) in MEMBERS.into_iter().zip(1..) {
         create_file_durable(
@@ -57,7 +58,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration, mib: usize) -> 
         followers.extend((id > 1).then(|| Daemon::start(&mut command)).transpose()?);
     }
     link.client().drop_udp("meta l4proto udp")?;
-    // The default of most systems, which is slow with loss, so that the queue of a transfer lasts long.
+    // The default of most systems, which is slow with loss, so that the queue of a transfer lasts
+    // long.
     link.client().run("ip route replace 10.77.0.0/16 dev eth0 congctl cubic")?;
     run(link.client(), "leader")
 }
@@ -75,7 +77,9 @@ impl Part {
 async fn puts(runtime: &OctopiiRuntime, dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {
     let clusters = [Nodes::start(runtime, dir, 3)?, Nodes::start(runtime, dir, 3)?];
     let ports: Vec<_> = clusters[1].addresses.iter().map(|addr| addr.port().to_string()).collect();
-    output(Command::new("nft").arg(Host::dropping(&format!("udp dport {{ {} }}", ports.join(",")))))?;
+    output(
+        Command::new("nft").arg(Host::dropping(&format!("udp dport {{ {} }}", ports.join(",")))),
+    )?;
     let mut stores = Vec::new();
     for nodes in &clusters {
         stores.push(nodes.client(nodes.serving(0).await?)?.kv());
@@ -84,12 +88,19 @@ async fn puts(runtime: &OctopiiRuntime, dir: &Path, rounds: usize, time: Duratio
         let mut rates = [Vec::new(), Vec::new()];
         for side in (0..rounds).flat_map(|_| 0..2) {
             rates[side].push(
-                Load { clients, value: Some(100), ..GROWTH }.run_for(&stores[side], time).await?.per_second,
+                Load { clients, value: Some(100), ..GROWTH }
+                    .run_for(&stores[side], time)
+                    .await?
+                    .per_second,
             );
         }
-        let mut ratios: Vec<_> = rates[0].iter().zip(&rates[1]).map(|(udp, tcp)| tcp / udp).collect();
+        let mut ratios: Vec<_> =
+            rates[0].iter().zip(&rates[1]).map(|(udp, tcp)| tcp / udp).collect();
         let [udp, tcp] = rates.map(|mut rates| median(&mut rates));
-        println!("| puts per second, {clients} clients | {udp:.0} | {tcp:.0} | {:.2} |", median(&mut ratios));
+        println!(
+            "| puts per second, {clients} clients | {udp:.0} | {tcp:.0} | {:.2} |",
+            median(&mut ratios)
+        );
     }
     let mut times = [Vec::new(), Vec::new()];
     for side in (0..rounds).flat_map(|_| 0..2) {
@@ -105,7 +116,8 @@ async fn puts(runtime: &OctopiiRuntime, dir: &Path, rounds: usize, time: Duratio
 /// Leads the cluster, and sends a file to both followers.
 async fn lead(runtime: &OctopiiRuntime, dir: &Path) -> Outcome<()> {
     const MIB: usize = 8;
-    let addresses = MEMBERS.iter().map(|addr| addr.parse()).collect::<Result<Vec<SocketAddr>, _>>()?;
+    let addresses =
+        MEMBERS.iter().map(|addr| addr.parse()).collect::<Result<Vec<SocketAddr>, _>>()?;
     let identity =
         IdentitySource::Identity(Identity::from_pem(&std::fs::read_to_string(dir.join("1.pem"))?)?);
     let members = (1..).zip(addresses.iter().map(|addr| (*addr).into())).collect();
@@ -114,8 +126,10 @@ async fn lead(runtime: &OctopiiRuntime, dir: &Path) -> Outcome<()> {
     tokio::time::timeout(Duration::from_secs(60), node.joined()).await??;
     node.kv().put("key", "").await?;
     node.transfer_leader(1).await?;
-    let (term, file) =
-        (|| node.consensus_status().map(|status| status.term).ok_or("no consensus"), dir.join("file"));
+    let (term, file) = (
+        || node.consensus_status().map(|status| status.term).ok_or("no consensus"),
+        dir.join("file"),
+    );
     file_tools::write_random(&file, MIB << 20)?;
     let (before, begun, source) = (term()?, Instant::now(), ChunkSource::File(file));
     let peers = [node.peer(addresses[1]), node.peer(addresses[2])];

@@ -1,7 +1,8 @@
-//! Checks a JSON request against the type that the peer reports for a method, and describes any mismatch.
+//! Checks a JSON request against the type that the peer reports for a method, and describes any
+//! mismatch.
 //!
-//! The reported types are untrusted: they may be recursive or refer to missing types. The check accepts
-//! everything that it cannot decide, and leaves it to the peer.
+//! The reported types are untrusted: they may be recursive or refer to missing types. The check
+//! accepts everything that it cannot decide, and leaves it to the peer.
 
 use octopii::rpc::{FieldInfo, MethodInfo, TypeInfo, VariantContent, VariantInfo};
 use serde_json::Value;
@@ -24,7 +25,10 @@ pub(super) fn check(method: &MethodInfo, request: Value) -> Result<Value, Failur
     match method.request.map(|number| checker.check(number, &request, 0)) {
         Some(Err(Problem { path, what })) => {
             let path = short(path.strip_prefix('.').unwrap_or(&path), 4 * MAX_SHOWN);
-            Err(mismatch(method, &format!("{} {what}", if path.is_empty() { "the request" } else { &path })))
+            Err(mismatch(
+                method,
+                &format!("{} {what}", if path.is_empty() { "the request" } else { &path }),
+            ))
         }
         Some(Ok(())) | None => Ok(request),
     }
@@ -48,14 +52,17 @@ pub(super) fn describe_request(method: &MethodInfo) -> String {
 fn order_arguments(method: &MethodInfo, typed: Value) -> Result<Value, String> {
     let names = &method.arguments;
     let count = match method.request.and_then(|number| method.types.get(number as usize)) {
-        Some(TypeInfo::Tuple(elements)) if names.len() > 1 && elements.len() == names.len() => names.len(),
+        Some(TypeInfo::Tuple(elements)) if names.len() > 1 && elements.len() == names.len() => {
+            names.len()
+        }
         _ => return Ok(typed),
     };
     let missing = |name: &String| format!("the argument {} is missing", quoted_name(name));
     match typed {
         Value::Object(mut given) => {
             // Before 0.1.3, an argument that is called like a keyword was listed with its `r#`.
-            let mut take = |name: &String| given.remove(name).or_else(|| given.remove(&format!("r#{name}")));
+            let mut take =
+                |name: &String| given.remove(name).or_else(|| given.remove(&format!("r#{name}")));
             let placed = names.iter().map(|name| take(name).ok_or_else(|| missing(name)));
             let placed = placed.collect::<Result<_, _>>()?;
             match given.keys().next() {
@@ -93,14 +100,20 @@ fn wrong(value: &Value, wanted: &str) -> Checked {
 }
 
 fn in_field(name: &str, checked: Checked) -> Checked {
-    checked.map_err(|inner| Problem { path: format!(".{}{}", short(name, MAX_SHOWN), inner.path), ..inner })
+    checked.map_err(|inner| Problem {
+        path: format!(".{}{}", short(name, MAX_SHOWN), inner.path),
+        ..inner
+    })
 }
 
 impl TypeChecker<'_> {
     fn check(&self, number: u32, value: &Value, depth: usize) -> Checked {
-        let Some(info) = self.types.get(number as usize).filter(|_| depth < MAX_DEPTH) else { return Ok(()) };
+        let Some(info) = self.types.get(number as usize).filter(|_| depth < MAX_DEPTH) else {
+            return Ok(());
+        };
         let depth = depth + 1;
-        let signed = |bits: u32| value.as_i64().is_some_and(|n| bits == 64 || n >> (bits - 1) == n >> 63);
+        let signed =
+            |bits: u32| value.as_i64().is_some_and(|n| bits == 64 || n >> (bits - 1) == n >> 63);
         let unsigned = |bits: u32| value.as_u64().is_some_and(|n| bits == 64 || n >> bits == 0);
         let is_char = || value.as_str().is_some_and(|text| text.chars().count() == 1);
         let (fits, wanted) = match (info, value) {
@@ -124,7 +137,9 @@ impl TypeChecker<'_> {
             (TypeInfo::Optional(inner) | TypeInfo::Newtype { inner, .. }, _) => {
                 return self.check(*inner, value, depth);
             }
-            (TypeInfo::Sequence(inner), _) => return self.elements(std::iter::repeat(inner), value, depth),
+            (TypeInfo::Sequence(inner), _) => {
+                return self.elements(std::iter::repeat(inner), value, depth);
+            }
             (TypeInfo::Tuple(elements), Value::Array(values)) if values.len() <= elements.len() => {
                 return self.elements(elements.iter(), value, depth);
             }
@@ -138,14 +153,25 @@ impl TypeChecker<'_> {
             }
             (TypeInfo::Map { .. }, _) => (false, "an object"),
             (TypeInfo::Struct { fields, .. }, _) => return self.fields(fields, value, depth),
-            (TypeInfo::Enum { variants, open, .. }, _) => return self.variant(variants, *open, value, depth),
+            (TypeInfo::Enum { variants, open, .. }, _) => {
+                return self.variant(variants, *open, value, depth);
+            }
             _ => return Ok(()),
         };
         if fits { Ok(()) } else { wrong(value, wanted) }
     }
 
-    fn variant(&self, variants: &[VariantInfo], open: bool, value: &Value, depth: usize) -> Checked {
-        let only = value.as_object().filter(|given| given.len() == 1).and_then(|given| given.iter().next());
+    fn variant(
+        &self,
+        variants: &[VariantInfo],
+        open: bool,
+        value: &Value,
+        depth: usize,
+    ) -> Checked {
+        let only = value
+            .as_object()
+            .filter(|given| given.len() == 1)
+            .and_then(|given| given.iter().next());
         let (name, content) = match (value, only) {
             (Value::String(name), _) => (name, &Value::Null),
             (_, Some(only)) => only,
@@ -154,22 +180,30 @@ impl TypeChecker<'_> {
         if variants.len() > MAX_PARTS {
             return Ok(());
         }
-        let checked =
-            match variants.iter().find(|variant| variant.name == *name).map(|variant| &variant.content) {
-                None if !open => return problem(format!("has no variant {}", quoted_name(name))),
-                Some(VariantContent::Unit) if !content.is_null() => {
-                    problem(format!("takes no value, but has {}", brief(content)))
-                }
-                Some(VariantContent::Newtype(inner)) => self.check(*inner, content, depth),
-                Some(VariantContent::Tuple(elements)) => self.elements(elements.iter(), content, depth),
-                Some(VariantContent::Struct(fields)) => self.fields(fields, content, depth),
-                // Later releases may report other kinds of content.
-                _ => Ok(()),
-            };
+        let checked = match variants
+            .iter()
+            .find(|variant| variant.name == *name)
+            .map(|variant| &variant.content)
+        {
+            None if !open => return problem(format!("has no variant {}", quoted_name(name))),
+            Some(VariantContent::Unit) if !content.is_null() => {
+                problem(format!("takes no value, but has {}", brief(content)))
+            }
+            Some(VariantContent::Newtype(inner)) => self.check(*inner, content, depth),
+            Some(VariantContent::Tuple(elements)) => self.elements(elements.iter(), content, depth),
+            Some(VariantContent::Struct(fields)) => self.fields(fields, content, depth),
+            // Later releases may report other kinds of content.
+            _ => Ok(()),
+        };
         in_field(name, checked)
     }
 
-    fn elements<'a>(&self, types: impl Iterator<Item = &'a u32>, value: &Value, depth: usize) -> Checked {
+    fn elements<'a>(
+        &self,
+        types: impl Iterator<Item = &'a u32>,
+        value: &Value,
+        depth: usize,
+    ) -> Checked {
         let Value::Array(values) = value else { return wrong(value, "an array") };
         types.zip(values).enumerate().try_for_each(|(place, (number, value))| {
             let checked = self.check(*number, value, depth);
@@ -184,21 +218,22 @@ impl TypeChecker<'_> {
             Value::Object(_) | Value::Array(_) => return Ok(()),
             _ => return wrong(value, "an object"),
         };
-        let is = |field: &FieldInfo, name: &String| field.name == *name || field.aliases.contains(name);
-        // Report unknown fields first: a misspelled name is both unknown and missing, and the unknown name is
-        // more helpful.
+        let is =
+            |field: &FieldInfo, name: &String| field.name == *name || field.aliases.contains(name);
+        // Report unknown fields first: a misspelled name is both unknown and missing, and the
+        // unknown name is more helpful.
         for (name, value) in given {
             let Some(field) = fields.iter().find(|field| is(field, name)) else {
                 return problem(format!("has no field {}", quoted_name(name)));
             };
             in_field(name, self.check(field.type_index, value, depth))?;
         }
-        let missing =
-            |field: &&FieldInfo| field.required == Some(true) && !given.keys().any(|name| is(field, name));
-        fields
-            .iter()
-            .find(missing)
-            .map_or(Ok(()), |field| problem(format!("lacks the field {}", quoted_name(&field.name))))
+        let missing = |field: &&FieldInfo| {
+            field.required == Some(true) && !given.keys().any(|name| is(field, name))
+        };
+        fields.iter().find(missing).map_or(Ok(()), |field| {
+            problem(format!("lacks the field {}", quoted_name(&field.name)))
+        })
     }
 }
 
@@ -291,13 +326,19 @@ mod tests {
             (json!({ "key": "x", "mode": "Plane" }), r#"mode has no variant "Plane""#),
             (json!({ "key": "x", "mode": { "Plain": 1 } }), "mode.Plain takes no value, but has 1"),
             (json!({ "key": "x", "mode": { "Deep": {} } }), r#"mode.Deep lacks the field "key""#),
-            (json!({ "key": "x", "mode": { "Pair": ["x", "x"] } }), r#"mode.Pair[0] is "x" instead of a u8"#),
+            (
+                json!({ "key": "x", "mode": { "Pair": ["x", "x"] } }),
+                r#"mode.Pair[0] is "x" instead of a u8"#,
+            ),
             (json!({ "key": "x", "mode": { "Parts": {} } }), r#"mode.Parts lacks the field "n""#),
         ] {
             let failure = check(&put, typed.clone()).unwrap_err().to_string();
             assert!(failure.contains(problem), "{typed}: {failure}");
             assert!(failure.contains("kv.put(Put) -> "), "{failure}");
-            assert!(failure.contains("Put = {key: string, ttl?: u8, tags?: i16[], mode: Mode}"), "{failure}");
+            assert!(
+                failure.contains("Put = {key: string, ttl?: u8, tags?: i16[], mode: Mode}"),
+                "{failure}"
+            );
         }
     }
 
@@ -329,7 +370,8 @@ mod tests {
 
     #[test]
     fn arguments_are_accepted_in_order_or_by_name() {
-        let add = method(&["a", "b"], vec![TypeInfo::Tuple(vec![1, 2]), TypeInfo::U8, TypeInfo::Bool]);
+        let add =
+            method(&["a", "b"], vec![TypeInfo::Tuple(vec![1, 2]), TypeInfo::U8, TypeInfo::Bool]);
         for typed in [json!([1, true]), json!({ "b": true, "a": 1 })] {
             assert_eq!(check(&add, typed).unwrap(), json!([1, true]));
         }

@@ -31,12 +31,16 @@ pub(super) async fn save(
     let stop = Stop::listen()?.or_hangup()?;
     let saving = async {
         if path != "-" {
-            save_file(client, path, releases).await.map(|(line, object)| output.result(line, &object))
+            save_file(client, path, releases)
+                .await
+                .map(|(line, object)| output.result(line, &object))
         } else if io::stdout().is_terminal() {
             Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
         } else {
             let copying = async { copy(client.backup().await?, &mut io::stdout()).await };
-            with_releases(client, Box::pin(copying), releases).await.map(|(line, _)| STDERR.line(line))
+            with_releases(client, Box::pin(copying), releases)
+                .await
+                .map(|(line, _)| STDERR.line(line))
         }
     };
     tokio::select! {
@@ -55,13 +59,19 @@ async fn save_file(
     if path.exists() {
         return Err(Failure::failed(format!("{} exists: choose another name", path.display())));
     }
-    let failed = |e: io::Error| Failure::failed(format!("cannot write {}: {}", path.display(), e.kind()));
+    let failed =
+        |e: io::Error| Failure::failed(format!("cannot write {}: {}", path.display(), e.kind()));
     let dir = path.parent().filter(|dir| *dir != "").unwrap_or(Path::new("."));
     if dir.try_exists().is_ok_and(|exists| !exists) {
-        return Err(Failure::failed(format!("cannot write {}: create its directory first", path.display())));
+        return Err(Failure::failed(format!(
+            "cannot write {}: create its directory first",
+            path.display()
+        )));
     }
-    let mut file = tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
-    let summary = with_releases(client, Box::pin(copy_to_file(client, file.as_file_mut())), releases).await?;
+    let mut file =
+        tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
+    let summary =
+        with_releases(client, Box::pin(copy_to_file(client, file.as_file_mut())), releases).await?;
     file.as_file().sync_data().map_err(failed)?;
     file.persist_noclobber(path).map_err(|e| failed(e.error))?;
     match RealVfs.sync_dir(dir) {
@@ -71,7 +81,8 @@ async fn save_file(
     }
 }
 
-/// Waits for `copying`, and also copies the versions of the releases to `dir`. Without it, warns of them.
+/// Waits for `copying`, and also copies the versions of the releases to `dir`. Without it, warns of
+/// them.
 async fn with_releases(
     client: &Client,
     copying: LocalBoxFuture<'_, Result<(String, Value), Failure>>,
@@ -81,7 +92,9 @@ async fn with_releases(
         let summary = copying.await?;
         let names: Vec<_> = match client.releases().list().await {
             // An earlier release, or another state machine.
-            Err(status) if matches!(status.code, Code::Unimplemented | Code::FailedPrecondition) => {
+            Err(status)
+                if matches!(status.code, Code::Unimplemented | Code::FailedPrecondition) =>
+            {
                 Vec::new()
             }
             Err(status) => vec![format!("unknown, because {}", status.message)],
@@ -92,7 +105,8 @@ async fn with_releases(
         }
         return Ok(summary);
     };
-    let (summary, (versions, size), lost) = Box::pin(context::releases(client).mirror(dir, copying)).await?;
+    let (summary, (versions, size), lost) =
+        Box::pin(context::releases(client).mirror(dir, copying)).await?;
     for (name, version) in &lost {
         tracing::warn!(target: ADVICE, "no member holds version {version} of the release {name}, so the backup lacks it");
     }
@@ -142,7 +156,8 @@ async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value
     out.flush().map_err(unwritable)?;
     let revision = backup.revision();
     let digest = Digest(hasher.finalize().into());
-    let line = format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
+    let line =
+        format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
     Ok((line, json!({ "revision": revision, "bytes": size, "sha256": digest.to_string() })))
 }
 
@@ -190,9 +205,12 @@ pub(super) fn recover(
     let mut others = recovery.survivor().members.clone();
     let last = recovery.survivor().last_log.unwrap_or(0);
     others.remove(&node);
-    let mut removed: Vec<_> = others.iter().map(|(id, addr)| format!("node {id} at {addr}")).collect();
+    let mut removed: Vec<_> =
+        others.iter().map(|(id, addr)| format!("node {id} at {addr}")).collect();
     let earlier = recovery.survivor().earlier_member;
-    removed.extend(earlier.map(|id| format!("node {id} and the other members of its earlier cluster")));
+    removed.extend(
+        earlier.map(|id| format!("node {id} and the other members of its earlier cluster")),
+    );
     if removed.is_empty() {
         return Err(Failure::failed(format!("node {node} is the only member already: start it")));
     }
@@ -202,7 +220,8 @@ pub(super) fn recover(
          Writes in its log take effect, even if they were never acknowledged.",
         removed.join(", ")
     ));
-    // The next start can rebuild a damaged store from the log, so an error must not prevent the recovery.
+    // The next start can rebuild a damaged store from the log, so an error must not prevent the
+    // recovery.
     let missing = recovery.missing_versions(releases).inspect_err(|error| {
         STDERR.line(format_args!(
             "Its releases cannot be read, so run `octopii release list` after its start: {error}"

@@ -17,8 +17,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Time within which a leader without room hands over again.
 const FULL_LEADER_STAYS: Duration = Duration::from_secs(5);
 
-/// Transfers the leadership, and waits up to `limit` for the election. Fails unless the node `to` ends up leading.
-pub(super) async fn transfer_and_wait(client: &Client, to: NodeId, limit: Duration) -> Result<(), Failure> {
+/// Transfers the leadership, and waits up to `limit` for the election. Fails unless the node `to`
+/// ends up leading.
+pub(super) async fn transfer_and_wait(
+    client: &Client,
+    to: NodeId,
+    limit: Duration,
+) -> Result<(), Failure> {
     let before = ClusterStatus::query(client).await?;
     let term = before.answers.values().flatten().map(|node| node.term).max().unwrap_or(0);
     let (verdict, _) = before.judge(client).await;
@@ -51,11 +56,16 @@ pub(super) async fn transfer_and_wait(client: &Client, to: NodeId, limit: Durati
     }
 }
 
-/// Returns the leader of the latest term. `None` during the election, and while another node than `to` still leads the
-/// term `before`.
-fn winner<'a>(nodes: impl Iterator<Item = &'a NodeStatus>, to: NodeId, before: u64) -> Option<NodeId> {
-    let latest =
-        nodes.filter(|node| node.is_active()).max_by_key(|node| (node.term, node.leader.is_some()))?;
+/// Returns the leader of the latest term. `None` during the election, and while another node than
+/// `to` still leads the term `before`.
+fn winner<'a>(
+    nodes: impl Iterator<Item = &'a NodeStatus>,
+    to: NodeId,
+    before: u64,
+) -> Option<NodeId> {
+    let latest = nodes
+        .filter(|node| node.is_active())
+        .max_by_key(|node| (node.term, node.leader.is_some()))?;
     latest.leader.filter(|leader| *leader == to || latest.term > before)
 }
 

@@ -7,7 +7,8 @@ use serde_json::json;
 use crate::exit::{Failure, one_line};
 use crate::output::{CommandLine, Output};
 
-/// Renews the members with these `ids`, or else the nodes of the client. A failure does not stop the others.
+/// Renews the members with these `ids`, or else the nodes of the client. A failure does not stop
+/// the others.
 pub(super) async fn rotate(
     client: &Client,
     output: Output,
@@ -31,8 +32,9 @@ pub(super) async fn rotate(
         }
     } else {
         for member in find_members(client, ids).await? {
-            let rotating =
-                async { client.rotate_identity_of(client.reach(&member).await?, issuer.clone()).await };
+            let rotating = async {
+                client.rotate_identity_of(client.reach(&member).await?, issuer.clone()).await
+            };
             report(&member.addr, rotating.await);
         }
     }

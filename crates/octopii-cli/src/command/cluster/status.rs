@@ -34,9 +34,12 @@ pub(super) async fn show(
             && cluster.members.iter().all(|member| member.id != id)
         {
             let status = CommandLine::new("cluster status").same_peers();
-            return Err(Failure::failed(format!("node {id} is not a member: use an id from `{status}`")));
+            return Err(Failure::failed(format!(
+                "node {id} is not a member: use an id from `{status}`"
+            )));
         }
-        let checked = health.as_ref().map_err(Failure::clone).and_then(|health| health.check(may_stop));
+        let checked =
+            health.as_ref().map_err(Failure::clone).and_then(|health| health.check(may_stop));
         if checked.is_err() && wait.is_some_and(|wait| begun.elapsed() < wait) {
             sleep(PAUSE).await;
             continue;
@@ -62,10 +65,14 @@ fn print(health: &Health, output: Output) {
     }
     let uses_tcp = reports.iter().flat_map(|report| report.over_tcp.values()).any(|is_tcp| *is_tcp);
     let runs_at = |addr: &Address| {
-        cluster.members.iter().any(|it| it.addr == *addr && verdict.standing.running.contains(&it.id))
+        cluster
+            .members
+            .iter()
+            .any(|it| it.addr == *addr && verdict.standing.running.contains(&it.id))
     };
     if uses_tcp && cluster.answers.iter().any(|(addr, answer)| answer.is_err() && !runs_at(addr)) {
-        output.line("where UDP does not pass, a node without --tcp is unreachable although it runs");
+        output
+            .line("where UDP does not pass, a node without --tcp is unreachable although it runs");
     }
     verdict.warnings.iter().for_each(|warning| output.line(warning));
     for (addr, node) in cluster.non_members() {
@@ -76,8 +83,10 @@ fn print(health: &Health, output: Output) {
         ));
     }
     if let Some(status) = &health.survey_error {
-        output
-            .line(format_args!("the members were not checked, so none counts as spare: {}", status.message));
+        output.line(format_args!(
+            "the members were not checked, so none counts as spare: {}",
+            status.message
+        ));
     }
     if health.outcome.is_ok() {
         if let Some(leader) = cluster.unseen_leader() {
@@ -110,10 +119,12 @@ fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output
     ]));
     let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
     for (addr, answer) in &cluster.answers {
-        let member = || cluster.members.iter().find(|member| member.addr == *addr).map(|member| member.id);
+        let member =
+            || cluster.members.iter().find(|member| member.addr == *addr).map(|member| member.id);
         let id = answer.as_ref().map_or_else(|_| member(), |node| Some(node.node_id));
-        let is_forwarded =
-            |(_, node): (_, &NodeStatus)| Some(node.node_id) == id && verdict.dialled.contains(&node.node_id);
+        let is_forwarded = |(_, node): (_, &NodeStatus)| {
+            Some(node.node_id) == id && verdict.dialled.contains(&node.node_id)
+        };
         if answer.is_err() && !output.is_json() && cluster.answering_at().any(is_forwarded) {
             // The member has a row with the address at which it has answered.
             continue;
@@ -129,7 +140,11 @@ fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output
                 if node.addr.ip().is_unspecified() {
                     object["addr"] = json!(addr);
                 }
-                (one_line(&node.role), [Some(node.term), node.last_log, node.applied].map(number), object)
+                (
+                    one_line(&node.role),
+                    [Some(node.term), node.last_log, node.applied].map(number),
+                    object,
+                )
             }
             Err(e) => {
                 let object = json!({ "node_id": id, "addr": addr, "lag": lag, "error": e.message });
@@ -137,23 +152,28 @@ fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output
             }
         };
         let report = reports.iter().find(|report| answer.is_ok() && Some(report.node_id) == id);
-        let [sent, received] = [0, 1].map(|direction| report.map(|report| report.traffic.bytes()[direction]));
+        let [sent, received] =
+            [0, 1].map(|direction| report.map(|report| report.traffic.bytes()[direction]));
         let sizes = [report.and_then(|report| report.disk_free), sent, received];
         let [is_revoked, is_full] =
             [&verdict.revoked, &verdict.full].map(|ids| id.is_some_and(|id| ids.contains(&id)));
-        [object["disk_free"], object["sent_bytes"], object["received_bytes"]] = sizes.map(|size| json!(size));
+        [object["disk_free"], object["sent_bytes"], object["received_bytes"]] =
+            sizes.map(|size| json!(size));
         object["revoked"] = json!(is_revoked);
         object["disk_full"] = json!(is_full);
         let standing = &verdict.standing;
-        for (name, ids) in
-            [("runs", &standing.running), ("behind", &standing.behind), ("damaged", &standing.damaged)]
-        {
+        for (name, ids) in [
+            ("runs", &standing.running),
+            ("behind", &standing.behind),
+            ("damaged", &standing.damaged),
+        ] {
             object[name] = json!(id.is_some_and(|id| ids.contains(&id)));
         }
         object["formation"] =
             json!(report.and_then(|report| report.formation).map(|id| format!("{id:016x}")));
         let paths = report.iter().flat_map(|report| &report.over_tcp);
-        object["paths"] = paths.map(|(id, is)| (id.to_string(), if *is { "tcp" } else { "udp" })).collect();
+        object["paths"] =
+            paths.map(|(id, is)| (id.to_string(), if *is { "tcp" } else { "udp" })).collect();
         // Scripts take each line for a node, so the verdict has no line of its own.
         object["cluster"] = json!({
             "may_fail": verdict.may_fail, "refuses_writes": verdict.refusal.is_some(), "warnings": verdict.warnings,
@@ -164,13 +184,26 @@ fn table(Health { cluster, reports, verdict, has_majority, .. }: &Health, output
         let role = if !has_majority && role == "leader" { "no quorum" } else { &role };
         let role = if is_revoked { "revoked" } else { role };
         output.result(
-            row([&shown_id, &addr, role, &term, &last_log, &applied, &number(lag), &free, &sent, &received]),
+            row([
+                &shown_id,
+                &addr,
+                role,
+                &term,
+                &last_log,
+                &applied,
+                &number(lag),
+                &free,
+                &sent,
+                &received,
+            ]),
             &object,
         );
     }
 }
 
-fn row([node, addr, role, term, last_log, applied, lag, free, sent, received]: [&str; 10]) -> String {
+fn row(
+    [node, addr, role, term, last_log, applied, lag, free, sent, received]: [&str; 10],
+) -> String {
     format!(
         "{node:<8} {addr:<21} {role:<11} {term:>6} {last_log:>10} {applied:>10} {lag:>8} {free:>11} {sent:>11} {received:>11}"
     )
@@ -180,7 +213,9 @@ fn row([node, addr, role, term, last_log, applied, lag, free, sent, received]: [
 pub(super) fn member_id(cluster: &ClusterStatus, name: MemberName) -> Result<NodeId, Failure> {
     let status = CommandLine::new("cluster status").same_peers();
     let addr = match name {
-        MemberName::Id(id) if cluster.members.iter().any(|member| member.id == id) => return Ok(id),
+        MemberName::Id(id) if cluster.members.iter().any(|member| member.id == id) => {
+            return Ok(id);
+        }
         MemberName::Id(id) => {
             return Err(Failure::failed(format!(
                 "node {id} is not a member, so nothing was changed: use an id from `{status}`"
@@ -198,7 +233,11 @@ pub(super) fn member_id(cluster: &ClusterStatus, name: MemberName) -> Result<Nod
 }
 
 /// Returns the running learner that is best suited to replace `old`.
-pub(super) async fn spare(client: &Client, cluster: &ClusterStatus, old: NodeId) -> Result<NodeId, Failure> {
+pub(super) async fn spare(
+    client: &Client,
+    cluster: &ClusterStatus,
+    old: NodeId,
+) -> Result<NodeId, Failure> {
     let (verdict, _) = cluster.judge(client).await;
     let learners = cluster.members.iter().filter(|member| !member.voter).map(|member| member.id);
     let spares = learners.filter(|id| *id != old && verdict.standing.running.contains(id));
@@ -222,7 +261,8 @@ impl ClusterStatus {
     /// Returns nodes that could join: they do not belong to a cluster, but there is one.
     fn non_members(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
         // A new member has no membership until it has received its snapshot.
-        let is_unknown = |id| !self.members.is_empty() && self.members.iter().all(|member| member.id != id);
+        let is_unknown =
+            |id| !self.members.is_empty() && self.members.iter().all(|member| member.id != id);
         self.answering_at()
             .filter(move |(_, status)| status.role == "no member" && is_unknown(status.node_id))
     }

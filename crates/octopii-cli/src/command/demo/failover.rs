@@ -31,20 +31,26 @@ pub(super) async fn show(
     let killed_at = OnceCell::new();
     let killing = async {
         sleep(BEFORE).await;
-        let process = demo.cluster.processes.remove(&leader).expect("the leader is one of the processes");
+        let process =
+            demo.cluster.processes.remove(&leader).expect("the leader is one of the processes");
         let pid = process.pid();
         let at = *killed_at.get_or_init(Instant::now);
         drop(process);
         demo.print_step(
-            format_args!("kill -9 {pid}: the leader, node {leader}, is killed during a stream of puts"),
+            format_args!(
+                "kill -9 {pid}: the leader, node {leader}, is killed during a stream of puts"
+            ),
             &json!({ "event": "killed", "node": leader }),
         );
         at
     };
     // Only a put that starts after the kill shows the recovery.
-    let recovering = async { while (killed_at.get().is_some(), puts.put_next().await) != (true, true) {} };
-    let (killed_at, recovered) = tokio::join!(killing, timeout(BEFORE + FAILOVER_LIMIT, recovering));
-    recovered.map_err(|_| claim_failed("puts are acknowledged again within 10 s after the kill"))?;
+    let recovering =
+        async { while (killed_at.get().is_some(), puts.put_next().await) != (true, true) {} };
+    let (killed_at, recovered) =
+        tokio::join!(killing, timeout(BEFORE + FAILOVER_LIMIT, recovering));
+    recovered
+        .map_err(|_| claim_failed("puts are acknowledged again within 10 s after the kill"))?;
     let recovered_at = Instant::now();
     while recovered_at.elapsed() < AFTER {
         puts.put_next().await;
@@ -80,7 +86,8 @@ pub(super) async fn show(
         demo.cluster.wait_until_ready().await?;
     }
     let applied = catch_up(demo, leader).await?;
-    check(demo, &acknowledged, &format!("restarted node {leader}"), demo.cluster.members[&leader]).await?;
+    check(demo, &acknowledged, &format!("restarted node {leader}"), demo.cluster.members[&leader])
+        .await?;
     demo.print_checked(
         format_args!(
             "node {leader} restarted from its log, caught up to entry {applied} in {:.2?}, and has every key",
@@ -125,9 +132,11 @@ async fn catch_up(demo: &DemoCluster, id: NodeId) -> Result<u64, Failure> {
         match demo.cluster.client.status_of(demo.cluster.members[&id]).await {
             Ok(status) if status.applied >= committed => return Ok(status.applied.unwrap_or(0)),
             outcome if Instant::now() > end => {
-                let reason =
-                    outcome.map_or_else(|e| e.message, |s| format!("it has applied {:?}", s.applied));
-                return Err(claim_failed(format!("node {id} catches up after its restart: {reason}")));
+                let reason = outcome
+                    .map_or_else(|e| e.message, |s| format!("it has applied {:?}", s.applied));
+                return Err(claim_failed(format!(
+                    "node {id} catches up after its restart: {reason}"
+                )));
             }
             _ => sleep(Duration::from_millis(20)).await,
         }

@@ -19,12 +19,17 @@ pub(super) type Acknowledged = BTreeMap<String, String>;
 const KEYS: usize = 1_000;
 const WRITERS: usize = 32;
 
-pub(super) async fn show(demo: &DemoCluster, sabotage: Option<Sabotage>) -> Result<Acknowledged, Failure> {
+pub(super) async fn show(
+    demo: &DemoCluster,
+    sabotage: Option<Sabotage>,
+) -> Result<Acknowledged, Failure> {
     let started = Instant::now();
     let write = async |n| {
         let key = format!("key-{n:05}");
         let value = format!("value-{n}");
-        put(&demo.node, &key, &value).await.map_err(|e| claim_failed(format!("{key} is replicated: {e}")))?;
+        put(&demo.node, &key, &value)
+            .await
+            .map_err(|e| claim_failed(format!("{key} is replicated: {e}")))?;
         Ok::<_, Failure>((key, value))
     };
     let acknowledged: Acknowledged =
@@ -46,7 +51,11 @@ pub(super) async fn show(demo: &DemoCluster, sabotage: Option<Sabotage>) -> Resu
     Ok(acknowledged)
 }
 
-pub(super) async fn put(node: &OctopiiNode, key: &str, value: &str) -> Result<(), octopii::ConsensusError> {
+pub(super) async fn put(
+    node: &OctopiiNode,
+    key: &str,
+    value: &str,
+) -> Result<(), octopii::ConsensusError> {
     let command = KvCommand::Put { key: key.as_bytes().to_vec(), value: value.as_bytes().to_vec() };
     node.propose(command.encode()).await.map(|_| ())
 }
@@ -58,7 +67,9 @@ pub(super) async fn check(
     node: &str,
     addr: SocketAddr,
 ) -> Result<(), Failure> {
-    let found = read_all(demo, addr).await.map_err(|e| claim_failed(format!("{node} answers reads: {e}")))?;
+    let found = read_all(demo, addr)
+        .await
+        .map_err(|e| claim_failed(format!("{node} answers reads: {e}")))?;
     for (key, value) in acknowledged {
         let claim = match found.get(key) {
             Some(found) if found == value => continue,
@@ -78,7 +89,10 @@ async fn read_all(demo: &DemoCluster, addr: SocketAddr) -> Result<Acknowledged, 
         let query = KvQuery::Range { start: start.clone(), end: None, limit: 1_000 };
         let answer = demo.cluster.client.query_at(addr, query.encode()).await?;
         let Ok(KvResponse::Entries { entries, more }) = KvResponse::decode(&answer) else {
-            return Err(octopii::Status::new(octopii::Code::DataLoss, "the answer is not a list of entries"));
+            return Err(octopii::Status::new(
+                octopii::Code::DataLoss,
+                "the answer is not a list of entries",
+            ));
         };
         if let Some((last, _)) = entries.last() {
             start = [last.as_slice(), &[0]].concat();

@@ -20,8 +20,8 @@ use crate::local_cluster::{LocalCluster, free_addresses};
 use crate::output::Output;
 use crate::process::signals::Stop;
 
-/// The three nodes of the demo. The first runs in this process on its own runtime. The others run in separate
-/// processes, so that the demo can kill one of them.
+/// The three nodes of the demo. The first runs in this process on its own runtime. The others run
+/// in separate processes, so that the demo can kill one of them.
 struct DemoCluster {
     output: Output,
     started: Instant,
@@ -62,8 +62,12 @@ impl DemoCluster {
     async fn start(cx: &Context, dir: PathBuf) -> Result<Self, Failure> {
         let started = Instant::now();
         let authority_dir = dir.join("authority");
-        let mut cluster =
-            LocalCluster::new(&cx.runtime, dir, free_addresses(NODES)?, Some(authority_dir.clone()))?;
+        let mut cluster = LocalCluster::new(
+            &cx.runtime,
+            dir,
+            free_addresses(NODES)?,
+            Some(authority_dir.clone()),
+        )?;
         (OWN + 1..=NODES as NodeId).try_for_each(|id| cluster.start(id))?;
         let config = Config {
             bind: cluster.members[&OWN],
@@ -84,7 +88,9 @@ impl DemoCluster {
                 None => "in this process".to_owned(),
             };
             demo.print_step(
-                format_args!("node {id} on {addr}, {place}, with its own runtime and data directory"),
+                format_args!(
+                    "node {id} on {addr}, {place}, with its own runtime and data directory"
+                ),
                 &json!({
                     "event": "node", "node": id, "addr": addr,
                 }),
@@ -105,12 +111,18 @@ impl DemoCluster {
 
     /// Prints an observation.
     fn print_step(&self, line: impl std::fmt::Display, value: &serde_json::Value) {
-        self.output.result(format_args!("{:>6.2}s    {line}", self.started.elapsed().as_secs_f64()), value);
+        self.output.result(
+            format_args!("{:>6.2}s    {line}", self.started.elapsed().as_secs_f64()),
+            value,
+        );
     }
 
     /// Prints a claim after its check succeeded.
     fn print_checked(&self, line: impl std::fmt::Display, value: &serde_json::Value) {
-        self.output.result(format_args!("{:>6.2}s ok {line}", self.started.elapsed().as_secs_f64()), value);
+        self.output.result(
+            format_args!("{:>6.2}s ok {line}", self.started.elapsed().as_secs_f64()),
+            value,
+        );
     }
 
     fn print_commands(&self) {

@@ -1,5 +1,8 @@
 //! Publishes two versions of a release, lets a follower switch, and undoes the second one.
-#![expect(clippy::disallowed_methods, reason = "the demo stands for other programs that use these files")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the demo stands for other programs that use these files"
+)]
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +33,13 @@ pub(super) async fn show(demo: &DemoCluster) -> Result<(), Failure> {
     }
 }
 
-async fn check(demo: &DemoCluster, site: &Path, version: u64, page: &str, how: &str) -> Result<(), Failure> {
+async fn check(
+    demo: &DemoCluster,
+    site: &Path,
+    version: u64,
+    page: &str,
+    how: &str,
+) -> Result<(), Failure> {
     demo.node.releases().wait("site", version, SWITCH_LIMIT).await?;
     let path = site.join("current/index.html");
     if std::fs::read(&path).map_err(|e| Failure::at(&path, e))? != page.as_bytes() {

@@ -46,10 +46,13 @@ pub(super) async fn show(
 
     let is_sent = watch::Sender::new(false);
     let executor = demo.node.executor();
-    let call = |peer| executor.spawn(call_until(demo.node.rpc().clone(), peer, is_sent.subscribe()));
+    let call =
+        |peer| executor.spawn(call_until(demo.node.rpc().clone(), peer, is_sent.subscribe()));
     let calls: Vec<_> = peers.iter().copied().map(call).collect();
-    let bars =
-        TransferBars::new(demo.output, &Vec::from_iter(peers.iter().map(|addr| (addr.to_string(), *addr))));
+    let bars = TransferBars::new(
+        demo.output,
+        &Vec::from_iter(peers.iter().map(|addr| (addr.to_string(), *addr))),
+    );
     let results = demo.node.transfer_to_all(&file, peers).on_progress(bars.callback()).await;
     bars.clear();
     is_sent.send_replace(true);
@@ -64,8 +67,8 @@ pub(super) async fn show(
         &json!({ "event": "digest", "node": 1, "sha256": expected }),
     );
     for (process, (_, result)) in demo.cluster.processes.values().zip(results) {
-        let receipt =
-            result.map_err(|e| claim_failed(format!("node {} receives the file: {e}", process.id)))?;
+        let receipt = result
+            .map_err(|e| claim_failed(format!("node {} receives the file: {e}", process.id)))?;
         let received = received_file(&process.data_dir)?;
         if sabotage == Some(Sabotage::ReceivedByte) && process.id == 2 {
             flip_a_byte(&received)?;
@@ -83,7 +86,10 @@ pub(super) async fn show(
             )));
         }
     }
-    demo.print_checked("both received files are identical to the sent file", &json!({ "event": "sent" }));
+    demo.print_checked(
+        "both received files are identical to the sent file",
+        &json!({ "event": "sent" }),
+    );
     round_trips.sort_unstable();
     let (Some(p50), Some(p99)) = (quantile(&round_trips, 0.5), quantile(&round_trips, 0.99)) else {
         return Err(claim_failed("RPC calls succeed during the transfer"));
@@ -123,7 +129,8 @@ fn quantile(sorted: &[Duration], q: f64) -> Option<Duration> {
 
 /// Creates a file with incompressible content that differs in each run.
 fn sample(path: &Path) -> Result<PathBuf, Failure> {
-    let failed = |e: std::io::Error| Failure::failed(format!("cannot create {}: {e}", path.display()));
+    let failed =
+        |e: std::io::Error| Failure::failed(format!("cannot create {}: {e}", path.display()));
     let mut file = File::create_new(path).map_err(failed)?;
     let mut state = u64::from(std::process::id()) | 1;
     let mut block = vec![0u8; 1 << 20];

@@ -13,7 +13,8 @@ pub(super) struct Destination<'a> {
     typed: &'a Path,
     /// The path of the copy inside `typed`, if that is a directory to fetch into.
     inside: Option<PathBuf>,
-    /// Whether `typed` is an existing directory without a final slash. A file goes into it, but it is the name for a directory.
+    /// Whether `typed` is an existing directory without a final slash. A file goes into it, but it
+    /// is the name for a directory.
     lacks_slash: bool,
 }
 
@@ -41,7 +42,8 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Returns a message about the copy with its path, and with the advice of a slash where that would help.
+    /// Returns a message about the copy with its path, and with the advice of a slash where that
+    /// would help.
     pub(super) fn describe(&self, message: impl std::fmt::Display, is_directory: bool) -> String {
         let copy = display_path(self.copy(is_directory));
         if self.lacks_slash && is_directory {
@@ -61,7 +63,10 @@ impl<'a> Destination<'a> {
     }
 
     fn advise_slash(&self) -> String {
-        format!("a final slash fetches into the directory, as in {}", quoted(self.typed.join("").as_os_str()))
+        format!(
+            "a final slash fetches into the directory, as in {}",
+            quoted(self.typed.join("").as_os_str())
+        )
     }
 }
 
@@ -72,7 +77,8 @@ pub(super) fn warn_of_number(copy: &Path) {
     tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {UPDATE}");
 }
 
-/// Returns whether the destination has caused an error. Most of these are worded for the sender, and have no path.
+/// Returns whether the destination has caused an error. Most of these are worded for the sender,
+/// and have no path.
 pub(super) fn is_cause_of(error: &FetchError) -> bool {
     use TransferError::{StorageFull, Store, Unacceptable};
     matches!(error, FetchError::Transfer(Unacceptable(_) | StorageFull(_) | Store { .. }))

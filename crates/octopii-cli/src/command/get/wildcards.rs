@@ -15,8 +15,9 @@ const STOPPED: &str = "stopped before the transfer began";
 /// A path at the peer, with its kind and size if a wildcard has matched it.
 pub(super) type Match = (String, Option<(SharedKind, u64)>);
 
-/// Returns what to fetch for a source that the peer has at `path`: that path, or the matches that `--exclude` leaves.
-/// Their destination becomes a directory. Fails without a match. Adds the errors of directories to `unreadable`.
+/// Returns what to fetch for a source that the peer has at `path`: that path, or the matches that
+/// `--exclude` leaves. Their destination becomes a directory. Fails without a match. Adds the
+/// errors of directories to `unreadable`.
 pub(super) async fn expand(
     delivery: &mut Delivery,
     plan: &mut Plan<Pull>,
@@ -25,8 +26,9 @@ pub(super) async fn expand(
 ) -> Result<Vec<Match>, Failure> {
     let shown = plan.host().map_or_else(|| path.clone(), |host| encode_name(host.path.as_os_str()));
     let Plan { content: pull, options, .. } = plan;
-    let is_other =
-        |typed: &String| *typed != path && !(pull.is_pattern && last_name(typed) == last_name(&path));
+    let is_other = |typed: &String| {
+        *typed != path && !(pull.is_pattern && last_name(typed) == last_name(&path))
+    };
     if pull.path.as_ref().is_some_and(is_other) {
         return Err(Failure::failed(
             "the host offers another name than the requested one, so nothing was written",
@@ -46,20 +48,27 @@ pub(super) async fn expand(
         {
             return Err(failure);
         }
-        let advice = "end the destination with a slash, and leave out --as, --files-from and --watch";
+        let advice =
+            "end the destination with a slash, and leave out --as, --files-from and --watch";
         match (found.len(), pull.needs_one) {
             (0, _) => {
-                let or = if exclude == Exclude::default() { "" } else { ", or every match is excluded" };
+                let or =
+                    if exclude == Exclude::default() { "" } else { ", or every match is excluded" };
                 return Err(Failure::failed(format!(
                     "nothing matches {shown:?}{or}: `octopii ls` lists the files"
                 )));
             }
             (1, true) => {}
-            (all, true) => return Err(Failure::failed(format!("{shown:?} matches {all} entries: {advice}"))),
+            (all, true) => {
+                return Err(Failure::failed(format!("{shown:?} matches {all} entries: {advice}")));
+            }
             (_, false) => {
-                // After a source with a slash, the plan has split the destination, which would itself become the copy.
-                pull.destination
-                    .extend([decode_name(options.name().as_deref().unwrap_or_default()), "".into()]);
+                // After a source with a slash, the plan has split the destination, which would
+                // itself become the copy.
+                pull.destination.extend([
+                    decode_name(options.name().as_deref().unwrap_or_default()),
+                    "".into(),
+                ]);
                 options.set_name(None);
             }
         }
@@ -94,7 +103,9 @@ pub(super) async fn warn_of_readings(
     let list = async |below: &Path| {
         let dir = encode_name(Path::new(&decode_name(path)).join(below));
         let mut found = Entries::new();
-        let Ok(mut entries) = node.list_shared(peer, dir.trim_end_matches('/')).await else { return found };
+        let Ok(mut entries) = node.list_shared(peer, dir.trim_end_matches('/')).await else {
+            return found;
+        };
         while let Some(Ok(entry)) = entries.next().await.filter(|_| found.len() < MAX_READ) {
             found.push((decode_name(&entry.name), entry.kind == SharedKind::Directory));
         }

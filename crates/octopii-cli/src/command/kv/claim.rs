@@ -32,7 +32,12 @@ impl Claim {
         lock.map(Self::Lock).ok_or_else(|| Failure::new(Kind::ConditionFailed, taken))
     }
 
-    pub(super) async fn key(kv: &Kv, key: Vec<u8>, value: Vec<u8>, ttl: Duration) -> Result<Self, Failure> {
+    pub(super) async fn key(
+        kv: &Kv,
+        key: Vec<u8>,
+        value: Vec<u8>,
+        ttl: Duration,
+    ) -> Result<Self, Failure> {
         let lease = kv.lease(ttl).await?;
         Ok(Self::Key { revision: lease.put(&key, value).await?, key, lease })
     }
@@ -55,7 +60,8 @@ impl Claim {
         }
     }
 
-    /// Ends the claim, and returns whether it has lasted. The news of a loss can arrive after the end of the command.
+    /// Ends the claim, and returns whether it has lasted. The news of a loss can arrive after the
+    /// end of the command.
     pub(super) async fn release(self, kv: &Kv) -> Result<bool, Status> {
         match self {
             Self::Lock(lock) => lock.release_checked().await,
@@ -88,6 +94,8 @@ async fn unchanged_at(kv: &Kv, key: &[u8], revision: u64) -> Result<Option<u64>,
     match kv.entry(key).await {
         // The cluster was formed anew, and does not have the key.
         Err(status) if status.code == Code::FailedPrecondition => Ok(None),
-        found => found.map(|(now, entry)| entry.filter(|entry| entry.modified == revision).map(|_| now)),
+        found => {
+            found.map(|(now, entry)| entry.filter(|entry| entry.modified == revision).map(|_| now))
+        }
     }
 }

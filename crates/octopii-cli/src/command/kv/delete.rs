@@ -7,7 +7,12 @@ use serde_json::json;
 use crate::exit::Failure;
 use crate::output::{Output, confirm, counted};
 
-pub(super) async fn run(kv: &Kv, output: Output, prefix: &[u8], is_confirmed: bool) -> Result<(), Failure> {
+pub(super) async fn run(
+    kv: &Kv,
+    output: Output,
+    prefix: &[u8],
+    is_confirmed: bool,
+) -> Result<(), Failure> {
     // An empty prefix is often a shell variable that is not set.
     if prefix.is_empty() && !is_confirmed {
         let declined = "nothing was removed: give a prefix, or confirm with --yes";

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
+};
 use tokio::time::{Instant, sleep};
 
 /// Time for which killed processes can take to end.
@@ -17,27 +19,34 @@ pub(super) struct Descendants {
 }
 
 impl Descendants {
-    /// Makes this process the parent of every descendant that loses its own. Spares the current children.
+    /// Makes this process the parent of every descendant that loses its own. Spares the current
+    /// children.
     pub(super) fn adopt() -> io::Result<Self> {
         // The numbers of another namespace would name other processes.
-        if !fs::read_link("/proc/self").is_ok_and(|own| own == *getpid().as_raw_nonzero().to_string()) {
+        if !fs::read_link("/proc/self")
+            .is_ok_and(|own| own == *getpid().as_raw_nonzero().to_string())
+        {
             return Err(io::Error::other("/proc does not show this process: mount it"));
         }
         set_child_subreaper(Some(getpid()))?;
         Ok(Self {
-            spared: children_by_parent()?.remove(&getpid().as_raw_nonzero().get()).unwrap_or_default(),
+            spared: children_by_parent()?
+                .remove(&getpid().as_raw_nonzero().get())
+                .unwrap_or_default(),
         })
     }
 
     /// Sends a signal to every process, and returns them.
     pub(super) fn signal(&self, signal: Signal) -> io::Result<Vec<Pid>> {
         let mut children = children_by_parent()?;
-        let mut of = |parent: Pid| children.remove(&parent.as_raw_nonzero().get()).unwrap_or_default();
+        let mut of =
+            |parent: Pid| children.remove(&parent.as_raw_nonzero().get()).unwrap_or_default();
         let mut found = Vec::new();
         let mut next = of(getpid());
         next.retain(|child| !self.spared.contains(child));
         while let Some(pid) = next.pop() {
-            // The process may have ended, or belong to another user. The caller checks what remains.
+            // The process may have ended, or belong to another user. The caller checks what
+            // remains.
             let _ = kill_process(pid, signal);
             next.extend(of(pid));
             found.push(pid);
@@ -49,12 +58,15 @@ impl Descendants {
     pub(super) async fn kill(&self) -> io::Result<()> {
         let end = Instant::now() + KILL_WAIT;
         loop {
-            // A process can start another one at any moment. But then a child of this process still exists.
+            // A process can start another one at any moment. But then a child of this process still
+            // exists.
             let found = self.signal(Signal::KILL)?;
             let Some(last) = found.last() else { return Ok(()) };
             if Instant::now() > end {
                 let pid = last.as_raw_nonzero();
-                return Err(io::Error::other(format!("process {pid} survives SIGKILL: end it yourself")));
+                return Err(io::Error::other(format!(
+                    "process {pid} survives SIGKILL: end it yourself"
+                )));
             }
             sleep(Duration::from_millis(2)).await;
             for pid in found {
@@ -69,11 +81,15 @@ fn children_by_parent() -> io::Result<BTreeMap<i32, Vec<Pid>>> {
     let mut children = BTreeMap::<_, Vec<_>>::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
-        let Some(pid) = entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?)) else {
+        let Some(pid) =
+            entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
+        else {
             continue;
         };
         // The process may have ended.
-        if let Some(parent) = fs::read(entry.path().join("stat")).ok().as_deref().and_then(parent_in) {
+        if let Some(parent) =
+            fs::read(entry.path().join("stat")).ok().as_deref().and_then(parent_in)
+        {
             children.entry(parent).or_default().push(pid);
         }
     }

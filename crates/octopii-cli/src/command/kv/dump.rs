@@ -1,6 +1,8 @@
-//! Reads the files of `octopii kv import`: the lines of an export, and the JSON of `etcdctl get` and `consul kv export`.
+//! Reads the files of `octopii kv import`: the lines of an export, and the JSON of `etcdctl get`
+//! and `consul kv export`.
 //!
-//! etcd writes all keys into one line, so the parser streams objects, not lines. It keeps one key in memory.
+//! etcd writes all keys into one line, so the parser streams objects, not lines. It keeps one key
+//! in memory.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -18,12 +20,14 @@ pub(super) const MAX_VALUE: usize = 8 << 20;
 /// Limit for the text of one key and its value. JSON needs up to six characters for a byte.
 const MAX_TEXT: usize = 7 * MAX_VALUE;
 
-/// The fields of `kv export`, `kv list --json`, etcd and Consul. Any other field indicates a format that we would misread.
+/// The fields of `kv export`, `kv list --json`, etcd and Consul. Any other field indicates a format
+/// that we would misread.
 const FIELDS: &str = "key value key_hex value_hex lease revision created modified \
                       create_revision mod_revision version header kvs count more flags namespace partition";
 
 /// The fields of the HTTP API of Consul, whose values are base64 too.
-const CONSUL_API: [&str; 7] = ["Key", "Value", "Flags", "LockIndex", "CreateIndex", "ModifyIndex", "Session"];
+const CONSUL_API: [&str; 7] =
+    ["Key", "Value", "Flags", "LockIndex", "CreateIndex", "ModifyIndex", "Session"];
 
 /// The fields with which Consul keeps equal keys apart.
 const CONSUL_SCOPE: [&str; 2] = ["namespace", "partition"];
@@ -31,14 +35,17 @@ const CONSUL_SCOPE: [&str; 2] = ["namespace", "partition"];
 /// Receives a key and its value.
 type Sink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
 
-/// Passes each key without a lease to `sink`, and returns the number of the others. After an error, use none of the keys.
+/// Passes each key without a lease to `sink`, and returns the number of the others. After an error,
+/// use none of the keys.
 pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> {
     let mut start = Vec::new();
     let left = &Cell::new(MAX_TEXT);
     input.by_ref().take(3).read_to_end(&mut start).map_err(|e| e.to_string())?;
     let (mark, utf16): (_, Option<ByteOrder>) = match start[..] {
         [0xef, 0xbb, 0xbf] => (3, None),
-        [0xff, 0xfe, ..] | [_, 0, ..] => (if start[1] == 0 { 0 } else { 2 }, Some(u16::from_le_bytes)),
+        [0xff, 0xfe, ..] | [_, 0, ..] => {
+            (if start[1] == 0 { 0 } else { 2 }, Some(u16::from_le_bytes))
+        }
         [0xfe, 0xff, ..] | [0, ..] => (if start[0] == 0 { 0 } else { 2 }, Some(u16::from_be_bytes)),
         _ => (0, None),
     };
@@ -64,7 +71,8 @@ pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> 
         }
     }
     // etcd omits an empty value, so such a file can also be complete.
-    let advice = r#"no key has a value: run etcdctl without --keys-only, or add "value":"" to one key"#;
+    let advice =
+        r#"no key has a value: run etcdctl without --keys-only, or add "value":"" to one key"#;
     if keys.has_values == Some(false) { Err(advice.to_owned()) } else { Ok(keys.leased) }
 }
 
@@ -88,7 +96,8 @@ impl Keys<'_> {
         }
         let is_etcd = self.is_in_etcd || has("create_revision") || has("mod_revision");
         let is_consul = is_from_consul(fields)?;
-        let scope = CONSUL_SCOPE.map(|name| fields.get(name).filter(|it| *it != "default").cloned());
+        let scope =
+            CONSUL_SCOPE.map(|name| fields.get(name).filter(|it| *it != "default").cloned());
         if is_consul && *self.scope.get_or_insert_with(|| scope.clone()) != scope {
             return Err(
                 "keys of several namespaces or partitions could replace each other: export one at a time"
@@ -114,7 +123,8 @@ impl Keys<'_> {
     }
 }
 
-/// Returns whether `consul kv export` has written the object. Fails if it has more than a key and a value can hold.
+/// Returns whether `consul kv export` has written the object. Fails if it has more than a key and a
+/// value can hold.
 ///
 /// No advice removes `flags`, because the base64 of such an object would then count as the value.
 fn is_from_consul(fields: &Map<String, Value>) -> Result<bool, String> {
@@ -125,15 +135,19 @@ fn is_from_consul(fields: &Map<String, Value>) -> Result<bool, String> {
         }
         None => Ok(false),
         Some(flags) if flags == 0 => Ok(true),
-        Some(_) => {
-            Err("a key of Consul has flags, which the store cannot keep: set `flags` to 0 to drop them"
-                .to_owned())
-        }
+        Some(_) => Err(
+            "a key of Consul has flags, which the store cannot keep: set `flags` to 0 to drop them"
+                .to_owned(),
+        ),
     }
 }
 
 /// Decodes the field `name` or `name_hex`.
-fn bytes(fields: &Map<String, Value>, name: &str, is_base64: bool) -> Result<Option<Vec<u8>>, String> {
+fn bytes(
+    fields: &Map<String, Value>,
+    name: &str,
+    is_base64: bool,
+) -> Result<Option<Vec<u8>>, String> {
     let bytes = match (fields.get(name), fields.get(&format!("{name}_hex"))) {
         (None, None) => return Ok(None),
         (Some(Value::String(text)), None) if is_base64 => BASE64.decode(text.as_bytes()),
@@ -209,12 +223,15 @@ impl<R: BufRead> Read for Text<'_, R> {
             && !self.input.fill_buf()?.is_empty()
         {
             let mut pair = [0; 2];
-            let units = std::iter::from_fn(|| self.input.read_exact(&mut pair).ok().map(|()| order(pair)));
+            let units =
+                std::iter::from_fn(|| self.input.read_exact(&mut pair).ok().map(|()| order(pair)));
             let next = char::decode_utf16(units).next().and_then(Result::ok);
-            let next = next.ok_or_else(|| io::Error::other("the UTF-16 text is damaged or cut off"))?;
+            let next =
+                next.ok_or_else(|| io::Error::other("the UTF-16 text is damaged or cut off"))?;
             self.ready.extend(next.encode_utf8(&mut [0; 4]).as_bytes());
         }
-        let len = if self.utf16.is_some() { self.ready.read(out)? } else { self.input.read(out)? };
+        let len =
+            if self.utf16.is_some() { self.ready.read(out)? } else { self.input.read(out)? };
         let left = self.left.get().checked_sub(len);
         self.left.set(left.ok_or_else(|| io::Error::other("a value exceeds 8 MiB"))?);
         Ok(len)
@@ -253,9 +270,14 @@ mod tests {
         let (indented, extracted) = (format!("{etcd:#}"), etcd["kvs"].to_string());
         for (text, leased) in [(EXPORT, 0), (ETCD, 1), (&indented, 1), (&extracted, 1)] {
             let expected = vec![[b"a".to_vec(), "ü🐙".into()], [vec![0xfe], vec![]]];
-            for text in [text.trim_end(), &format!("\u{feff}\r\n{}", text.replace('\n', "\r\n \r\n"))] {
-                let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
-                for file in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            for text in
+                [text.trim_end(), &format!("\u{feff}\r\n{}", text.replace('\n', "\r\n \r\n"))]
+            {
+                let utf16 =
+                    |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+                for file in
+                    [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
+                {
                     assert_eq!(keys(&file[..]), Ok((expected.clone(), leased)), "{text}");
                 }
             }
@@ -276,11 +298,15 @@ mod tests {
     fn every_cut_within_a_line_is_refused() {
         for text in [EXPORT, ETCD] {
             let utf16: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            for (file, ends) in
-                [(text.as_bytes(), [&b"\"}"[..], b"\n", b"3}"]), (&utf16, [b"\"\0}\0", b"\n\0", b"3\0}\0"])]
-            {
+            for (file, ends) in [
+                (text.as_bytes(), [&b"\"}"[..], b"\n", b"3}"]),
+                (&utf16, [b"\"\0}\0", b"\n\0", b"3\0}\0"]),
+            ] {
                 for cut in (0..file.len()).map(|len| &file[..len]) {
-                    assert!(keys(cut).is_err() || ends.iter().any(|end| cut.ends_with(end)), "{cut:?}");
+                    assert!(
+                        keys(cut).is_err() || ends.iter().any(|end| cut.ends_with(end)),
+                        "{cut:?}"
+                    );
                 }
             }
         }
@@ -297,7 +323,10 @@ mod tests {
             (r#"{"kvs":[{"key":"a/b","value":"YQ=="}]}"#, "not valid base64"),
             (r#"[{"key":"consul","flags":42,"value":"YQ=="}]"#, "set `flags` to 0"),
             (r#"[{"key":"consul","flags":0,"value":"a b"}]"#, "not valid base64"),
-            (r#"[{"key":"consul","namespace":"default","value":"YQ=="}]"#, "needs its field `flags`"),
+            (
+                r#"[{"key":"consul","namespace":"default","value":"YQ=="}]"#,
+                "needs its field `flags`",
+            ),
             (r#"[{"LockIndex":0,"Key":"consul","Value":"YQ=="}]"#, "consul kv export"),
             (r#"{"key":"a","type":"text","value":""}"#, "field `type`"),
             (r#"{"key":"a","key":"b","value":""}"#, "field `key`"),
@@ -315,14 +344,20 @@ mod tests {
     #[test]
     fn endless_value_is_not_read_to_its_end() {
         let (input, left) = (BufReader::new(io::repeat(b'a')), &Cell::new(100));
-        let error = io::copy(&mut Text { input, utf16: None, ready: VecDeque::new(), left }, &mut io::sink());
+        let error = io::copy(
+            &mut Text { input, utf16: None, ready: VecDeque::new(), left },
+            &mut io::sink(),
+        );
         assert!(error.unwrap_err().to_string().contains("exceeds 8 MiB"));
     }
 
     #[test]
     fn namespaces_of_consul_are_not_merged() {
-        let key = |namespace| format!(r#"{{"key":"e","flags":0,"value":"YQ==","namespace":"{namespace}"}}"#);
-        let import = |second| read(format!("[{},{}]", key("a"), key(second)).as_bytes(), &mut |_, _| Ok(()));
+        let key = |namespace| {
+            format!(r#"{{"key":"e","flags":0,"value":"YQ==","namespace":"{namespace}"}}"#)
+        };
+        let import =
+            |second| read(format!("[{},{}]", key("a"), key(second)).as_bytes(), &mut |_, _| Ok(()));
         assert_eq!(import("a"), Ok(0));
         assert!(import("b").unwrap_err().contains("several namespaces"));
     }

@@ -24,7 +24,8 @@ pub(super) async fn run(kv: &Kv, output: Output, prefix: &[u8]) -> Result<(), Fa
 
 async fn write(mut list: List, report: Output) -> io::Result<()> {
     // The buffer of `io::stdout` would write whole lines.
-    let mut out = BufWriter::with_capacity(64 << 10, File::from(io::stdout().as_fd().try_clone_to_owned()?));
+    let mut out =
+        BufWriter::with_capacity(64 << 10, File::from(io::stdout().as_fd().try_clone_to_owned()?));
     let mut exported = 0;
     let mut leased = 0;
     let mut end = "";
@@ -35,8 +36,8 @@ async fn write(mut list: List, report: Output) -> io::Result<()> {
             leased += 1;
             continue;
         }
-        // Each line gets its end only with the next one. An export that fails or is killed thus ends in a cut line,
-        // and `import` refuses it.
+        // Each line gets its end only with the next one. An export that fails or is killed thus
+        // ends in a cut line, and `import` refuses it.
         let line = escape_json(&print::pair(&entry).to_string());
         out.write_all([end, &line[..line.len() - 1]].concat().as_bytes())?;
         exported += 1;

@@ -1,9 +1,12 @@
-//! The guard of `octopii kv lock` and `kv hold`: a process between the holder of the key and its command.
+//! The guard of `octopii kv lock` and `kv hold`: a process between the holder of the key and its
+//! command.
 //!
-//! A holder that is killed or stopped cannot end the command. The guard does it then. If the guard is killed, the
-//! holder does it. They exchange lines of JSON over a socket, which the command does not inherit.
+//! A holder that is killed or stopped cannot end the command. The guard does it then. If the guard
+//! is killed, the holder does it. They exchange lines of JSON over a socket, which the command does
+//! not inherit.
 //!
-//! Holder and guard both adopt orphans. A process group would miss daemons, and take the terminal from the command.
+//! Holder and guard both adopt orphans. A process group would miss daemons, and take the terminal
+//! from the command.
 
 use std::ffi::OsString;
 use std::io;
@@ -28,7 +31,8 @@ use super::descendants::Descendants;
 /// First argument of a guard.
 const FLAG: &str = "--guard-lock";
 
-/// Time for which processes can continue after the command has ended, such as a program that compresses its output.
+/// Time for which processes can continue after the command has ended, such as a program that
+/// compresses its output.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Time between SIGTERM and SIGKILL for these processes.
@@ -49,7 +53,8 @@ pub(super) enum Order {
 /// Last message of the guard. Except after `Failed`, no process of the command is left.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Report {
-    /// The command has ended with this wait status. `has_leftovers` is true if the guard had to end other processes.
+    /// The command has ended with this wait status. `has_leftovers` is true if the guard had to end
+    /// other processes.
     Ended {
         status: i32,
         has_leftovers: bool,
@@ -71,7 +76,10 @@ pub(super) fn command(socket: &str, guarded: &[OsString]) -> Command {
     command
 }
 
-pub(super) async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+pub(super) async fn send(
+    to: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> io::Result<()> {
     to.write_all((serde_json::to_string(message)? + "\n").as_bytes()).await
 }
 
@@ -92,8 +100,8 @@ pub(crate) fn run_if_requested() -> Option<ExitCode> {
     // With another name, the guard survives `killall -9 octopii`.
     let _ = rustix::thread::set_name(c"lock-guard");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let served =
-        runtime.and_then(|runtime| runtime.block_on(serve(socket, Command::new(program).args(args))));
+    let served = runtime
+        .and_then(|runtime| runtime.block_on(serve(socket, Command::new(program).args(args))));
     // The holder reports a guard that ends without a report.
     Some(if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -108,12 +116,14 @@ async fn serve(socket: &OsString, command: &mut Command) -> io::Result<()> {
     }
     let descendants = Descendants::adopt()?;
     let report = supervise(&mut holder, &descendants, command).await;
-    let report = descendants.kill().await.and(report).unwrap_or_else(|e| Report::Failed(e.to_string()));
+    let report =
+        descendants.kill().await.and(report).unwrap_or_else(|e| Report::Failed(e.to_string()));
     send(&mut holder, &report).await
 }
 
-/// The command stays in the process group of the holder, so it can use the terminal. Signals to this group, such as that of
-/// Ctrl-Z, must not reach the guard, so it leaves before the command can start a daemon.
+/// The command stays in the process group of the holder, so it can use the terminal. Signals to
+/// this group, such as that of Ctrl-Z, must not reach the guard, so it leaves before the command
+/// can start a daemon.
 fn spawn_and_leave_group(command: &mut Command) -> io::Result<Pid> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let group = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(2)?.parse().ok());
@@ -157,7 +167,9 @@ async fn supervise(
             }
             (Ok(Some(_)), _) => continue,
             (Ok(None), _) => {}
-            (Err(Errno::CHILD), Some(status)) => return Ok(Report::Ended { status, has_leftovers }),
+            (Err(Errno::CHILD), Some(status)) => {
+                return Ok(Report::Ended { status, has_leftovers });
+            }
             (Err(e), _) => return Err(e.into()),
         }
         let must_stop = tokio::select! {

@@ -35,7 +35,8 @@ pub(super) async fn run(
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
     let mut stop = Stop::listen()?.or_hangup()?;
     let descendants = Descendants::adopt().map_err(cannot_run)?;
-    let claim = stop.guard(&format!("interrupted while waiting for the {noun}"), claiming).await??;
+    let claim =
+        stop.guard(&format!("interrupted while waiting for the {noun}"), claiming).await??;
     let report = tokio::select! {
         biased;
         report = run_guarded(&claim, ttl, command, stop) => report,
@@ -56,9 +57,12 @@ pub(super) async fn run(
         }
         Ok(Report::Lost) => {
             let cause = client.refusal().await;
-            let advice =
-                cause.as_deref().unwrap_or("check the cluster and other writers of the key, or raise --ttl");
-            return Err(Failure::failed(format!("the {noun} is lost, so the command was killed: {advice}")));
+            let advice = cause
+                .as_deref()
+                .unwrap_or("check the cluster and other writers of the key, or raise --ttl");
+            return Err(Failure::failed(format!(
+                "the {noun} is lost, so the command was killed: {advice}"
+            )));
         }
         Ok(Report::Failed(reason)) => Err(cannot_run(io::Error::other(reason))),
         Err(failure) => Err(failure),
@@ -70,12 +74,15 @@ pub(super) async fn run(
                 "the command has ended, but its {noun} was lost: another process may have run beside it",
             ))));
         }
-        Err(status) => tracing::warn!("the {noun} stays taken for up to {ttl:?}: {}", status.message),
+        Err(status) => {
+            tracing::warn!("the {noun} stays taken for up to {ttl:?}: {}", status.message)
+        }
     }
     outcome
 }
 
-/// Runs the command below a guard, and sends the guard the end of the claim and the signals of this process.
+/// Runs the command below a guard, and sends the guard the end of the claim and the signals of this
+/// process.
 async fn run_guarded(
     claim: &Claim,
     ttl: Duration,
@@ -83,19 +90,25 @@ async fn run_guarded(
     mut stop: Stop,
 ) -> io::Result<Report> {
     let name = format!("lock-{:016x}", RandomState::new().hash_one(()));
-    let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+    let listener =
+        std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     listener.set_nonblocking(true)?;
     let token = if let Claim::Lock(lock) = claim { Some(lock.token().to_string()) } else { None };
-    let guard =
-        huge_pages::spawn(guard::command(&name, command).envs(token.map(|it| ("OCTOPII_LOCK_TOKEN", it))))?;
-    let (reports, mut orders) = accept(UnixListener::from_std(listener)?, guard).await?.into_split();
+    let guard = huge_pages::spawn(
+        guard::command(&name, command).envs(token.map(|it| ("OCTOPII_LOCK_TOKEN", it))),
+    )?;
+    let (reports, mut orders) =
+        accept(UnixListener::from_std(listener)?, guard).await?.into_split();
     let mut reports = BufReader::new(reports).lines();
     let mut user1 = signal(SignalKind::user_defined1())?;
     let mut user2 = signal(SignalKind::user_defined2())?;
     let ordering = async {
         let mut is_stopping = false;
         // After an error, the report says why the guard is gone.
-        while guard::send(&mut orders, &Order::RunUntil(guard::now() + claim.remaining())).await.is_ok() {
+        while guard::send(&mut orders, &Order::RunUntil(guard::now() + claim.remaining()))
+            .await
+            .is_ok()
+        {
             let order = tokio::select! {
                 () = sleep(ttl / 20) => continue,
                 () = &mut stop.0, if !is_stopping => Order::Stop,

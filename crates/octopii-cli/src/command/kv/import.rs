@@ -1,7 +1,7 @@
 //! `octopii kv import`.
 //!
-//! An import checks everything before it writes. An export needs no trailer, because it ends a line only when it
-//! has the next one, so a cut-off export ends inside a line.
+//! An import checks everything before it writes. An export needs no trailer, because it ends a line
+//! only when it has the next one, so a cut-off export ends inside a line.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
@@ -26,20 +26,29 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Upper limit of the bytes that a transaction adds to a key and its value.
 const OVERHEAD: usize = 16;
 
-pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) -> Result<(), Failure> {
+pub(super) async fn run(
+    client: &Client,
+    output: Output,
+    file: Option<&Path>,
+) -> Result<(), Failure> {
     let kv = &client.kv();
     let rights = client.rights();
     forbid(file.is_none() && io::stdin().is_terminal(), "give a file or a pipe")?;
     let file = file.filter(|file| *file != Path::new("-"));
     let source = file.unwrap_or(Path::new("standard input"));
-    let refuse = |reason: String| Failure::at(source, format_args!("{reason}; nothing was imported"));
+    let refuse =
+        |reason: String| Failure::at(source, format_args!("{reason}; nothing was imported"));
     let input: Box<dyn Read> = match file {
         Some(file) => Box::new(File::open(file).map_err(|e| refuse(e.to_string()))?),
         None => Box::new(io::stdin()),
     };
-    // A pipe can be read only once, and a file can change after its check. So the checked keys wait in a copy.
-    let no_copy =
-        |e| format!("cannot keep the keys in a temporary file ({e}): set TMPDIR to a directory with room");
+    // A pipe can be read only once, and a file can change after its check. So the checked keys wait
+    // in a copy.
+    let no_copy = |e| {
+        format!(
+            "cannot keep the keys in a temporary file ({e}): set TMPDIR to a directory with room"
+        )
+    };
     let mut copy = BufWriter::new(tempfile::tempfile().map_err(no_copy).map_err(refuse)?);
     let mut total = 0;
     let mut total_bytes = 0;
@@ -48,7 +57,8 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
         let permitted = rights.check_keys(&key, KeyRange::key(&key).end.as_deref());
         permitted.map_err(|denied| format!("{}: {denied}", display_name(&key)))?;
         let size = key.len() + value.len() + OVERHEAD;
-        let parts: [&[u8]; 4] = [&key.len().to_le_bytes(), &key, &value.len().to_le_bytes(), &value];
+        let parts: [&[u8]; 4] =
+            [&key.len().to_le_bytes(), &key, &value.len().to_le_bytes(), &value];
         parts.iter().try_for_each(|part| copy.write_all(part)).map_err(no_copy)?;
         total += 1;
         total_bytes += size;
@@ -70,7 +80,8 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
     let mut bytes = 0;
     let mut done = 0;
     let interrupted = |done, cause: &dyn std::fmt::Display| {
-        let message = format!("at least {done} of {total} keys are imported, repeat the import: {cause}");
+        let message =
+            format!("at least {done} of {total} keys are imported, repeat the import: {cause}");
         Failure::new(Kind::Unknown, message)
     };
     for read in 0..total {
@@ -97,7 +108,8 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
     Ok(())
 }
 
-/// Returns a size of transactions that the cluster accepts: `wanted` if possible, and at least that of the largest key.
+/// Returns a size of transactions that the cluster accepts: `wanted` if possible, and at least that
+/// of the largest key.
 ///
 /// Only the nodes know their `max_command`. The test is a transaction whose put never runs.
 async fn find_room(kv: &Kv, wanted: usize, largest: usize, key: Vec<u8>) -> Result<usize, Failure> {

@@ -8,8 +8,10 @@ use crate::output::{Output, display_name};
 
 /// Formats a key and its value as one line. Escapes line breaks and binary content.
 pub(super) fn line(key: &[u8], value: Option<&[u8]>) -> String {
-    value
-        .map_or_else(|| display_name(key), |value| format!("{} = {}", display_name(key), display_name(value)))
+    value.map_or_else(
+        || display_name(key),
+        |value| format!("{} = {}", display_name(key), display_name(value)),
+    )
 }
 
 pub(super) fn key(revision: u64, key: &[u8]) -> Value {
@@ -48,7 +50,8 @@ pub(super) fn change(output: Output, KvChange { revision, events }: &KvChange) {
     }
 }
 
-/// Adds a field with text. Bytes that are not UTF-8 become hexadecimal, and the name ends with `_hex`.
+/// Adds a field with text. Bytes that are not UTF-8 become hexadecimal, and the name ends with
+/// `_hex`.
 fn with(mut object: Value, name: &str, bytes: Option<&[u8]>) -> Value {
     match bytes.map(std::str::from_utf8).transpose() {
         Ok(text) => object[name] = json!(text),

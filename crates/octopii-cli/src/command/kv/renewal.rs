@@ -1,6 +1,7 @@
 //! Lets a command that keeps running use the renewed certificate in its file.
 //!
-//! A node reads its identity again at SIGHUP. These commands end at that signal, with their terminal, so they poll.
+//! A node reads its identity again at SIGHUP. These commands end at that signal, with their
+//! terminal, so they poll.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

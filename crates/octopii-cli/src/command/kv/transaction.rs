@@ -15,9 +15,15 @@ pub(super) async fn run(kv: &Kv, output: Output, words: &[OsString]) -> Result<(
     let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
     let invalid = |reason| Failure::failed(format!("{reason}; see `octopii kv txn --help`"));
     let done = parse(kv.transaction(), &words).map_err(invalid)?.commit().await?;
-    done.entries.iter().flatten().for_each(|entry| output.line(print::line(&entry.key, Some(&entry.value))));
-    let entries: Vec<_> =
-        done.entries.iter().map(|entry| Some(print::entry(done.revision, entry.as_ref()?))).collect();
+    done.entries
+        .iter()
+        .flatten()
+        .for_each(|entry| output.line(print::line(&entry.key, Some(&entry.value))));
+    let entries: Vec<_> = done
+        .entries
+        .iter()
+        .map(|entry| Some(print::entry(done.revision, entry.as_ref()?)))
+        .collect();
     output.object(&json!({ "revision": done.revision, "succeeded": done.succeeded, "deleted": done.deleted, "entries": entries }));
     if !done.succeeded {
         return Err(Failure::new(Kind::ConditionFailed, "a condition does not hold"));
@@ -57,7 +63,9 @@ fn parse<'a>(mut steps: Transaction<'a>, words: &[&[u8]]) -> Result<Transaction<
             }
             (If, [b"then", rest @ ..]) => (Then, steps, rest),
             (Then, [b"else", rest @ ..]) => (Else, steps.otherwise(), rest),
-            (Then | Else, [b"put", key, value, rest @ ..]) => (section, steps.put(key, *value), rest),
+            (Then | Else, [b"put", key, value, rest @ ..]) => {
+                (section, steps.put(key, *value), rest)
+            }
             (Then | Else, [b"del", key, rest @ ..]) => (section, steps.delete(key), rest),
             (Then | Else, [b"get", key, rest @ ..]) => (section, steps.get(key), rest),
             (Then | Else, []) => return Ok(steps),

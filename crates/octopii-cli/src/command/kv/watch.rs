@@ -24,7 +24,11 @@ pub(super) const PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// Prints the changes of `count` revisions.
-pub(super) async fn print(mut changes: KeyWatch, output: Output, mut count: u64) -> Result<(), Failure> {
+pub(super) async fn print(
+    mut changes: KeyWatch,
+    output: Output,
+    mut count: u64,
+) -> Result<(), Failure> {
     while count > 0
         && output.is_open()
         && let Some(change) = next(&mut changes).await
@@ -37,9 +41,14 @@ pub(super) async fn print(mut changes: KeyWatch, output: Output, mut count: u64)
 
 /// Runs `command` at once and after changes, `count` times in all.
 ///
-/// A run sees at least the revision that was read before it. The next run follows any later change, so it misses none,
-/// and nothing piles up while the command runs.
-pub(super) async fn run(kv: &Kv, keys: KeyRange, command: &[OsString], count: u64) -> Result<(), Failure> {
+/// A run sees at least the revision that was read before it. The next run follows any later change,
+/// so it misses none, and nothing piles up while the command runs.
+pub(super) async fn run(
+    kv: &Kv,
+    keys: KeyRange,
+    command: &[OsString],
+    count: u64,
+) -> Result<(), Failure> {
     let mut stop = Stop::listen()?.or_hangup()?;
     let mut seen = kv.revision().await?;
     let mut pause = None;
@@ -48,7 +57,8 @@ pub(super) async fn run(kv: &Kv, keys: KeyRange, command: &[OsString], count: u6
             Ok(None) => break,
             Ok(Some(status)) if status.success() => Ok(()),
             Ok(Some(status)) => Err(Failure::child(status)),
-            // At the start, this is a typing error. Later, a deployment may be replacing the program.
+            // At the start, this is a typing error. Later, a deployment may be replacing the
+            // program.
             Err(failure) if left + 1 == count => return Err(failure),
             Err(failure) => Err(failure),
         };
@@ -104,12 +114,14 @@ async fn next(changes: &mut KeyWatch) -> Option<Result<KvChange, WatchError>> {
 
 /// Waits for the end of the command. Returns `None` if a request to stop has come first.
 ///
-/// No guard ends the processes that the command leaves behind, because its job can be to restart a daemon.
+/// No guard ends the processes that the command leaves behind, because its job can be to restart a
+/// daemon.
 async fn run_once(command: &[OsString], stop: &mut Stop) -> Result<Option<ExitStatus>, Failure> {
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
     let mut ended = listen(SignalKind::child())?;
     let mut is_stopping = false;
-    let mut child = huge_pages::spawn(Command::new(&command[0]).args(&command[1..])).map_err(cannot_run)?;
+    let mut child =
+        huge_pages::spawn(Command::new(&command[0]).args(&command[1..])).map_err(cannot_run)?;
     loop {
         tokio::select! {
             biased;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use octopii::NodeId;
 use octopii::transfer::{
     AckLevel, Destination, EntryOutcome, FailureCode, Offer, Pipe, ReceivePolicy, ReceivedChunk,
-    ReceivedTree, Refusal, TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, decode_name,
-    display_path,
+    ReceivedTree, Refusal, TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy,
+    decode_name, display_path,
 };
 use parking_lot::Mutex;
 
@@ -86,7 +86,8 @@ impl ReceiveBars {
         update(self.active.lock().entry(key).or_insert_with(start));
     }
 
-    /// Names a transfer that this machine could not store. The sender resumes or reports the others.
+    /// Names a transfer that this machine could not store. The sender resumes or reports the
+    /// others.
     fn report(&self, name: &Path, error: &TransferError) {
         if matches!(error, TransferError::Store { .. } | TransferError::StorageFull(_)) {
             self.output.name_failure(format_args!("{}: {error}", display_path(name)));

@@ -14,7 +14,8 @@ use tokio::time::{sleep, timeout};
 use super::arrival::Arrival;
 use crate::exit::Failure;
 
-/// Time in which the sender of a file can continue after an interruption. Its retries are up to 5 s apart.
+/// Time in which the sender of a file can continue after an interruption. Its retries are up to 5 s
+/// apart.
 const RESUME: Duration = Duration::from_secs(15);
 
 /// A policy that writes the first file to standard output, and refuses the others.
@@ -33,10 +34,18 @@ impl Stdout {
     pub(super) fn new(arrived: mpsc::Sender<Arrival>) -> Self {
         let pipe = Pipe::new(tokio::io::stdout());
         let runtime = Handle::current();
-        Self { pipe, arrived, is_complete: Arc::default(), failures: Arc::default(), runtime, ends: false }
+        Self {
+            pipe,
+            arrived,
+            is_complete: Arc::default(),
+            failures: Arc::default(),
+            runtime,
+            ends: false,
+        }
     }
 
-    /// Returns the same policy. A node `ends` with the file, because it would otherwise wait for further peers.
+    /// Returns the same policy. A node `ends` with the file, because it would otherwise wait for
+    /// further peers.
     pub(super) fn ending(&self, ends: bool) -> Self {
         Self { ends, ..self.clone() }
     }
@@ -58,9 +67,9 @@ fn incomplete(reason: impl std::fmt::Display) -> Failure {
 impl ReceivePolicy for Stdout {
     fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
         match self.is_complete.load(Ordering::Relaxed) {
-            true => {
-                Err(Refusal::rejected("`recv --stdout` takes only one file: start it again for the next"))
-            }
+            true => Err(Refusal::rejected(
+                "`recv --stdout` takes only one file: start it again for the next",
+            )),
             false => Ok(Destination::Memory { limit: u64::MAX }),
         }
     }
@@ -91,10 +100,14 @@ impl ReceivePolicy for Stdout {
         self.runtime.spawn(async move {
             if can_continue {
                 sleep(RESUME).await;
-                let is_in_use = timeout(Duration::from_secs(1), this.pipe.released()).await.is_err();
+                let is_in_use =
+                    timeout(Duration::from_secs(1), this.pipe.released()).await.is_err();
                 // The new attempt reports its own result, shortly after it has released the pipe.
                 sleep(Duration::from_secs(1)).await;
-                if is_in_use || this.check().is_ok() || this.failures.load(Ordering::Relaxed) != failures {
+                if is_in_use
+                    || this.check().is_ok()
+                    || this.failures.load(Ordering::Relaxed) != failures
+                {
                     return;
                 }
             }

@@ -37,7 +37,10 @@ pub(super) fn list(output: Output, release: &Release) {
 pub(super) fn findings(output: Output, name: &str, findings: &[Finding]) -> Result<(), Failure> {
     for it in findings {
         let verdict = it.error().map_or("intact".to_owned(), one_line);
-        output.result(format_args!("version {} on node {}: {verdict}", it.version(), it.node()), &json!(it));
+        output.result(
+            format_args!("version {} on node {}: {verdict}", it.version(), it.node()),
+            &json!(it),
+        );
     }
     match findings.iter().filter(|it| it.error().is_some()).count() {
         0 => Ok(()),
@@ -51,8 +54,9 @@ pub(super) fn findings(output: Output, name: &str, findings: &[Finding]) -> Resu
 
 fn summary(release: &Release) -> String {
     let committed = || release.versions().iter().filter(|it| it.committed());
-    let mut parts =
-        vec![release.current().map_or("no current version".to_owned(), |it| format!("version {it}"))];
+    let mut parts = vec![
+        release.current().map_or("no current version".to_owned(), |it| format!("version {it}")),
+    ];
     parts.extend(release.rollout().and_then(|rollout| match rollout.state() {
         RolloutState::Running => Some(format!("{} is rolling out", rollout.version())),
         RolloutState::Halted => Some(format!("the rollout of {} has halted", rollout.version())),
@@ -61,7 +65,8 @@ fn summary(release: &Release) -> String {
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
     parts.push(format!("{} kept", counted(committed().count() as u64, "version")));
     for (is_open, words) in [(true, "the members are looking for"), (false, "no member holds")] {
-        let lost = committed().filter(|it| it.holders().is_empty() && it.errors().is_empty() == is_open);
+        let lost =
+            committed().filter(|it| it.holders().is_empty() && it.errors().is_empty() == is_open);
         let lost: Vec<_> = lost.map(|it| it.version().to_string()).collect();
         parts.extend((!lost.is_empty()).then(|| format!("{words} {}", lost.join(" or "))));
     }
@@ -73,9 +78,13 @@ fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
     let name = release.name();
     let version = rollout.version();
     let followers = release.followers();
-    let switched = followers.iter().filter(|it| it.current() == Some(version) && it.ready()).count();
-    let progress =
-        format!("{switched} of {} followers have switched, {} at a time", followers.len(), rollout.batch());
+    let switched =
+        followers.iter().filter(|it| it.current() == Some(version) && it.ready()).count();
+    let progress = format!(
+        "{switched} of {} followers have switched, {} at a time",
+        followers.len(),
+        rollout.batch()
+    );
     let reason = one_line(rollout.reason().unwrap_or_default());
     match rollout.state() {
         RolloutState::Running => vec![progress],
@@ -162,11 +171,13 @@ fn print_table<const N: usize>(output: Output, head: [&str; N], rows: Vec<[Strin
         return;
     }
     let rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [_; N] = std::array::from_fn(width);
     output.line("");
     for row in &rows {
-        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        let cells: Vec<_> =
+            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
         output.line(cells.join("  ").trim_end());
     }
 }

@@ -36,7 +36,8 @@ impl ItemResult {
     }
 
     fn of<T>(noun: &str, results: &Outcomes<'_, T>, quorum: Option<usize>) -> Self {
-        let is_skipped = results.iter().all(|(_, result)| result.as_ref().is_err_and(printer::is_skipped));
+        let is_skipped =
+            results.iter().all(|(_, result)| result.as_ref().is_err_and(printer::is_skipped));
         let is_refused = matches!(
             results[..],
             [(
@@ -46,11 +47,17 @@ impl ItemResult {
                     | TransferError::StorageFull(_))
             )]
         );
-        Self { is_skipped, is_refused, failure: check_peers(noun, results, quorum).err(), ..Self::default() }
+        Self {
+            is_skipped,
+            is_refused,
+            failure: check_peers(noun, results, quorum).err(),
+            ..Self::default()
+        }
     }
 }
 
-/// Sends the item to all peers, and prints the result of each. Fails if there is no such result. The future is large.
+/// Sends the item to all peers, and prints the result of each. Fails if there is no such result.
+/// The future is large.
 pub(super) async fn send(
     delivery: &mut Delivery,
     plan: &Plan<Push>,
@@ -95,8 +102,15 @@ pub(super) async fn send(
     let has_several = plan.content.items.len() > 1;
     let has_one_peer = delivery.peers.len() == 1;
     let node = delivery.node.clone();
-    let printer =
-        Printer { output, node: &node, peers: &peers.found, path, has_several, has_one_peer, started };
+    let printer = Printer {
+        output,
+        node: &node,
+        peers: &peers.found,
+        path,
+        has_several,
+        has_one_peer,
+        started,
+    };
     if dry_run && !is_directory {
         let answers = peers.with(delivery.wait(advice, &bars, pin!(transfer.would_send())).await?);
         let size = path.metadata().map_err(|e| Failure::at(path, e))?.len();
@@ -114,36 +128,43 @@ pub(super) async fn send(
     finish_progress(&bars, &peers, &results);
     if is_directory {
         let not_a_directory = || SourceError::NotADirectory(path.clone()).into();
-        let reports = results
-            .into_iter()
-            .map(|(peer, sent)| (peer, sent.and_then(|sent| sent.tree.ok_or_else(not_a_directory))));
+        let reports = results.into_iter().map(|(peer, sent)| {
+            (peer, sent.and_then(|sent| sent.tree.ok_or_else(not_a_directory)))
+        });
         let reports: Vec<_> = reports.collect();
-        reports.iter().for_each(|(peer, report)| printer.directory(peer, report.as_deref(), dry_run));
+        reports
+            .iter()
+            .for_each(|(peer, report)| printer.directory(peer, report.as_deref(), dry_run));
         for (peer, report) in &reports {
             report.iter().for_each(|report| printer::warn_if_emptied(peer, report, options));
         }
         let result = ItemResult::of("directory", &reports, None);
-        let entries =
-            check_entries(reports.iter().flat_map(|(_, report)| report.as_deref()), options.strict());
+        let entries = check_entries(
+            reports.iter().flat_map(|(_, report)| report.as_deref()),
+            options.strict(),
+        );
         return Ok(ItemResult { failure: result.failure.or(entries.err()), ..result });
     }
     Ok(print_file(&printer, &peers, &bars, &results, quorum))
 }
 
-/// Sends a file once more to each host of ssh that may lack it after a lost login. Such a host replaces files, so a second
-/// copy does no harm.
+/// Sends a file once more to each host of ssh that may lack it after a lost login. Such a host
+/// replaces files, so a second copy does no harm.
 pub(super) async fn repeat_unknown(
     delivery: &mut Delivery,
     Item { path, kind, options }: &Item,
     bars: &TransferBars,
     sent: &mut [(SocketAddr, Result<Receipt, TransferError>)],
 ) -> Result<(), Failure> {
-    let is_repeatable = options.retries() > 0 && options.quorum().is_none() && options.timeout().is_none();
+    let is_repeatable =
+        options.retries() > 0 && options.quorum().is_none() && options.timeout().is_none();
     for (addr, result) in sent.iter_mut().filter(|_| is_repeatable && *kind == ItemKind::File) {
-        if let (Err(TransferError::OutcomeUnknown { .. }), Some(session)) = (&*result, &delivery.session)
+        if let (Err(TransferError::OutcomeUnknown { .. }), Some(session)) =
+            (&*result, &delivery.session)
             && delivery.stop.guard(STOPPED, pin!(session.is_restored(*addr))).await?
         {
-            let again = delivery.node.transfer_to_all(path, [*addr]).plan(options.clone()).into_future();
+            let again =
+                delivery.node.transfer_to_all(path, [*addr]).plan(options.clone()).into_future();
             // After another error, the first attempt can still have stored the file.
             if let Some((_, Ok(receipt))) = delivery.wait(STOPPED, bars, pin!(again)).await?.pop() {
                 *result = Ok(receipt);
@@ -154,7 +175,11 @@ pub(super) async fn repeat_unknown(
 }
 
 /// Ends the progress of each peer that has the item.
-pub(super) fn finish_progress(bars: &TransferBars, peers: &Resolution, results: &Outcomes<'_, Receipt>) {
+pub(super) fn finish_progress(
+    bars: &TransferBars,
+    peers: &Resolution,
+    results: &Outcomes<'_, Receipt>,
+) {
     for (addr, (_, result)) in peers.addresses().zip(results) {
         if let Ok(receipt) = result
             && receipt.tree.as_ref().is_none_or(|tree| tree.failed == tree.omitted)
@@ -173,16 +198,18 @@ pub(super) fn print_file(
     quorum: Option<usize>,
 ) -> ItemResult {
     let mut tallies = peers.addresses().map(|addr| bars.tally(addr));
-    results.iter().for_each(|(peer, result)| printer.file(peer, result, tallies.next().unwrap_or_default()));
+    results
+        .iter()
+        .for_each(|(peer, result)| printer.file(peer, result, tallies.next().unwrap_or_default()));
     let digests: Vec<_> =
         results.iter().flat_map(|(_, result)| result).map(|receipt| receipt.digest).collect();
     let result = ItemResult::of("file", results, quorum);
     let good = digests.len();
     let all = results.len();
     if let Some(quorum) = quorum.filter(|_| result.failure.is_none() && good < all) {
-        printer
-            .output
-            .line(format_args!("success: {good} of {all} peers have the file, and the quorum is {quorum}"));
+        printer.output.line(format_args!(
+            "success: {good} of {all} peers have the file, and the quorum is {quorum}"
+        ));
     }
     ItemResult { digest: digests.first().copied(), ..result }
 }

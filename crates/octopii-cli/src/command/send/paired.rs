@@ -16,7 +16,8 @@ use crate::plan::{Item, ItemKind, Plan, Push};
 use crate::process::signals::Stop;
 use crate::ticket;
 
-/// Sends all items to the other side. With `serves_many`, waits for further machines until the user stops it.
+/// Sends all items to the other side. With `serves_many`, waits for further machines until the user
+/// stops it.
 pub(super) async fn send(
     pairing: &Pairing,
     stop: &mut Stop,
@@ -33,7 +34,10 @@ pub(super) async fn send(
         let peers = vec![(peer.addr().to_string(), peer.addr().into())];
         // The signal below stops the whole command.
         let mut delivery = Delivery::new(pairing.node().clone(), peers, output, Stop::never());
-        let result = item::send(&mut delivery, plan, item).boxed_local().await.map_err(ItemResult::failed)?;
+        let result = item::send(&mut delivery, plan, item)
+            .boxed_local()
+            .await
+            .map_err(ItemResult::failed)?;
         if result.failure.is_none() { Ok(result) } else { Err(result) }
     };
     loop {

@@ -1,4 +1,5 @@
-//! `octopii send --release`: a new version on every host, and then the switch, on all of them or batch by batch.
+//! `octopii send --release`: a new version on every host, and then the switch, on all of them or
+//! batch by batch.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -45,7 +46,8 @@ pub(super) async fn send(
 ) -> Result<(), Failure> {
     let output = delivery.output;
     let peers = delivery.resolve(NOT_SWITCHED).await?;
-    let bars = TransferBars::new(output, &peers.found).with_events(output, &item.path, &peers.found);
+    let bars =
+        TransferBars::new(output, &peers.found).with_events(output, &item.path, &peers.found);
     let mut plan = item.options.clone();
     let node = delivery.node.clone();
     plan.on_progress(Arc::new(bars.callback()));
@@ -89,7 +91,8 @@ async fn prepare(
     let describe = async |peer: &(String, SocketAddr), upload: Result<(u64, u64), Status>| {
         let (label, addr) = peer.clone();
         let (version, sent_bytes) = upload?;
-        let history = if needs_way_back { sender.ways_back(addr).await? } else { History::default() };
+        let history =
+            if needs_way_back { sender.ways_back(addr).await? } else { History::default() };
         Ok(Host { label, addr, version, sent_bytes, history })
     };
     join_all(peers.iter().zip(uploads).map(|(peer, upload)| describe(peer, upload))).await
@@ -100,18 +103,21 @@ impl Host {
         self.history.linked == Some(self.version)
     }
 
-    /// Returns whether an earlier command has left the host at the new version, with a failed `--exec-after`.
+    /// Returns whether an earlier command has left the host at the new version, with a failed
+    /// `--exec-after`.
     fn is_stranded(&self) -> bool {
         self.has_switched_before() && self.own_way_back().is_some()
     }
 
-    /// Returns the last good version before this command, if that is another one than the new version.
+    /// Returns the last good version before this command, if that is another one than the new
+    /// version.
     fn own_way_back(&self) -> Option<WayBack> {
         self.history.ways_back.first().copied().filter(|way| way.version != self.version)
     }
 
-    /// A host that an earlier command has switched goes back only together with another one of `all`. It can have run the version
-    /// for weeks, and a new host that fails must not take it away.
+    /// A host that an earlier command has switched goes back only together with another one of
+    /// `all`. It can have run the version for weeks, and a new host that fails must not take it
+    /// away.
     fn way_back(&self, all: &[&Self]) -> Result<WayBack, String> {
         let is_shared = |way: &&WayBack| {
             all.iter().copied().filter_map(Self::own_way_back).any(|it| it.has_content_of(way))
@@ -151,10 +157,11 @@ impl Switch<'_> {
         if goes_back {
             let switched: Vec<_> = reached.iter().chain(stranded).collect();
             let stuck = self.take_back(&switched).await?;
-            let result = match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
-                0 => "all have their earlier version".to_owned(),
-                staying => format!("{staying} have not gone back: send a good build"),
-            };
+            let result =
+                match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
+                    0 => "all have their earlier version".to_owned(),
+                    staying => format!("{staying} have not gone back: send a good build"),
+                };
             return Err(Failure::failed(format!("{failed} of {all} hosts failed, and {result}")));
         }
         match (failed, waiting.len()) {
@@ -173,8 +180,9 @@ impl Switch<'_> {
     /// Lets a batch switch, and returns the number of hosts that have failed.
     async fn switch(&mut self, batch: &[Host]) -> Result<usize, Failure> {
         let sender = self.sender;
-        let results =
-            self.finish(join_all(batch.iter().map(|host| sender.switch(host.addr, host.version)))).await?;
+        let results = self
+            .finish(join_all(batch.iter().map(|host| sender.switch(host.addr, host.version))))
+            .await?;
         let output = self.delivery.output;
         for (host, result) in batch.iter().zip(&results) {
             match result {
@@ -185,7 +193,8 @@ impl Switch<'_> {
         Ok(results.iter().filter(|result| result.is_err()).count())
     }
 
-    /// Returns all these hosts to their last good versions at once, and counts those that have not gone back.
+    /// Returns all these hosts to their last good versions at once, and counts those that have not
+    /// gone back.
     async fn take_back(&mut self, hosts: &[&Host]) -> Result<usize, Failure> {
         let sender = self.sender;
         let go_back = async |host: &&Host| {
@@ -201,8 +210,7 @@ impl Switch<'_> {
         for (Host { label, .. }, result) in hosts.iter().zip(&results) {
             match result {
                 Ok(version) => {
-                    let object =
-                        json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
+                    let object = json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
                     output
                         .quiet(false)
                         .result(format_args!("{label}  is back at version {version}"), &object);
@@ -213,7 +221,8 @@ impl Switch<'_> {
         Ok(results.iter().filter(|result| result.is_err()).count())
     }
 
-    /// Waits for commands on the hosts. Only a second signal ends that, because half a restart is worse than a whole one.
+    /// Waits for commands on the hosts. Only a second signal ends that, because half a restart is
+    /// worse than a whole one.
     async fn finish<T>(&mut self, commands: impl Future<Output = T>) -> Result<T, Failure> {
         let mut commands = pin!(commands);
         if let Ok(results) = self.delivery.stop.guard("", commands.as_mut()).await {
@@ -230,13 +239,17 @@ impl Switch<'_> {
 fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: bool) {
     let Host { label, version, sent_bytes, .. } = host;
     let (files, size) = sender.size();
-    let detail =
-        if has_switched { format!("{} uploaded", bytes(*sent_bytes)) } else { "unchanged".to_owned() };
+    let detail = if has_switched {
+        format!("{} uploaded", bytes(*sent_bytes))
+    } else {
+        "unchanged".to_owned()
+    };
     let object = json!({
         "peer": label, "success": true, "version": version, "switched": has_switched, "files": files, "bytes": size, "sent_bytes": sent_bytes,
     });
     let size = format!("{}, {}", counted(files, "file"), bytes(size));
-    output.result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
+    output
+        .result(format_args!("{label}  version {version} is current ({size}, {detail})"), &object);
 }
 
 fn print_waiting(output: Output, host: &Host) {

@@ -18,7 +18,8 @@ use crate::process::signals::Stop;
 /// Time limit for asking nodes for the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Replaces the nodes in the route of the plan with the members of their cluster, and opens the route.
+/// Replaces the nodes in the route of the plan with the members of their cluster, and opens the
+/// route.
 pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Delivery, Failure> {
     let Route::Peers { peers, identity, .. } = &mut plan.route else {
         return plan.route.open(cx, Stop::listen()?).await;
@@ -28,7 +29,8 @@ pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Deli
     let hidden = hidden_members(&client, &cluster).await;
     cx.close().await;
     if cluster.members.is_empty() {
-        let message = "the nodes that answer belong to no cluster: name the peers instead of --to-all";
+        let message =
+            "the nodes that answer belong to no cluster: name the peers instead of --to-all";
         return Err(Failure::failed(message));
     }
     let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();
@@ -47,8 +49,10 @@ pub(super) async fn open(cx: &mut Context, plan: &mut Plan<Push>) -> Result<Deli
 
 /// Returns the members that run, but have not answered the command at their own address.
 async fn hidden_members<'a>(client: &Client, cluster: &'a ClusterStatus) -> Vec<&'a Member> {
-    let has_answered = |member: &Member| cluster.answers.get(&member.addr).is_some_and(Result::is_ok);
-    let mut silent: Vec<_> = cluster.members.iter().filter(|member| !has_answered(member)).collect();
+    let has_answered =
+        |member: &Member| cluster.answers.get(&member.addr).is_some_and(Result::is_ok);
+    let mut silent: Vec<_> =
+        cluster.members.iter().filter(|member| !has_answered(member)).collect();
     if !silent.is_empty() {
         // Behind a balancer, a member that is cut off can have answered.
         client.prefer_quorum().await;
@@ -59,7 +63,8 @@ async fn hidden_members<'a>(client: &Client, cluster: &'a ClusterStatus) -> Vec<
     silent
 }
 
-/// Gives the `hidden` members among the `peers` the addresses that lead to them through the node of the client.
+/// Gives the `hidden` members among the `peers` the addresses that lead to them through the node of
+/// the client.
 async fn reach(client: &Client, hidden: &[&Member], peers: &mut [(String, Address)]) {
     client.prefer_quorum().await;
     let reaching = peers.iter_mut().map(async |(_, address)| {

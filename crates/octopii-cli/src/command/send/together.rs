@@ -1,4 +1,5 @@
-//! Small files of `octopii send` that travel at the same time, so that the receiver can share their syncs.
+//! Small files of `octopii send` that travel at the same time, so that the receiver can share their
+//! syncs.
 //!
 //! Each file is still a transfer of its own, with its own name, policy, retries and result.
 
@@ -22,8 +23,10 @@ use crate::plan::{Item, ItemKind, Plan, Push};
 pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
     let items = &plan.content.items;
     // The first and the last item are alone, because they can mark the beginning and the end.
-    let rest =
-        items.get(start..items.len() - 1).filter(|_| start > 0 && items.len() > AT_ONCE).unwrap_or_default();
+    let rest = items
+        .get(start..items.len() - 1)
+        .filter(|_| start > 0 && items.len() > AT_ONCE)
+        .unwrap_or_default();
     let files = rest.iter().map(|item| {
         let found = (item.kind == ItemKind::File).then(|| item.path.metadata())?.ok()?;
         Some((item.path.as_path(), found.len()))
@@ -31,12 +34,15 @@ pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
     &rest[..together::count(&plan.options, files)]
 }
 
-/// Asks whether all peers take files at the same time. A receiver that counts its files must get them one by one.
+/// Asks whether all peers take files at the same time. A receiver that counts its files must get
+/// them one by one.
 pub(super) async fn is_allowed(delivery: &mut Delivery) -> Result<bool, Failure> {
     let peers = delivery.resolve(STOPPED).await?;
     let node = &delivery.node;
-    let asking = join_all(peers.addresses().map(async |addr| node.peer(addr).takes_any_order().await));
-    Ok(!delivery.stop.guard(STOPPED, pin!(asking)).await?.contains(&false) && peers.missing.is_empty())
+    let asking =
+        join_all(peers.addresses().map(async |addr| node.peer(addr).takes_any_order().await));
+    Ok(!delivery.stop.guard(STOPPED, pin!(asking)).await?.contains(&false)
+        && peers.missing.is_empty())
 }
 
 /// Sends the items to all peers, and prints their results in order.
@@ -59,8 +65,9 @@ pub(super) async fn send(
         options.on_progress(Arc::new(bars[at].callback()));
         node.transfer_to_all(&items[at].path, addresses).plan(options).into_future()
     };
-    let mut all: Vec<_> =
-        (0..items.len()).map(|at| maybe_done(Box::pin(transfer(at, peers.addresses().collect())))).collect();
+    let mut all: Vec<_> = (0..items.len())
+        .map(|at| maybe_done(Box::pin(transfer(at, peers.addresses().collect()))))
+        .collect();
     let stop = delivery.wait(STOPPED, &bars[0], pin!(join_all(&mut all))).await.err();
     for (at, done) in all.iter_mut().enumerate() {
         let Some(mut sent) = Pin::new(done).take_output() else {
@@ -71,8 +78,11 @@ pub(super) async fn send(
             // The peer takes fewer files at a time, and has not begun this one.
             if matches!(result, Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Busy)
             {
-                *result =
-                    delivery.wait(STOPPED, &bars[at], pin!(transfer(at, vec![*addr]))).await?.remove(0).1;
+                *result = delivery
+                    .wait(STOPPED, &bars[at], pin!(transfer(at, vec![*addr])))
+                    .await?
+                    .remove(0)
+                    .1;
             }
         }
         if stop.is_none() {

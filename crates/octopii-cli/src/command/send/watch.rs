@@ -12,7 +12,8 @@ use crate::exit::{Failure, one_line};
 use crate::output::Output;
 use crate::plan::{Item, Plan, Push};
 
-/// Sends a directory and its changes until the user stops the command. Prints a line for each transfer.
+/// Sends a directory and its changes until the user stops the command. Prints a line for each
+/// transfer.
 pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
     let dir = &plan.content.items[0];
     let output = delivery.output;
@@ -44,10 +45,19 @@ async fn print_events(
         match event {
             WatchEvent::Sent { peer, report, in_step } => {
                 // The report does not count the directories that have not changed.
-                if report.removed > 0 && dir.path.read_dir().is_ok_and(|mut names| names.next().is_none()) {
+                if report.removed > 0
+                    && dir.path.read_dir().is_ok_and(|mut names| names.next().is_none())
+                {
                     printer::warn_if_emptied(&label(&peer), &report, &dir.options);
                 }
-                printer::changes(output, &label(&peer), "sent", &report, in_step, interrupted.remove(&peer));
+                printer::changes(
+                    output,
+                    &label(&peer),
+                    "sent",
+                    &report,
+                    in_step,
+                    interrupted.remove(&peer),
+                );
             }
             WatchEvent::Interrupted { peer, error } => {
                 printer::interruption(output, &label(&peer), error);

@@ -41,10 +41,15 @@ impl Events {
         Self { output, path: path.to_owned(), labels, peers: Mutex::default() }
     }
 
-    /// Prints an event if one is due. Runs on the threads of the transfer, so it waits for no reader.
+    /// Prints an event if one is due. Runs on the threads of the transfer, so it waits for no
+    /// reader.
     pub(super) fn update(&self, now: &Progress) {
         let mut peers = self.peers.lock();
-        let first = || PeerState { latest: *now, pace: Pace::starting_at(now.verified), has_printed: false };
+        let first = || PeerState {
+            latest: *now,
+            pace: Pace::starting_at(now.verified),
+            has_printed: false,
+        };
         let state = peers.entry(now.peer).or_insert_with(first);
         // What the receiver has from an earlier attempt does not count for the rate.
         if state.latest.verified < now.resumed && now.tree.is_none() {
@@ -58,7 +63,8 @@ impl Events {
         }
     }
 
-    /// Prints the last event of a successful transfer, if it had earlier ones. A file has the `size` of its receipt.
+    /// Prints the last event of a successful transfer, if it had earlier ones. A file has the
+    /// `size` of its receipt.
     pub(super) fn finish(&self, peer: SocketAddr, size: u64) {
         let Some(mut state) = self.peers.lock().remove(&peer) else { return };
         if !state.has_printed {
@@ -117,7 +123,9 @@ mod tests {
         let mut admitted = Vec::new();
         for millis in 0..1000 {
             for port in [1, 2] {
-                if throttle.admits(([127, 0, 0, 1], port).into(), start + Duration::from_millis(millis)) {
+                if throttle
+                    .admits(([127, 0, 0, 1], port).into(), start + Duration::from_millis(millis))
+                {
                     admitted.push((millis, port));
                 }
             }

@@ -1,4 +1,5 @@
-//! The recent rate of a counter. The unchanged files of a directory pass in a moment, and must soon be forgotten.
+//! The recent rate of a counter. The unchanged files of a directory pass in a moment, and must soon
+//! be forgotten.
 
 use std::time::{Duration, Instant};
 

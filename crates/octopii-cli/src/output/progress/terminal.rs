@@ -1,4 +1,5 @@
-//! The terminal on standard error, behind its queue. A stopped or closed terminal does not affect a transfer.
+//! The terminal on standard error, behind its queue. A stopped or closed terminal does not affect a
+//! transfer.
 
 use std::io;
 

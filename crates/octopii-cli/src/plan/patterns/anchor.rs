@@ -9,13 +9,17 @@ use octopii::transfer::Exclude;
 /// Maximum number of entries that [`find`] reads. It only serves a warning.
 pub(crate) const MAX_READ: usize = 10_000;
 
-/// Returns the patterns for the content of `dir` that mean the same as a line of the `.gitignore` in `base`. Both
-/// paths have no symbolic links.
+/// Returns the patterns for the content of `dir` that mean the same as a line of the `.gitignore`
+/// in `base`. Both paths have no symbolic links.
 pub(super) fn rebase(pattern: &str, base: &Path, dir: &Path) -> Vec<String> {
     let is_anchored = pattern.trim_end_matches('/').contains('/');
-    let from_base =
-        if is_anchored { pattern.trim_start_matches('/').to_owned() } else { format!("**/{pattern}") };
-    // The file of an outer repository, such as one in the home directory, was named for the inner one.
+    let from_base = if is_anchored {
+        pattern.trim_start_matches('/').to_owned()
+    } else {
+        format!("**/{pattern}")
+    };
+    // The file of an outer repository, such as one in the home directory, was named for the inner
+    // one.
     let has_repository =
         || dir.ancestors().take_while(|dir| *dir != base).any(|dir| dir.join(".git").exists());
     match (dir.strip_prefix(base), base.strip_prefix(dir)) {
@@ -33,12 +37,15 @@ pub(super) fn rebase(pattern: &str, base: &Path, dir: &Path) -> Vec<String> {
     }
 }
 
-/// The names in a directory, each with whether it is a directory. Empty if it is unreadable, which the transfer reports.
+/// The names in a directory, each with whether it is a directory. Empty if it is unreadable, which
+/// the transfer reports.
 pub(crate) type Entries = Vec<(OsString, bool)>;
 
 pub(super) fn local_entries(dir: &Path) -> Entries {
     let entries = dir.read_dir().into_iter().flatten().flatten().take(MAX_READ);
-    entries.map(|entry| (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir()))).collect()
+    entries
+        .map(|entry| (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
+        .collect()
 }
 
 /// Returns an entry that the pattern `/{pattern}` matches, and `except` does not.
@@ -65,7 +72,8 @@ pub(super) async fn find(
     None
 }
 
-/// Returns what remains of a pattern for the content of the directory `path`. Both begin in the same directory.
+/// Returns what remains of a pattern for the content of the directory `path`. Both begin in the
+/// same directory.
 fn below<'a>(pattern: &'a str, path: &Path) -> BTreeSet<&'a str> {
     let step = |mut rest: &'a str, name: &Path| {
         let mut rests = Vec::new();

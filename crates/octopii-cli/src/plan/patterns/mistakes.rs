@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use crate::output::advice::and_more;
 use crate::output::log::ADVICE;
 
-/// Warns once of each kind of mistake. Each pattern comes after its place on the command line or in a file.
+/// Warns once of each kind of mistake. Each pattern comes after its place on the command line or in
+/// a file.
 pub(super) fn warn<'a>(patterns: impl Iterator<Item = (&'a str, &'a str)>) {
     let mut origins = BTreeMap::<_, Vec<_>>::new();
     for (origin, pattern) in patterns {
@@ -27,8 +28,10 @@ fn find(pattern: &str) -> Option<&'static str> {
     let is_quoted =
         ['"', '\''].into_iter().any(|quote| pattern.starts_with(quote) && pattern.ends_with(quote));
     let braced = pattern.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
-    let escapes_letter = pattern.split('\\').skip(1).any(|rest| rest.starts_with(char::is_alphanumeric));
-    let has_dots = pattern.trim_start_matches("./").split('/').any(|name| name == "." || name == "..");
+    let escapes_letter =
+        pattern.split('\\').skip(1).any(|rest| rest.starts_with(char::is_alphanumeric));
+    let has_dots =
+        pattern.trim_start_matches("./").split('/').any(|name| name == "." || name == "..");
     if pattern.trim() != pattern {
         Some("the white space around the pattern is a part of the name: remove it")
     } else if is_quoted {

@@ -1,4 +1,5 @@
-//! Chooses whether an entry other than a directory is kept, linked or stored. Only the facts count, so nothing here reads the disk.
+//! Chooses whether an entry other than a directory is kept, linked or stored. Only the facts count,
+//! so nothing here reads the disk.
 
 use super::compare::{Compared, FileId};
 
@@ -27,11 +28,13 @@ pub(super) enum Choice {
 
 impl Choice {
     /// Snapshots come before the destination, so that an equal file takes its space only once.
-    const BY_PREFERENCE: [Self; 4] = [Self::KeepShared, Self::LinkToSnapshot, Self::Keep, Self::Store];
+    const BY_PREFERENCE: [Self; 4] =
+        [Self::KeepShared, Self::LinkToSnapshot, Self::Keep, Self::Store];
 }
 
 impl Facts {
-    /// Returns the possible choices, the best one first. A later one applies if the file system refuses a hard link.
+    /// Returns the possible choices, the best one first. A later one applies if the file system
+    /// refuses a hard link.
     pub(super) fn choices(self) -> impl Iterator<Item = Choice> {
         Choice::BY_PREFERENCE.into_iter().filter(move |choice| self.allows(*choice))
     }
@@ -48,9 +51,10 @@ impl Facts {
     fn allows(&self, choice: Choice) -> bool {
         let equal = self.in_snapshot.filter(Compared::is_equal);
         match choice {
-            Choice::KeepShared => {
-                self.existing.zip(equal).is_some_and(|(existing, equal)| existing.id() == equal.id())
-            }
+            Choice::KeepShared => self
+                .existing
+                .zip(equal)
+                .is_some_and(|(existing, equal)| existing.id() == equal.id()),
             Choice::LinkToSnapshot => equal.is_some(),
             Choice::Keep => self.existing.is_some_and(|existing| self.can_stay(&existing)),
             Choice::Store => true,

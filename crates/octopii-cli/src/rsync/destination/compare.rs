@@ -1,4 +1,5 @@
-//! Compares an entry with those that exist: at the destination, and in the older snapshots of `--link-dest`. Blocks.
+//! Compares an entry with those that exist: at the destination, and in the older snapshots of
+//! `--link-dest`. Blocks.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -83,8 +84,8 @@ impl Comparer<'_> {
         Compared { status, has_content, changes }
     }
 
-    /// Returns the best match under one of `names`: an equal entry, or else one with the content, or else any of its
-    /// class. Among matches that are as good, the first one wins.
+    /// Returns the best match under one of `names`: an equal entry, or else one with the content,
+    /// or else any of its class. Among matches that are as good, the first one wins.
     pub(super) fn find_in_snapshots<'s>(
         &self,
         snapshots: &'s [Snapshot],
@@ -112,7 +113,9 @@ impl Comparer<'_> {
             Class::File if options.size_only => true,
             Class::File => self.has_time(status) && !options.ignore_times,
             Class::Link => dir.read_link(path).is_ok_and(|to| to.as_bytes() == self.entry.target),
-            Class::Directory | Class::Device | Class::Special => status.special == self.entry.special,
+            Class::Directory | Class::Device | Class::Special => {
+                status.special == self.entry.special
+            }
         }
     }
 

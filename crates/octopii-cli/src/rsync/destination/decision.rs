@@ -19,8 +19,8 @@ use crate::rsync::flags::{Class, Update};
 use crate::rsync::keep::in_place::InPlace;
 use crate::rsync::source::is_same_file;
 
-/// The decision about an entry that is neither a directory nor a further name. It is recorded only after the receiver has
-/// tried it, because the file system can refuse a hard link.
+/// The decision about an entry that is neither a directory nor a further name. It is recorded only
+/// after the receiver has tried it, because the file system can refuse a hard link.
 pub(super) struct ContentDecision<'a> {
     survey: Survey<'a>,
     /// Set if further names will follow.
@@ -46,14 +46,16 @@ impl Destination {
         let options = &self.rules.options;
         let state = &mut *self.state.lock();
         self.check_requested(&entry)?;
-        let key = if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
+        let key =
+            if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
         // A name that the options skip must keep its content too.
         let scans_names = state.pass != Pass::Copy && options.inplace && entry.class == Class::File;
         if scans_names && let Some(found) = entry.occupant_of_its_class() {
             state.shared_files.note(&found, key.clone());
         }
         if let Some(reason) = should_skip(&self.rules, &entry) {
-            let notice = if state.pass == Pass::Copy { reason.notice(options, &entry) } else { None };
+            let notice =
+                if state.pass == Pass::Copy { reason.notice(options, &entry) } else { None };
             return Ok(self.conclude(state, &entry, Action::Skip, notice.map(Change::Notice)));
         }
         let is_existing_directory = entry.is_directory() && entry.occupant_of_its_class().is_some();
@@ -94,8 +96,8 @@ impl Destination {
         Ok(Decided::Tentative(Box::new(decision)))
     }
 
-    /// A write reaches all names of a file. One of them can be in a snapshot or a release, still need its backup, be the only copy of a moved source,
-    /// or have another source by now.
+    /// A write reaches all names of a file. One of them can be in a snapshot or a release, still
+    /// need its backup, be the only copy of a moved source, or have another source by now.
     fn in_place(&self, state: &State, entry: &Entry<'_>) -> Option<Arc<InPlace>> {
         let options = &self.rules.options;
         let keep = self.keep.lock();
@@ -105,7 +107,10 @@ impl Destination {
             return Some(layer);
         }
         // A single file has no scan.
-        if options.hard_links && !self.scope.is_renamed && !state.shared_files.has_one_source(&found) {
+        if options.hard_links
+            && !self.scope.is_renamed
+            && !state.shared_files.has_one_source(&found)
+        {
             return None;
         }
         if !options.link_dest.is_empty() || options.remove_source_files || options.backup {
@@ -129,7 +134,11 @@ impl Destination {
     }
 
     /// `--remove-source-files` would remove the only copy.
-    fn check_is_no_source(&self, entry: &Entry<'_>, lookup: &dyn Lookup) -> Result<(), EntryFailure> {
+    fn check_is_no_source(
+        &self,
+        entry: &Entry<'_>,
+        lookup: &dyn Lookup,
+    ) -> Result<(), EntryFailure> {
         if self.rules.options.remove_source_files
             && entry.occupant_of_its_class().is_some()
             && is_same_file(&entry.inode.attributes, &**lookup.base(), entry.path)
@@ -159,7 +168,8 @@ impl Destination {
             state.hard_links.note_in_snapshot(&key, path, found.attributes.id)?;
         }
         if let Some(found) = entry.occupant_of_its_class() {
-            let real = self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
+            let real =
+                self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
             let name = ScannedName { path: path.to_owned(), real, id: found.attributes.id };
             state.hard_links.note_at_destination(key, name)?;
         }
@@ -172,7 +182,8 @@ impl Destination {
         let is_removal_due = options.delete && !state.has_removed && state.pass != Pass::Scan;
         let prunes = is_removal_due && self.scope.deletes_in(path);
         if options.delete && !options.delete_after {
-            // Reads the rule files before the run replaces them. An error returns before the first removal here, and prevents it.
+            // Reads the rule files before the run replaces them. An error returns before the first
+            // removal here, and prevents it.
             let _ = self.scope.enter(&self.dir, path);
         }
         let update = if survey.existing.is_some() { Update::Kept } else { Update::Created };
@@ -182,13 +193,21 @@ impl Destination {
     }
 
     /// A further name follows the first one, whatever it has itself.
-    fn further_name(&self, state: &mut State, survey: &Survey<'_>, first: &FirstName) -> Decided<'static> {
+    fn further_name(
+        &self,
+        state: &mut State,
+        survey: &Survey<'_>,
+        first: &FirstName,
+    ) -> Decided<'static> {
         let entry = &survey.entry;
-        let mut line = Line { update: Update::HardLinked, baseline: survey.baseline(), linked_to: None };
-        let is_linked_already = survey.existing.is_some_and(|existing| first.file == Some(existing.id()));
+        let mut line =
+            Line { update: Update::HardLinked, baseline: survey.baseline(), linked_to: None };
+        let is_linked_already =
+            survey.existing.is_some_and(|existing| first.file == Some(existing.id()));
         if !is_linked_already {
             line.linked_to = Some(&first.path);
-            let action = Action::LinkToEarlier { first: first.entry, first_path: first.path.clone() };
+            let action =
+                Action::LinkToEarlier { first: first.entry, first_path: first.path.clone() };
             return self.conclude(state, entry, action, survey.change(line));
         }
         if let Some(donor) = &first.donor
@@ -219,7 +238,8 @@ impl Destination {
 }
 
 impl State {
-    /// Counts an entry, and queues its `change`. If the entry `is_in_place`, an earlier attempt that has seen it has reported it too.
+    /// Counts an entry, and queues its `change`. If the entry `is_in_place`, an earlier attempt
+    /// that has seen it has reported it too.
     fn record(&mut self, entry: &Entry<'_>, change: Option<Change>, is_in_place: bool) {
         self.totals.listed[entry.class] += 1;
         self.totals.listed_bytes = self.totals.listed_bytes.saturating_add(entry.size());
@@ -236,9 +256,10 @@ impl Decision for ContentDecision<'_> {
         match (self.choice(), &self.survey.in_snapshot) {
             (Choice::KeepShared, _) => self.keep(None),
             (Choice::Keep, _) => self.keep(self.correction()),
-            (Choice::LinkToSnapshot, Some(found)) => {
-                Action::LinkToExisting { original: found.snapshot.path.join(&found.name), correction: None }
-            }
+            (Choice::LinkToSnapshot, Some(found)) => Action::LinkToExisting {
+                original: found.snapshot.path.join(&found.name),
+                correction: None,
+            },
             (Choice::LinkToSnapshot, None) | (Choice::Store, _) => self.store(),
         }
     }
@@ -255,10 +276,15 @@ impl Decision for ContentDecision<'_> {
         let Survey { destination, entry, .. } = &self.survey;
         let state = &mut *destination.state.lock();
         if let Some(key) = self.key.take() {
-            let rewritten = self.in_place.as_ref().and(entry.occupant).map(|found| found.attributes.id);
+            let rewritten =
+                self.in_place.as_ref().and(entry.occupant).map(|found| found.attributes.id);
             let file = self.facts().file_after(self.choice()).or(rewritten);
-            let first =
-                FirstName { entry: entry.number, path: entry.path.to_owned(), file, donor: self.donor() };
+            let first = FirstName {
+                entry: entry.number,
+                path: entry.path.to_owned(),
+                file,
+                donor: self.donor(),
+            };
             state.hard_links.note_first(key, first);
         }
         let line = self.line();
@@ -290,9 +316,11 @@ impl ContentDecision<'_> {
     /// Returns the metadata for the existing file, unless it needs no change.
     fn correction(&self) -> Option<Metadata> {
         let Facts { existing, has_link_dest, .. } = self.facts();
-        // An equal file can still have another time, within `--modify-window`. In a snapshot, that must stay too.
+        // An equal file can still have another time, within `--modify-window`. In a snapshot, that
+        // must stay too.
         let may_keep_time = self.survey.tolerates_time() || has_link_dest;
-        let needs_no_correction = may_keep_time && existing.is_some_and(|existing| existing.is_equal());
+        let needs_no_correction =
+            may_keep_time && existing.is_some_and(|existing| existing.is_equal());
         (!needs_no_correction).then(|| self.metadata())
     }
 
@@ -306,7 +334,8 @@ impl ContentDecision<'_> {
     fn request(&self) -> Action {
         let Survey { destination, entry, lookup, .. } = &self.survey;
         let basis = self.basis();
-        let mut layout = if destination.rules.options.sparse { Layout::Sparse } else { Layout::OfSource };
+        let mut layout =
+            if destination.rules.options.sparse { Layout::Sparse } else { Layout::OfSource };
         let Some(in_place) = &self.in_place else {
             return Action::Request { metadata: self.metadata(), basis, layout };
         };
@@ -348,14 +377,17 @@ impl ContentDecision<'_> {
 
     fn line(&self) -> Line<'_> {
         let survey = &self.survey;
-        let mut line = Line { update: Update::HardLinked, baseline: survey.baseline(), linked_to: None };
+        let mut line =
+            Line { update: Update::HardLinked, baseline: survey.baseline(), linked_to: None };
         match self.choice() {
             Choice::KeepShared | Choice::Keep => match &survey.later {
                 Some(later) => line.linked_to = Some(&later.path),
                 None => line.update = Update::Kept,
             },
             Choice::LinkToSnapshot => match &survey.in_snapshot {
-                Some(found) if found.name != survey.known_name() => line.linked_to = Some(&found.name),
+                Some(found) if found.name != survey.known_name() => {
+                    line.linked_to = Some(&found.name)
+                }
                 _ => line.baseline = self.facts().in_snapshot,
             },
             Choice::Store => {

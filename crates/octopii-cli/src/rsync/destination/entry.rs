@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii::internal::rules::{Content, EntryFailure, Inode, Listed, Metadata, Node, Place, SetMetadata};
+use octopii::internal::rules::{
+    Content, EntryFailure, Inode, Listed, Metadata, Node, Place, SetMetadata,
+};
 use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, SpecialFile, Status};
 
@@ -75,7 +77,8 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn replaces_directory(&self) -> bool {
-        !self.is_directory() && self.occupant.is_some_and(|found| Class::of(&found) == Class::Directory)
+        !self.is_directory()
+            && self.occupant.is_some_and(|found| Class::of(&found) == Class::Directory)
     }
 
     /// Returns the size that rsync prints and counts.

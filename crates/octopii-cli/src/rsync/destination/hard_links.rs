@@ -1,12 +1,14 @@
-//! `-H`: which names are one file. The receiver finds that out, so any name can supply the content if the options skip others.
+//! `-H`: which names are one file. The receiver finds that out, so any name can supply the content
+//! if the options skip others.
 //!
-//! The *first name* of a file in the manifest gets a decision of its own, and each further name becomes a link to it. That
-//! decision needs the names that the manifest lists later, because the destination or a snapshot can have the file only under
-//! one of those. A [scan](super::Pass::Scan) therefore collects them before the copy.
+//! The *first name* of a file in the manifest gets a decision of its own, and each further name
+//! becomes a link to it. That decision needs the names that the manifest lists later, because the
+//! destination or a snapshot can have the file only under one of those. A [scan](super::Pass::Scan)
+//! therefore collects them before the copy.
 //!
-//! Say the source has one file under `a`, `b` and `c`, and the destination has it only under `b`. The scan notes `b`. The first
-//! name `a` finds it as its *later name*, and becomes a link to it, which makes `b` its *donor*. Of the *further names*, `b`
-//! stays, and `c` becomes a link to `a`.
+//! Say the source has one file under `a`, `b` and `c`, and the destination has it only under `b`.
+//! The scan notes `b`. The first name `a` finds it as its *later name*, and becomes a link to it,
+//! which makes `b` its *donor*. Of the *further names*, `b` stays, and `c` becomes a link to `a`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,10 +21,12 @@ use super::compare::{Compared, FileId};
 use super::entry::Entry;
 use crate::rsync::names::{INODE, value};
 
-/// Maximum memory for the names of the scan, and for those of an attempt, in bytes, and the cost of each beside its paths.
+/// Maximum memory for the names of the scan, and for those of an attempt, in bytes, and the cost of
+/// each beside its paths.
 const MAX_NAMES: usize = 256 << 20;
 const NAME_COST: usize = 128;
-/// Maximum number of files in snapshots that one source is compared with, beside those of its first name.
+/// Maximum number of files in snapshots that one source is compared with, beside those of its first
+/// name.
 const MAX_IN_SNAPSHOTS: usize = 20;
 
 /// What all names of one file at the source have in common.
@@ -33,7 +37,8 @@ pub(super) struct LinkKey(Vec<u8>);
 #[derive(Debug, Default)]
 pub(super) struct HardLinks {
     firsts: BTreeMap<LinkKey, FirstName>,
-    /// The first name that the scan has found at the destination. As in rsync, that one keeps its file.
+    /// The first name that the scan has found at the destination. As in rsync, that one keeps its
+    /// file.
     at_destination: BTreeMap<LinkKey, ScannedName>,
     /// The names that the scan has found in snapshots, one for each file there.
     in_snapshots: BTreeMap<LinkKey, Vec<(FileId, PathBuf)>>,
@@ -60,7 +65,8 @@ pub(super) struct FirstName {
     pub(super) donor: Option<Box<Donor>>,
 }
 
-/// A later name whose file the first name has taken, and corrected. Its line of `-i` shows what has differed `before`.
+/// A later name whose file the first name has taken, and corrected. Its line of `-i` shows what has
+/// differed `before`.
 #[derive(Debug, Clone)]
 pub(super) struct Donor {
     pub(super) path: PathBuf,
@@ -86,8 +92,8 @@ pub(super) struct LaterName {
 }
 
 impl LinkKey {
-    /// Returns `None` for an entry with one name. With the class and the target in the key, a host cannot smuggle a symbolic
-    /// link past the options as a further name.
+    /// Returns `None` for an entry with one name. With the class and the target in the key, a host
+    /// cannot smuggle a symbolic link past the options as a further name.
     pub(super) fn of(entry: &Entry<'_>) -> Option<Self> {
         let inode = value(&entry.inode.attributes, INODE).filter(|inode| inode.len() == 16)?;
         Some(Self([inode, &[entry.class as u8], entry.target].concat()))
@@ -160,7 +166,11 @@ impl HardLinks {
         path: &Path,
         later: Option<&LaterName>,
     ) -> Result<(), EntryFailure> {
-        charge_memory(&mut self.first_bytes, key, &[path, later.map_or(Path::new(""), |later| &later.path)])
+        charge_memory(
+            &mut self.first_bytes,
+            key,
+            &[path, later.map_or(Path::new(""), |later| &later.path)],
+        )
     }
 
     pub(super) fn note_first(&mut self, key: LinkKey, first: FirstName) {
@@ -184,7 +194,8 @@ impl HardLinks {
 }
 
 fn charge_memory(total: &mut usize, key: &LinkKey, paths: &[&Path]) -> Result<(), EntryFailure> {
-    *total += NAME_COST + key.0.len() + paths.iter().map(|path| path.as_os_str().len()).sum::<usize>();
+    *total +=
+        NAME_COST + key.0.len() + paths.iter().map(|path| path.as_os_str().len()).sum::<usize>();
     if *total > MAX_NAMES {
         return Err(EntryFailure::new(FailureReason::Limit, "too many hard links: split the run"));
     }

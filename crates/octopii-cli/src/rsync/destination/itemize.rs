@@ -1,4 +1,5 @@
-//! The line of `-i` for an entry. rsync's rules for it have many exceptions, and none of them changes a file.
+//! The line of `-i` for an entry. rsync's rules for it have many exceptions, and none of them
+//! changes a file.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -20,7 +21,8 @@ pub(super) struct Line<'a> {
 }
 
 impl Line<'_> {
-    /// Returns `None` if the options ask for no line. `has_existed` is whether the destination had the entry.
+    /// Returns `None` if the options ask for no line. `has_existed` is whether the destination had
+    /// the entry.
     pub(super) fn item(
         &self,
         rules: &MetadataRules,
@@ -34,7 +36,8 @@ impl Line<'_> {
         // A further name is no news if a snapshot has it too.
         let is_news = !flags.is_unchanged() || (self.linked_to.is_some() && has_existed);
         let shows_all = options.itemize_changes >= 2 || options.level("name") >= 2;
-        let is_uncreated_root = entry.is_root() && options.existing && options.dry_run && !has_existed;
+        let is_uncreated_root =
+            entry.is_root() && options.existing && options.dry_run && !has_existed;
         if is_uncreated_root || !(is_news || shows_all) {
             return None;
         }
@@ -62,18 +65,22 @@ impl Line<'_> {
             Class::Link | Class::Device | Class::Special => self.update == Update::Created,
         };
         if self.update == Update::Created && entry.is_directory() && options.times {
-            // A new directory is compared with that of a snapshot, and its time counts even with `-O`.
-            changes.time = !rules.is_same_time(baseline.status.attributes.modified, entry.inode.modified);
+            // A new directory is compared with that of a snapshot, and its time counts even with
+            // `-O`.
+            changes.time =
+                !rules.is_same_time(baseline.status.attributes.modified, entry.inode.modified);
         } else if !rules.sets_time(entry.class) && self.is_made_anew(baseline) {
             changes.time = true;
-            // With `-t -J`, rsync has the small letter for a link, although it gets the current time.
+            // With `-t -J`, rsync has the small letter for a link, although it gets the current
+            // time.
             changes.is_time_now = !(entry.class == Class::Link && options.times);
         }
         changes
     }
 
     fn is_made_anew(&self, baseline: &Compared) -> bool {
-        let has_other_metadata = !Changes { size: false, time: false, ..baseline.changes }.is_empty();
+        let has_other_metadata =
+            !Changes { size: false, time: false, ..baseline.changes }.is_empty();
         match self.update {
             Update::Transferred => true,
             Update::Created => !baseline.has_content || has_other_metadata,

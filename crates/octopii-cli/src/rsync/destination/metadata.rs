@@ -88,12 +88,18 @@ impl MetadataRules {
         umask(mask);
         let umask = u32::from(mask.bits() as u16);
         let parse = |item| {
-            Chmod::parse(item, umask)
-                .ok_or_else(|| Error::new(ExitCode::USAGE, format!("--chmod cannot have the item {item:?}")))
+            Chmod::parse(item, umask).ok_or_else(|| {
+                Error::new(ExitCode::USAGE, format!("--chmod cannot have the item {item:?}"))
+            })
         };
-        let chmod =
-            options.chmod.iter().flat_map(|items| items.split(',')).map(parse).collect::<Result<_, _>>()?;
-        let groups = getgroups().into_iter().flatten().chain([getegid()]).map(|group| group.as_raw());
+        let chmod = options
+            .chmod
+            .iter()
+            .flat_map(|items| items.split(','))
+            .map(parse)
+            .collect::<Result<_, _>>()?;
+        let groups =
+            getgroups().into_iter().flatten().chain([getegid()]).map(|group| group.as_raw());
         let groups = (!geteuid().is_root()).then(|| groups.collect());
         Ok(Self {
             options: options.clone(),
@@ -106,7 +112,8 @@ impl MetadataRules {
         })
     }
 
-    /// Looks the names of `--chown` up. Returns a line for each unknown one, which then has no effect, as in rsync.
+    /// Looks the names of `--chown` up. Returns a line for each unknown one, which then has no
+    /// effect, as in rsync.
     pub(super) fn resolve_chown(&mut self) -> Vec<String> {
         let both = self.options.chown.as_deref().unwrap_or_default();
         let (user, group) = both.split_once(':').unwrap_or((both, ""));
@@ -132,8 +139,9 @@ impl MetadataRules {
 
     pub(super) fn wanted(&self, source: &Inode, circumstances: Circumstances) -> Wanted {
         let Circumstances { class, found_mode, new_mode, ignores_source } = circumstances;
-        let inherits =
-            class == Class::Directory && found_mode.is_none() && (ignores_source || !self.options.perms);
+        let inherits = class == Class::Directory
+            && found_mode.is_none()
+            && (ignores_source || !self.options.perms);
         if ignores_source {
             return Wanted { mode: found_mode.unwrap_or(new_mode), inherits, ..Wanted::default() };
         }
@@ -149,8 +157,10 @@ impl MetadataRules {
 
     fn mode(&self, source: &Inode, circumstances: Circumstances) -> u32 {
         let is_directory = circumstances.class == Class::Directory;
-        let mode =
-            self.chmod.iter().fold(source.mode, |mode, item| item.apply(mode, source.mode, is_directory));
+        let mode = self
+            .chmod
+            .iter()
+            .fold(source.mode, |mode, item| item.apply(mode, source.mode, is_directory));
         if self.options.perms {
             return mode;
         }
@@ -216,7 +226,8 @@ impl MetadataRules {
             .map_or(a == b, |window| a.seconds.abs_diff(b.seconds) <= window)
     }
 
-    /// Returns the extended attributes for an entry that has this `mode` now. `None` if the options copy none.
+    /// Returns the extended attributes for an entry that has this `mode` now. `None` if the options
+    /// copy none.
     pub(super) fn attributes(&self, wanted: &Wanted, mode: u32) -> Option<WantedAttributes<'_>> {
         let mut values = wanted.attributes.clone()?;
         // Three entries of an ACL are the mode, which has its own rules.
@@ -236,7 +247,8 @@ impl MetadataRules {
 impl AttributeScope for MetadataRules {
     fn includes(&self, name: &OsStr) -> bool {
         let has = |start: &str| name.as_bytes().starts_with(start.as_bytes());
-        let is_own = has("system.") || has("octopii.") || has("user.octopii.") || has("user.rsync.%");
+        let is_own =
+            has("system.") || has("octopii.") || has("user.octopii.") || has("user.rsync.%");
         let is_allowed = self.is_superuser() || has("user.") || cfg!(target_os = "macos");
         if is_acl(name) { self.options.acls } else { self.options.xattrs && is_allowed && !is_own }
     }
@@ -271,7 +283,8 @@ impl Setter {
         let status = target.status()?;
         let found = status.attributes;
         let is_close_enough = |time| {
-            self.tolerated_time == Some(found.modified) && self.rules.is_same_time(time, found.modified)
+            self.tolerated_time == Some(found.modified)
+                && self.rules.is_same_time(time, found.modified)
         };
         let inherited = if wanted.inherits { found.mode & 0o2000 } else { 0 };
         let inode = WantedInode {
@@ -292,7 +305,8 @@ impl fmt::Debug for Setter {
 
 /// Returns the permissions that a default ACL allows a new entry.
 pub(super) fn default_mode(acl: &[u8]) -> u32 {
-    let bits = |tag| acl_entries(acl).find(|entry| entry.0 == tag).map(|entry| u32::from(entry.1 & 7));
+    let bits =
+        |tag| acl_entries(acl).find(|entry| entry.0 == tag).map(|entry| u32::from(entry.1 & 7));
     [bits(ACL_OWNER), bits(ACL_MASK).or(bits(ACL_GROUP)), bits(ACL_OTHERS)]
         .iter()
         .fold(0, |mode, bits| mode << 3 | bits.unwrap_or(0))
@@ -302,7 +316,8 @@ pub(super) fn default_mode(acl: &[u8]) -> u32 {
 fn map_acl(acl: &[u8], change: impl Fn((u16, u16, u32)) -> (u16, u16, u32)) -> Vec<u8> {
     let mut entries: Vec<_> = acl_entries(acl).map(change).collect();
     entries.sort_by_key(|(tag, _, id)| (*tag, *id));
-    let encode =
-        |(tag, bits, id)| (u64::from(tag) | u64::from(bits) << 16 | u64::from(id) << 32).to_le_bytes();
+    let encode = |(tag, bits, id)| {
+        (u64::from(tag) | u64::from(bits) << 16 | u64::from(id) << 32).to_le_bytes()
+    };
     acl.iter().copied().take(4).chain(entries.into_iter().flat_map(encode)).collect()
 }

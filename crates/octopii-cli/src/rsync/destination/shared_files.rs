@@ -1,7 +1,9 @@
-//! `-H --inplace`: the files at the destination that have several names, and whether these are still one file at the source.
+//! `-H --inplace`: the files at the destination that have several names, and whether these are
+//! still one file at the source.
 //!
-//! A write reaches all names. If the source has separated two of them, it would give one the content of the other. The
-//! later name can be anywhere in the manifest, so the [scan](super::Pass::Scan) finds that out.
+//! A write reaches all names. If the source has separated two of them, it would give one the
+//! content of the other. The later name can be anywhere in the manifest, so the
+//! [scan](super::Pass::Scan) finds that out.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,8 @@ const MAX_FILES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct SharedFiles {
     by_id: BTreeMap<FileId, ListedNames>,
-    /// Whether the scan lists all files. That of version 0.1.3 lists only those with several names at the source.
+    /// Whether the scan lists all files. That of version 0.1.3 lists only those with several names
+    /// at the source.
     is_full_scan: bool,
     has_ended: bool,
 }
@@ -41,7 +44,10 @@ impl SharedFiles {
             names.count += 1;
             names.are_separated |= source.is_none() || source != names.source;
         } else if found.links > 1 && self.by_id.len() < MAX_FILES {
-            self.by_id.insert(found.attributes.id, ListedNames { count: 1, source, are_separated: false });
+            self.by_id.insert(
+                found.attributes.id,
+                ListedNames { count: 1, source, are_separated: false },
+            );
         }
     }
 
@@ -49,7 +55,8 @@ impl SharedFiles {
         self.has_ended = true;
     }
 
-    /// Returns whether all names of a file are known to have one source, or to be no part of the run.
+    /// Returns whether all names of a file are known to have one source, or to be no part of the
+    /// run.
     pub(super) fn has_one_source(&self, found: &Status) -> bool {
         let Some(names) = self.by_id.get(&found.attributes.id) else { return false };
         let has_seen_all = names.count >= found.links || (self.is_full_scan && self.has_ended);

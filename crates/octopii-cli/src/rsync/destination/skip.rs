@@ -85,7 +85,8 @@ impl Skip {
             Self::UnsafeLink => ("name", 1),
             _ => ("skip", 2),
         };
-        let is_shown = options.info.get(topic).map_or(options.verbose >= verbosity, |level| *level > 0);
+        let is_shown =
+            options.info.get(topic).map_or(options.verbose >= verbosity, |level| *level > 0);
         if !is_shown {
             return None;
         }

@@ -1,4 +1,5 @@
-//! Gathers what the decision about an entry needs: its wanted metadata, and what exists for it. Blocks.
+//! Gathers what the decision about an entry needs: its wanted metadata, and what exists for it.
+//! Blocks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -41,22 +42,34 @@ impl<'a> Survey<'a> {
         first_of: Option<&LinkKey>,
     ) -> Self {
         let later = match first_of {
-            Some(key) if entry.occupant_of_its_class().is_none() => state.hard_links.name_at_destination(key),
+            Some(key) if entry.occupant_of_its_class().is_none() => {
+                state.hard_links.name_at_destination(key)
+            }
             _ => None,
         };
         let found = later.as_ref().map(|later| later.status).or(entry.occupant_of_its_class());
         let circumstances = destination.circumstances(state, lookup.base(), &entry, found);
         let wanted = destination.rules.wanted(entry.inode, circumstances);
-        let comparer = Comparer { rules: &destination.rules, entry: &entry, wanted: &wanted, lookup };
+        let comparer =
+            Comparer { rules: &destination.rules, entry: &entry, wanted: &wanted, lookup };
         let existing = found.map(|status| match &later {
             Some(later) => comparer.compare(&later.top, later.below_top(), status),
             None => comparer.compare(lookup.base(), entry.path, status),
         });
-        Self { destination, lookup, entry, existing, later, in_snapshot: None, circumstances, wanted }
+        Self {
+            destination,
+            lookup,
+            entry,
+            existing,
+            later,
+            in_snapshot: None,
+            circumstances,
+            wanted,
+        }
     }
 
-    /// Looks below `--link-dest` for the [`known_name`](Self::known_name). The `other_names` of the file count only if no
-    /// snapshot has that name, and the content would otherwise travel.
+    /// Looks below `--link-dest` for the [`known_name`](Self::known_name). The `other_names` of the
+    /// file count only if no snapshot has that name, and the content would otherwise travel.
     pub(super) fn search_snapshots(&mut self, other_names: &[&Path]) {
         // rsync takes any other class from a snapshot only if the entry is new.
         let is_new = self.existing.is_none() && !self.entry.replaces_directory();
@@ -86,19 +99,24 @@ impl<'a> Survey<'a> {
         self.existing.is_some_and(|existing| existing.has_content)
     }
 
-    /// Returns whether `--append-verify` leaves a changed file alone, because its copy is not shorter.
+    /// Returns whether `--append-verify` leaves a changed file alone, because its copy is not
+    /// shorter.
     pub(super) fn has_nothing_to_append(&self) -> bool {
-        let is_as_long =
-            self.entry.occupant_of_its_class().is_some_and(|found| found.attributes.len >= self.entry.len);
+        let is_as_long = self
+            .entry
+            .occupant_of_its_class()
+            .is_some_and(|found| found.attributes.len >= self.entry.len);
         self.destination.rules.options.append_verify
             && self.entry.class == Class::File
             && is_as_long
             && !self.has_content()
     }
 
-    /// Returns whether an existing time within `--modify-window` stays. With `-c`, rsync corrects that of a file too.
+    /// Returns whether an existing time within `--modify-window` stays. With `-c`, rsync corrects
+    /// that of a file too.
     pub(super) fn tolerates_time(&self) -> bool {
-        self.entry.is_directory() || (self.has_content() && !self.destination.rules.options.checksum)
+        self.entry.is_directory()
+            || (self.has_content() && !self.destination.rules.options.checksum)
     }
 
     pub(super) fn setter(&self) -> Arc<Setter> {
@@ -112,7 +130,8 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Returns the usual [`Line::baseline`]: what has the entry's own name, at the destination or else in a snapshot.
+    /// Returns the usual [`Line::baseline`]: what has the entry's own name, at the destination or
+    /// else in a snapshot.
     pub(super) fn baseline(&self) -> Option<Compared> {
         if self.later.is_some() {
             return None;
@@ -155,7 +174,8 @@ impl Destination {
         }
     }
 
-    /// Returns the permissions that the default ACL of its directory, or else the umask, allows a new entry.
+    /// Returns the permissions that the default ACL of its directory, or else the umask, allows a
+    /// new entry.
     fn new_mode(&self, state: &mut State, base: &DirHandle, path: &Path) -> u32 {
         let dir = path.parent().unwrap_or(path);
         if let Some((known, mode)) = &state.new_mode

@@ -61,7 +61,13 @@ fn entry(path: &str, class: Class) -> Entry<'_> {
 }
 
 fn status(kind: EntryKind, len: u64, seconds: i64, mode: u32) -> Status {
-    Status::from(Attributes { kind, len, mode, modified: Timestamp { seconds, nanoseconds: 0 }, id: (0, 0) })
+    Status::from(Attributes {
+        kind,
+        len,
+        mode,
+        modified: Timestamp { seconds, nanoseconds: 0 },
+        id: (0, 0),
+    })
 }
 
 fn destination(words: &str) -> (tempfile::TempDir, Destination) {
@@ -72,7 +78,8 @@ fn destination(words: &str) -> (tempfile::TempDir, Destination) {
     (dir, to)
 }
 
-/// Returns what a pull with these words makes of an entry of the host. No real sender lists what was not requested.
+/// Returns what a pull with these words makes of an entry of the host. No real sender lists what
+/// was not requested.
 fn rule(words: &str, path: &str, class: Class) -> &'static str {
     let (_dir, to) = destination(words);
     decide(&to, entry(path, class))
@@ -115,8 +122,16 @@ fn options_skip_entries() {
         ("-u --modify-window=1", File, file(101), None),
         ("-u", File, directory, None),
     ] {
-        assert_eq!(should_skip(&rules(words), &Entry { occupant, ..entry("x", class) }), expected, "{words}");
-        assert_eq!(should_skip(&rules(words), &entry("", Directory)), None, "the root with {words}");
+        assert_eq!(
+            should_skip(&rules(words), &Entry { occupant, ..entry("x", class) }),
+            expected,
+            "{words}"
+        );
+        assert_eq!(
+            should_skip(&rules(words), &entry("", Directory)),
+            None,
+            "the root with {words}"
+        );
     }
 }
 
@@ -141,14 +156,19 @@ fn options_select_the_differences_of_a_file() {
         let entry = &entry("x", Class::File);
         let wanted = &rules.wanted(
             &SOURCE,
-            Circumstances { class: Class::File, found_mode: Some(mode), new_mode: 0, ignores_source: false },
+            Circumstances {
+                class: Class::File,
+                found_mode: Some(mode),
+                new_mode: 0,
+                ignores_source: false,
+            },
         );
         let found = status(EntryKind::File, len, seconds, mode);
-        let compared =
-            Comparer { rules, entry, wanted, lookup: &lookup }.compare(&lookup.0, entry.path, found);
+        let compared = Comparer { rules, entry, wanted, lookup: &lookup }
+            .compare(&lookup.0, entry.path, found);
         let update = if compared.has_content { Update::Kept } else { Update::Transferred };
-        let item =
-            Line { update, baseline: Some(compared), linked_to: None }.item(rules, entry, wanted, true);
+        let item = Line { update, baseline: Some(compared), linked_to: None }
+            .item(rules, entry, wanted, true);
         assert_eq!(item.map(|item| item.flags.to_string()).as_deref(), expected, "{words}");
     }
 }
@@ -163,9 +183,11 @@ fn snapshots_are_preferred_and_never_changed() {
         Some(Compared { status, has_content: true, changes: Changes::default() })
     };
     let other_mode = |inode, links| {
-        equal(inode, links).map(|it| Compared { changes: Changes { mode: true, ..it.changes }, ..it })
+        equal(inode, links)
+            .map(|it| Compared { changes: Changes { mode: true, ..it.changes }, ..it })
     };
-    let outdated = |inode, links| equal(inode, links).map(|it| Compared { has_content: false, ..it });
+    let outdated =
+        |inode, links| equal(inode, links).map(|it| Compared { has_content: false, ..it });
     for (existing, in_snapshot, has_link_dest, expected) in [
         (None, None, false, &[Store][..]),
         (outdated(1, 1), None, false, &[Store]),
@@ -231,7 +253,8 @@ fn host_cannot_move_a_symbolic_link_up_as_a_hard_link() {
 
 #[test]
 fn owners_and_attributes_follow_only_the_options_and_map_by_name() {
-    let (name, id) = (1..100).find_map(|id: u32| super::super::names::account('u', &id.to_string())).unwrap();
+    let (name, id) =
+        (1..100).find_map(|id: u32| super::super::names::account('u', &id.to_string())).unwrap();
     let acl = |id: u32| [[2, 0, 0, 0], [2, 0, 6, 0], id.to_le_bytes()].concat();
     let attributes = [
         ("octopii.names", format!("u70000:{name}\ng70000:no such group\n").into_bytes()),
@@ -239,15 +262,25 @@ fn owners_and_attributes_follow_only_the_options_and_map_by_name() {
         ("system.posix_acl_default", acl(70_000)),
     ];
     let attributes = attributes.map(|(name, value)| (name.into(), value)).into();
-    let inode =
-        Inode { mode: 0o6777, modified: Default::default(), owner: Some((70_000, 70_000)), attributes };
+    let inode = Inode {
+        mode: 0o6777,
+        modified: Default::default(),
+        owner: Some((70_000, 70_000)),
+        attributes,
+    };
     let wanted = |words: &str| {
         let rules = rules(words);
         let wanted = rules.wanted(
             &inode,
-            Circumstances { class: Class::File, found_mode: None, new_mode: 0o755, ignores_source: false },
+            Circumstances {
+                class: Class::File,
+                found_mode: None,
+                new_mode: 0o755,
+                ignores_source: false,
+            },
         );
-        let attributes = rules.attributes(&wanted, 0).map(|it| it.values.into_owned()).unwrap_or_default();
+        let attributes =
+            rules.attributes(&wanted, 0).map(|it| it.values.into_owned()).unwrap_or_default();
         (
             wanted.mode,
             [wanted.user, wanted.group],

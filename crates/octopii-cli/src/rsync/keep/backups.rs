@@ -27,8 +27,8 @@ pub(super) struct Backups {
     dir: Option<PathBuf>,
     suffix: OsString,
     kept: KeptMetadata,
-    /// Hashes of the real paths that look like backups and must stay: the copies of source files, and the backups of
-    /// this run.
+    /// Hashes of the real paths that look like backups and must stay: the copies of source files,
+    /// and the backups of this run.
     taken: Mutex<BTreeSet<u64>>,
 }
 
@@ -50,7 +50,8 @@ struct KeptMetadata {
 
 impl Backups {
     pub(super) fn new(place: Arc<Place>, options: &Options) -> io::Result<Self> {
-        let resolve = |dir: &OsString| place.resolve(place.dir.clone(), dir.as_ref(), &mut Vec::new());
+        let resolve =
+            |dir: &OsString| place.resolve(place.dir.clone(), dir.as_ref(), &mut Vec::new());
         let dir = options.backup_dir.as_ref().map(resolve).transpose()?;
         if let Some((typed, dir)) = options.backup_dir.as_ref().zip(dir.as_ref()) {
             let top = Path::new("/");
@@ -83,7 +84,8 @@ impl Backups {
         }
     }
 
-    /// Returns whether `path` is a backup of this run, or belongs to a directory of backups inside the destination.
+    /// Returns whether `path` is a backup of this run, or belongs to a directory of backups inside
+    /// the destination.
     pub(super) fn spares(&self, path: &Path) -> bool {
         let real = self.place.real(path);
         let inside = self.dir.as_ref().filter(|dir| !self.place.dir.starts_with(dir));
@@ -96,7 +98,8 @@ impl Backups {
         self.with_backup(path, Way::Copy, |_| Ok(()))
     }
 
-    /// Makes the backup of `path`, and then calls `change` with whether the backup has taken the entry away.
+    /// Makes the backup of `path`, and then calls `change` with whether the backup has taken the
+    /// entry away.
     fn with_backup(
         &self,
         path: &Path,
@@ -107,26 +110,35 @@ impl Backups {
         let real = self.place.real(path);
         let found = match top.status(&real) {
             Ok(found)
-                if found.attributes.kind != EntryKind::Directory && !path.ancestors().any(is_hidden) =>
+                if found.attributes.kind != EntryKind::Directory
+                    && !path.ancestors().any(is_hidden) =>
             {
                 found
             }
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => return change(false),
         };
-        // The lock keeps the receiver from comparing a source file with a name that is about to change.
+        // The lock keeps the receiver from comparing a source file with a name that is about to
+        // change.
         let mut taken = self.taken.lock();
         let mut backup = self.dir.as_ref().map_or_else(|| real.clone(), |dir| dir.join(path));
         backup.as_mut_os_string().push(&self.suffix);
         while backup == real || taken.contains(&self.place.hasher.hash_one(&backup)) {
-            backup.as_mut_os_string().push(if self.suffix.is_empty() { "~".as_ref() } else { &*self.suffix });
+            backup.as_mut_os_string().push(if self.suffix.is_empty() {
+                "~".as_ref()
+            } else {
+                &*self.suffix
+            });
         }
         // Not the kind of the cause: the receiver takes `NotFound` for a successful removal.
         let failed = |e| io::Error::other(format!("cannot make its backup: {e}"));
         let is_moved = self.store(&real, &found, &backup, way).map_err(failed)?;
-        taken.extend(backup.starts_with(&self.place.dir).then(|| self.place.hasher.hash_one(&backup)));
-        change(is_moved)
-            .or_else(|e| if is_moved { top.rename(&backup, &real, false).and(Err(e)) } else { Err(e) })
+        taken.extend(
+            backup.starts_with(&self.place.dir).then(|| self.place.hasher.hash_one(&backup)),
+        );
+        change(is_moved).or_else(|e| {
+            if is_moved { top.rename(&backup, &real, false).and(Err(e)) } else { Err(e) }
+        })
     }
 
     /// Returns whether the entry has lost its name, because it can have no second one.
@@ -140,11 +152,12 @@ impl Backups {
         // Only an empty directory gives way. Any other one fails the rename.
         let _ = top.remove_dir(backup);
         let linked = if way == Way::Copy { Ok(()) } else { top.create_hard_link(&at, real) };
-        let is_copied =
-            way == Way::Copy || linked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices);
+        let is_copied = way == Way::Copy
+            || linked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices);
         let is_moved = linked.is_err() && !is_copied;
         let copied = if is_copied { self.copy(real, found, &at, way) } else { Ok(()) };
-        let stored = copied.and_then(|()| top.rename(if is_moved { real } else { &at }, backup, true));
+        let stored =
+            copied.and_then(|()| top.rename(if is_moved { real } else { &at }, backup, true));
         // It is left after an error, and if the earlier backup is the same file.
         let _ = top.remove_file(&at);
         stored?;
@@ -154,11 +167,16 @@ impl Backups {
         Ok(is_moved)
     }
 
-    /// Creates a real directory durably. Below `--backup-dir`, it is like the one in the destination.
+    /// Creates a real directory durably. Below `--backup-dir`, it is like the one in the
+    /// destination.
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let top = &self.place.top;
         let parent = dir.parent().unwrap_or(dir);
-        let below = self.dir.as_ref().and_then(|root| dir.strip_prefix(root).ok()).filter(|path| *path != "");
+        let below = self
+            .dir
+            .as_ref()
+            .and_then(|root| dir.strip_prefix(root).ok())
+            .filter(|path| *path != "");
         match top.attributes(dir) {
             Ok(found) if found.kind == EntryKind::Directory => return Ok(()),
             // An earlier backup, which can be a link to any place.
@@ -178,7 +196,10 @@ impl Backups {
         let KeptMetadata { user, group, acls, others } =
             if below.is_some() { self.kept } else { KeptMetadata::default() };
         if let Some((old, new)) = like.owner.zip(inode.status()?.owner).filter(|_| user || group) {
-            tolerate(inode.set_owner(if user { old.0 } else { new.0 }, if group { old.1 } else { new.1 }));
+            tolerate(
+                inode
+                    .set_owner(if user { old.0 } else { new.0 }, if group { old.1 } else { new.1 }),
+            );
         }
         for (name, value) in self.place.extended_attributes(original).unwrap_or_default() {
             let is_kept = if is_acl(&name) { acls } else { others };
@@ -186,9 +207,9 @@ impl Backups {
                 tolerate(inode.set_extended_attribute(&name, Some(&value)));
             }
         }
-        tolerate(
-            inode.set_mode((like.attributes.mode & if below.is_some() { 0o7777 } else { 0o755 }) | 0o700),
-        );
+        tolerate(inode.set_mode(
+            (like.attributes.mode & if below.is_some() { 0o7777 } else { 0o755 }) | 0o700,
+        ));
         top.sync_dir(parent)
     }
 
@@ -198,30 +219,40 @@ impl Backups {
         let mut file = None;
         match (found.attributes.kind, found.special) {
             (EntryKind::Link, _) => {
-                top.create_link(to, &top.read_link(from)?).and_then(|()| self.place.distrust(to))?;
+                top.create_link(to, &top.read_link(from)?)
+                    .and_then(|()| self.place.distrust(to))?;
             }
             (_, Some(kind)) => top.create_special(to, kind)?,
             _ => {
                 let copy = file.insert(top.open(to, OpenMode::CreateNew)?);
-                copy_content(&*top.open(from, OpenMode::Read)?, &**copy, found.attributes.len, &|| true)?;
+                copy_content(
+                    &*top.open(from, OpenMode::Read)?,
+                    &**copy,
+                    found.attributes.len,
+                    &|| true,
+                )?;
             }
         }
         let inode = top.open_inode(to)?;
         // As in rsync, the backup of `--inplace` has an owner only if the run keeps owners.
-        let owner = found.owner.filter(|_| way == Way::FurtherName || self.kept.user || self.kept.group);
+        let owner =
+            found.owner.filter(|_| way == Way::FurtherName || self.kept.user || self.kept.group);
         let has_owner = owner.is_some_and(|(user, group)| tolerate(inode.set_owner(user, group)));
         for (name, value) in top.extended_attributes(from)? {
             tolerate(inode.set_extended_attribute(&name, Some(&value)));
         }
         if found.attributes.kind != EntryKind::Link {
-            tolerate(inode.set_mode(found.attributes.mode & if has_owner { 0o7777 } else { 0o777 }));
+            tolerate(
+                inode.set_mode(found.attributes.mode & if has_owner { 0o7777 } else { 0o777 }),
+            );
         }
         tolerate(inode.set_modified(found.attributes.modified));
         file.map_or(Ok(()), |file| file.sync_all())
     }
 }
 
-/// Returns whether metadata was set. This user or file system may be unable to, and the content counts.
+/// Returns whether metadata was set. This user or file system may be unable to, and the content
+/// counts.
 fn tolerate(set: io::Result<()>) -> bool {
     set.inspect_err(|e| tracing::debug!("a backup lacks metadata: {e}")).is_ok()
 }

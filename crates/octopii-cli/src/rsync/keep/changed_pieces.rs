@@ -1,8 +1,9 @@
-//! The new version of a large file under `--inplace`. It takes space only where it differs from the old one.
+//! The new version of a large file under `--inplace`. It takes space only where it differs from the
+//! old one.
 //!
-//! The hidden file has a hash in place of each piece that is *kept*: equal in both versions. A later run can therefore
-//! continue the file, and can tell whether another program has changed a kept piece. `docs/formats/transfer.md`
-//! describes the file.
+//! The hidden file has a hash in place of each piece that is *kept*: equal in both versions. A
+//! later run can therefore continue the file, and can tell whether another program has changed a
+//! kept piece. `docs/formats/transfer.md` describes the file.
 
 use std::io;
 
@@ -17,11 +18,12 @@ pub(super) const PIECE: usize = 64 << 10;
 /// Bytes of content that one table describes.
 const GROUP: u64 = (PIECE / size_of::<u64>() * PIECE) as u64;
 
-/// The hash in the table for a piece that the hidden file has itself. Holes cannot tell that: some file systems make their own.
+/// The hash in the table for a piece that the hidden file has itself. Holes cannot tell that: some
+/// file systems make their own.
 const STORED: u64 = 0;
 
-/// A resumed transfer requests a block of this size again for a changed piece. After 32 such requests, the sender
-/// would stop looking for differences.
+/// A resumed transfer requests a block of this size again for a changed piece. After 32 such
+/// requests, the sender would stop looking for differences.
 const BLOCK: u64 = 1 << 20;
 const MAX_REQUESTS: usize = 24;
 
@@ -36,7 +38,8 @@ pub(super) struct ChangedPieces {
 }
 
 impl ChangedPieces {
-    /// Takes over a file that is empty, or that an interrupted run has left. Without an `old` version, keeps no piece.
+    /// Takes over a file that is empty, or that an interrupted run has left. Without an `old`
+    /// version, keeps no piece.
     pub(super) fn begin(hidden: FileHandle, old: Option<FileHandle>, key: Key) -> io::Result<Self> {
         let pieces = Self { hidden, old };
         let stamp = pieces.stamp_of_old()?;
@@ -50,9 +53,14 @@ impl ChangedPieces {
     }
 
     /// Opens a file that has arrived. Returns `None` if it is a plain copy.
-    pub(super) fn open(hidden: &FileHandle, old: &FileHandle, key: Key) -> io::Result<Option<Self>> {
+    pub(super) fn open(
+        hidden: &FileHandle,
+        old: &FileHandle,
+        key: Key,
+    ) -> io::Result<Option<Self>> {
         let pieces = Self { hidden: FileHandle::clone(hidden), old: Some(FileHandle::clone(old)) };
-        let has_key = hidden.len()? >= PIECE as u64 && pieces.number_at(0)? == u64::from_le_bytes(key);
+        let has_key =
+            hidden.len()? >= PIECE as u64 && pieces.number_at(0)? == u64::from_le_bytes(key);
         Ok(has_key.then_some(pieces))
     }
 
@@ -81,7 +89,8 @@ impl ChangedPieces {
         self.number_at(size_of::<Key>() as u64)
     }
 
-    /// Returns the offset of a block in which a kept piece has changed, after it has passed over `tolerated` such blocks.
+    /// Returns the offset of a block in which a kept piece has changed, after it has passed over
+    /// `tolerated` such blocks.
     fn find_changed_block(&self, mut tolerated: usize) -> io::Result<Option<u64>> {
         let len = self.len()?;
         let mut piece = vec![0; PIECE];
@@ -272,7 +281,10 @@ mod tests {
                 (0, 2 * PIECE, PIECE + 1),
             ] {
                 expected[start..start + len].fill(byte);
-                files.begin().write_all_at(&expected[start..start + len], base + start as u64).unwrap();
+                files
+                    .begin()
+                    .write_all_at(&expected[start..start + len], base + start as u64)
+                    .unwrap();
 
                 let mut found = vec![9; expected.len()];
                 files.begin().read_exact_at(&mut found, base).unwrap();

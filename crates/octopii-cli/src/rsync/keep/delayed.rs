@@ -16,14 +16,16 @@ use rustix::process::{Pid, test_kill_process};
 
 use super::{HIDDEN, is_hidden};
 
-/// A destination in which a waiting version already stands for its name, so that it can get further names.
+/// A destination in which a waiting version already stands for its name, so that it can get further
+/// names.
 #[derive(Debug)]
 pub(super) struct Delayed {
     dir: DirHandle,
     /// Start of the hidden names of all runs on this machine, and of those of this attempt.
     family: String,
     own: String,
-    /// The paths of the waiting versions, each with a NUL at its end. A file keeps the memory small.
+    /// The paths of the waiting versions, each with a NUL at its end. A file keeps the memory
+    /// small.
     list: Mutex<Option<File>>,
 }
 
@@ -44,11 +46,18 @@ impl Delayed {
     pub(super) fn sweep(&self, dir: &Path) {
         let process = |name: &OsString| {
             Pid::from_raw(
-                name.to_str()?.strip_prefix(&self.family)?.split('-').next()?.parse::<i32>().ok()?.max(0),
+                name.to_str()?
+                    .strip_prefix(&self.family)?
+                    .split('-')
+                    .next()?
+                    .parse::<i32>()
+                    .ok()?
+                    .max(0),
             )
         };
-        let is_left =
-            |name: &OsString| process(name).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH));
+        let is_left = |name: &OsString| {
+            process(name).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH))
+        };
         for name in self.dir.list(dir).unwrap_or_default().filter(is_left) {
             if let Err(e) = self.dir.remove_file(&dir.join(name)) {
                 tracing::debug!("cannot remove a hidden file of an earlier run: {e}");
@@ -56,7 +65,8 @@ impl Delayed {
         }
     }
 
-    /// Renames each waiting version, or removes it once the transfer `is_stopped`. Returns the first error. Durable when this returns.
+    /// Renames each waiting version, or removes it once the transfer `is_stopped`. Returns the
+    /// first error. Durable when this returns.
     pub(super) fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         let Some(mut list) = self.list.lock().take() else { return Ok(()) };
         let syncs_each = !self.dir.is_file_system_sync_reliable();
@@ -74,7 +84,9 @@ impl Delayed {
                 let done = if is_stopped() {
                     self.dir.remove_file(&at)
                 } else {
-                    self.dir.rename(&at, &path, true).inspect_err(|_| drop(self.dir.remove_file(&at)))
+                    self.dir
+                        .rename(&at, &path, true)
+                        .inspect_err(|_| drop(self.dir.remove_file(&at)))
                 };
                 match self.dir.set_attributes(parent, before.mode, Some(before.modified)) {
                     // The directory of another user, which the receiver has not changed either.
@@ -82,9 +94,10 @@ impl Delayed {
                     restored => done.and(restored),
                 }
             });
-            let done = done.and_then(|()| if syncs_each { self.dir.sync_entry(parent) } else { Ok(()) });
-            outcome =
-                outcome.and(done.map_err(|e| io::Error::other(format!("{}: {e}", display_path(&path)))));
+            let done =
+                done.and_then(|()| if syncs_each { self.dir.sync_entry(parent) } else { Ok(()) });
+            outcome = outcome
+                .and(done.map_err(|e| io::Error::other(format!("{}: {e}", display_path(&path)))));
         }
         outcome.and(if syncs_each { Ok(()) } else { self.dir.sync_file_system() })
     }
@@ -97,7 +110,8 @@ impl vfs::DirLayer for Delayed {
 
     fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
         let may_wait = self.list.lock().is_some() && path.file_name().is_some() && !is_hidden(path);
-        let waiting = may_wait.then(|| self.hidden(path)).filter(|at| self.dir.attributes(at).is_ok());
+        let waiting =
+            may_wait.then(|| self.hidden(path)).filter(|at| self.dir.attributes(at).is_ok());
         (&*self.dir, waiting.map_or(path.into(), Cow::Owned))
     }
 

@@ -1,6 +1,8 @@
-//! `--inplace` in a directory that this user cannot write to. Its hidden files go into a [`PrivateDir`].
+//! `--inplace` in a directory that this user cannot write to. Its hidden files go into a
+//! [`PrivateDir`].
 //!
-//! Each read-only directory has a *stand-in* there, in which the hidden files have their usual names.
+//! Each read-only directory has a *stand-in* there, in which the hidden files have their usual
+//! names.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,4 +1,5 @@
-//! `--inplace`: a new version arrives and is verified as always. In place of its rename, it is written into the old file.
+//! `--inplace`: a new version arrives and is verified as always. In place of its rename, it is
+//! written into the old file.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -71,7 +72,8 @@ impl InPlace {
         Self { dir, backups, is_sparse, report, expected: Mutex::default() }
     }
 
-    /// Lets the file at `path` keep its inode. The result must take the place of `setter` in the request.
+    /// Lets the file at `path` keep its inode. The result must take the place of `setter` in the
+    /// request.
     pub(in crate::rsync) fn expect(
         &self,
         entry: u64,
@@ -185,7 +187,8 @@ impl InPlace {
             }
             let len = (range.end - offset).min(PIECE as u64) as usize;
             new.read_exact_at(&mut wanted[..len], offset)?;
-            if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len] {
+            if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len]
+            {
                 continue;
             }
             match self.write_piece(old, &wanted[..len], offset) {
@@ -218,7 +221,11 @@ impl InPlace {
     }
 
     fn write_piece(&self, old: &dyn VfsFile, piece: &[u8], offset: u64) -> io::Result<()> {
-        if self.is_sparse { write_with_holes(old, piece, offset) } else { old.write_all_at(piece, offset) }
+        if self.is_sparse {
+            write_with_holes(old, piece, offset)
+        } else {
+            old.write_all_at(piece, offset)
+        }
     }
 }
 

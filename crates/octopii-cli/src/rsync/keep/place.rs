@@ -1,4 +1,5 @@
-//! The real place of each path in the destination. With `--keep-dirlinks`, it can lie behind a symbolic link.
+//! The real place of each path in the destination. With `--keep-dirlinks`, it can lie behind a
+//! symbolic link.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +13,8 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::rsync::links::MAX_LINKS;
 
-/// Ids of the symbolic links that this process has created or moved, in all its attempts. A host could lead anywhere
-/// with them, so nothing follows them.
+/// Ids of the symbolic links that this process has created or moved, in all its attempts. A host
+/// could lead anywhere with them, so nothing follows them.
 static NEW_LINKS: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
 /// The destination. A *real* path begins at `top`, and has no links.
@@ -26,7 +27,8 @@ pub(super) struct Place {
     pub(super) dir: PathBuf,
     /// The followed links, with the real paths of their directories.
     followed: RwLock<BTreeMap<PathBuf, PathBuf>>,
-    /// Real paths on the way to these directories. Without them, received files would be lost or go elsewhere.
+    /// Real paths on the way to these directories. Without them, received files would be lost or go
+    /// elsewhere.
     needed: Mutex<BTreeSet<PathBuf>>,
     /// For the hash of each real directory, whether it stands for several of the source.
     is_merged: Mutex<BTreeMap<u64, bool>>,
@@ -58,11 +60,12 @@ impl Place {
 
     pub(super) fn behind_link(&self, path: &Path) -> Option<PathBuf> {
         let followed = self.followed.read();
-        path.ancestors().find_map(|link| Some(followed.get(link)?.join(path.strip_prefix(link).ok()?)))
+        path.ancestors()
+            .find_map(|link| Some(followed.get(link)?.join(path.strip_prefix(link).ok()?)))
     }
 
-    /// Returns the real path for `rest` in the real directory `at`, and adds all paths on the way to `way`. The path
-    /// need not exist.
+    /// Returns the real path for `rest` in the real directory `at`, and adds all paths on the way
+    /// to `way`. The path need not exist.
     pub(super) fn resolve(
         &self,
         mut at: PathBuf,
@@ -80,7 +83,9 @@ impl Place {
             }
             rest = rest.components().skip(1).collect();
             way.push(at.clone());
-            if let Some(link) = self.top.attributes(&at).ok().filter(|it| it.kind == EntryKind::Link) {
+            if let Some(link) =
+                self.top.attributes(&at).ok().filter(|it| it.kind == EntryKind::Link)
+            {
                 links += 1;
                 // The receiver can replace the link meanwhile.
                 let target = self.top.read_link(&at)?;
@@ -109,10 +114,12 @@ impl Place {
             .or_default();
     }
 
-    /// Returns whether a followed link needs this entry, or can have received it for another directory of the source.
+    /// Returns whether a followed link needs this entry, or can have received it for another
+    /// directory of the source.
     pub(super) fn spares(&self, path: &Path) -> bool {
         let parent = self.real(path).parent().map(|dir| self.hasher.hash_one(dir));
-        self.is_needed(path) || parent.is_some_and(|dir| self.is_merged.lock().get(&dir) == Some(&true))
+        self.is_needed(path)
+            || parent.is_some_and(|dir| self.is_merged.lock().get(&dir) == Some(&true))
     }
 
     /// Treats a symbolic link at `path` as the directory that it leads to, if there is one.
@@ -121,9 +128,13 @@ impl Place {
         let mut way = Vec::new();
         let (Some(parent), Some(name)) = (link.parent(), link.file_name()) else { return };
         let Ok(dir) = self.resolve(parent.to_owned(), name.as_ref(), &mut way) else { return };
-        if dir != link && self.top.attributes(&dir).is_ok_and(|found| found.kind == EntryKind::Directory) {
+        if dir != link
+            && self.top.attributes(&dir).is_ok_and(|found| found.kind == EntryKind::Directory)
+        {
             self.uses_top.store(true, Ordering::Relaxed);
-            self.needed.lock().extend(way.iter().flat_map(|path| path.ancestors()).map(Path::to_owned));
+            self.needed
+                .lock()
+                .extend(way.iter().flat_map(|path| path.ancestors()).map(Path::to_owned));
             self.followed.write().insert(path.to_owned(), dir);
         }
     }
@@ -179,7 +190,10 @@ impl DirLayer for Place {
     }
 
     fn is_file_system_sync_reliable(&self) -> bool {
-        self.used_top().into_iter().chain([&self.base]).all(|dir| dir.is_file_system_sync_reliable())
+        self.used_top()
+            .into_iter()
+            .chain([&self.base])
+            .all(|dir| dir.is_file_system_sync_reliable())
     }
 
     fn sync_file_system(&self) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! The directory for the hidden files that cannot be beside their destination. All functions block.
 //!
-//! Its path is the same in each run of a user, so an interrupted file resumes. Runs share a lock on it, and a sweep needs
-//! that lock for itself.
+//! Its path is the same in each run of a user, so an interrupted file resumes. Runs share a lock on
+//! it, and a sweep needs that lock for itself.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -31,13 +31,16 @@ pub(super) struct PrivateDir {
 }
 
 impl PrivateDir {
-    /// Opens or creates the directory in the first safe place. A disk is better than memory: a disk image can be large.
+    /// Opens or creates the directory in the first safe place. A disk is better than memory: a disk
+    /// image can be large.
     pub(super) fn open() -> Option<Self> {
         let mut places = places();
         places.sort_by_cached_key(|place| is_in_memory(place));
         places.iter().find_map(|place| {
             let opened = Self::open_in(place);
-            opened.inspect_err(|e| tracing::debug!("cannot stage files in {}: {e}", place.display())).ok()
+            opened
+                .inspect_err(|e| tracing::debug!("cannot stage files in {}: {e}", place.display()))
+                .ok()
         })
     }
 
@@ -54,7 +57,9 @@ impl PrivateDir {
         for _ in 0..LOCK_ATTEMPTS {
             DirBuilder::new().recursive(true).mode(0o700).create(place.join(name()))?;
             match Self::lock(place, FlockOperation::NonBlockingLockShared) {
-                Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
+                Err(e)
+                    if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) =>
+                {
                     std::thread::sleep(LOCK_PAUSE);
                 }
                 locked => return locked,
@@ -75,7 +80,8 @@ impl PrivateDir {
 
         let lock = File::open(&path)?;
         flock(&lock, operation)?;
-        // A sweep can have removed the directory before the lock, and anybody can have taken its name.
+        // A sweep can have removed the directory before the lock, and anybody can have taken its
+        // name.
         let locked = lock.metadata()?;
         if locked.uid() != found.uid() || path.symlink_metadata()?.ino() != locked.ino() {
             return Err(Errno::NOENT.into());
@@ -94,7 +100,8 @@ impl Drop for PrivateDir {
     }
 }
 
-/// Removes the hidden files that are older than partial files may be, and then each empty private directory.
+/// Removes the hidden files that are older than partial files may be, and then each empty private
+/// directory.
 pub(super) fn sweep() {
     for place in places() {
         if let Err(e) = sweep_in(&place, TransferOptions::default().partial_file_ttl)
@@ -148,7 +155,8 @@ fn name() -> String {
     format!("{}inplace-{}", super::HIDDEN, geteuid().as_raw())
 }
 
-/// Returns the directories that can contain the private one. Those that outlast a restart come first.
+/// Returns the directories that can contain the private one. Those that outlast a restart come
+/// first.
 fn places() -> Vec<PathBuf> {
     let state = octopii::identity::state_dir().ok();
     state.into_iter().chain(["/var/tmp".into(), std::env::temp_dir()]).collect()
@@ -176,7 +184,8 @@ fn check_is_safe(dir: &Path) -> io::Result<()> {
 fn is_in_memory(place: &Path) -> bool {
     // `TMPFS_MAGIC` and `RAMFS_MAGIC`.
     let types = [0x0102_1994, 0x8584_58f6];
-    rustix::fs::statfs(nearest_existing(place)).is_ok_and(|found| types.contains(&(found.f_type as u32)))
+    rustix::fs::statfs(nearest_existing(place))
+        .is_ok_and(|found| types.contains(&(found.f_type as u32)))
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -204,13 +213,20 @@ mod tests {
     fn a_directory_that_others_can_read_or_replace_is_not_used() {
         let place = place();
         let own = place.path().join(name());
-        for (of_place, of_own, is_used) in
-            [(0o755, 0o700, true), (0o1777, 0o700, true), (0o775, 0o700, false), (0o755, 0o750, false)]
-        {
+        for (of_place, of_own, is_used) in [
+            (0o755, 0o700, true),
+            (0o1777, 0o700, true),
+            (0o775, 0o700, false),
+            (0o755, 0o750, false),
+        ] {
             fs::create_dir(&own).unwrap();
             chmod(place.path(), of_place);
             chmod(&own, of_own);
-            assert_eq!(PrivateDir::open_in(place.path()).is_ok(), is_used, "{of_place:o} {of_own:o}");
+            assert_eq!(
+                PrivateDir::open_in(place.path()).is_ok(),
+                is_used,
+                "{of_place:o} {of_own:o}"
+            );
             fs::remove_dir(&own).unwrap();
         }
 
@@ -232,7 +248,10 @@ mod tests {
 
         private.release();
         // Only the file shows that the directory is recent.
-        File::open(private.path.join("etc/staging")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        File::open(private.path.join("etc/staging"))
+            .unwrap()
+            .set_modified(std::time::UNIX_EPOCH)
+            .unwrap();
         sweep_in(place.path(), Duration::from_secs(3600)).unwrap();
         assert!(partial.exists());
 

@@ -1,4 +1,5 @@
-//! The writes of `--inplace` that have begun. The process outlasts them, because their files are a mix of two versions.
+//! The writes of `--inplace` that have begun. The process outlasts them, because their files are a
+//! mix of two versions.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,8 @@ impl RunningWrites {
         state.paths.clone()
     }
 
-    /// Refuses further writes, and waits for the others. That takes as long as the disk needs for one file.
+    /// Refuses further writes, and waits for the others. That takes as long as the disk needs for
+    /// one file.
     pub(in crate::rsync) async fn finish(&self) {
         while !self.close().is_empty() {
             tokio::time::sleep(CHECK_PERIOD).await;

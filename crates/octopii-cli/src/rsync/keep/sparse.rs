@@ -1,4 +1,5 @@
-//! `--sparse`, for the files that the receiver creates in the destination. Large files that travel have a `Layout` instead.
+//! `--sparse`, for the files that the receiver creates in the destination. Large files that travel
+//! have a `Layout` instead.
 
 use std::io;
 use std::path::Path;
@@ -40,11 +41,16 @@ impl vfs::FileLayer for SparseFile {
     }
 }
 
-pub(super) fn write_with_holes(file: &dyn VfsFile, mut data: &[u8], mut offset: u64) -> io::Result<()> {
+pub(super) fn write_with_holes(
+    file: &dyn VfsFile,
+    mut data: &[u8],
+    mut offset: u64,
+) -> io::Result<()> {
     let is_zero = |page: &[u8]| page == &[0; PAGE][..page.len()];
     let old_len = file.len()?;
     while let Some(is_hole) = data.chunks(PAGE).next().map(is_zero) {
-        let len = data.chunks(PAGE).take_while(|page| is_zero(page) == is_hole).map(<[u8]>::len).sum();
+        let len =
+            data.chunks(PAGE).take_while(|page| is_zero(page) == is_hole).map(<[u8]>::len).sum();
         if !is_hole {
             file.write_all_at(&data[..len], offset)?;
         } else if offset < old_len {

@@ -26,10 +26,12 @@ pub(super) struct Format {
 /// Splits a format into the text before each `%`, its modifiers and its letter.
 fn pieces(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8], Option<u8>)> {
     std::iter::from_fn(move || {
-        let (text, escape) = rest.split_at(rest.iter().position(|byte| *byte == b'%').unwrap_or(rest.len()));
-        let len = escape.iter().skip(1).take_while(|byte| b"-'0123456789".contains(byte)).count() + 1;
-        let piece =
-            (!rest.is_empty()).then(|| (text, &escape[..len.min(escape.len())], escape.get(len).copied()));
+        let (text, escape) =
+            rest.split_at(rest.iter().position(|byte| *byte == b'%').unwrap_or(rest.len()));
+        let len =
+            escape.iter().skip(1).take_while(|byte| b"-'0123456789".contains(byte)).count() + 1;
+        let piece = (!rest.is_empty())
+            .then(|| (text, &escape[..len.min(escape.len())], escape.get(len).copied()));
         rest = escape.get(len + 1..).unwrap_or_default();
         piece
     })
@@ -46,8 +48,11 @@ impl Format {
             None if options.itemize_changes > 0 => Some(&b"%i %n%L"[..]),
             None => (options.level("name") > 0).then_some(&b"%n%L"[..]),
         };
-        let logged =
-            options.log_file_format.as_ref().map_or(&b"%i %n%L"[..], |format| format.as_bytes()).to_vec();
+        let logged = options
+            .log_file_format
+            .as_ref()
+            .map_or(&b"%i %n%L"[..], |format| format.as_bytes())
+            .to_vec();
         if printed.into_iter().chain([&logged[..]]).any(|format| has(format, b"cC")) {
             return Err(Error::new(
                 ExitCode::UNSUPPORTED,
@@ -107,7 +112,11 @@ impl Format {
         };
         let size = self.number(item.size);
         let width = if options.has_plain_numbers { 11 } else { 14 };
-        let start = format!("{kind}{} {size:>width$} {} ", permissions(item.mode), time(item.modified, TIME));
+        let start = format!(
+            "{kind}{} {size:>width$} {} ",
+            permissions(item.mode),
+            time(item.modified, TIME)
+        );
         let link = if options.lists_targets && class == Class::Link { &item.link[..] } else { &[] };
         [start.into_bytes(), escape(&[unslashed(item), link].concat(), options)].concat()
     }
@@ -148,8 +157,12 @@ impl Format {
             let padding = vec![b' '; usize::from(width).saturating_sub(value.len())];
             let value = escape(&value, &self.options);
             line.extend(
-                if modifiers.contains('-') { [text, &value, &padding] } else { [text, &padding, &value] }
-                    .concat(),
+                if modifiers.contains('-') {
+                    [text, &value, &padding]
+                } else {
+                    [text, &padding, &value]
+                }
+                .concat(),
             );
         }
         line
@@ -170,15 +183,21 @@ impl Format {
     }
 
     pub(super) fn count(&self, n: u64) -> String {
-        if self.options.has_plain_numbers { n.to_string() } else { indicatif::HumanCount(n).to_string() }
+        if self.options.has_plain_numbers {
+            n.to_string()
+        } else {
+            indicatif::HumanCount(n).to_string()
+        }
     }
 }
 
 /// Formats a large number in units of 1000 for one `-h`, and of 1024 for more.
 fn scaled(n: f64, level: u8) -> Option<String> {
     let unit: f64 = if level > 1 { 1024.0 } else { 1000.0 };
-    let (power, letter) =
-        (1..).zip("KMGTP".chars()).filter(|(power, _)| level > 0 && n >= unit.powi(*power)).last()?;
+    let (power, letter) = (1..)
+        .zip("KMGTP".chars())
+        .filter(|(power, _)| level > 0 && n >= unit.powi(*power))
+        .last()?;
     Some(format!("{:.2}{letter}", n / unit.powi(power)))
 }
 
@@ -196,25 +215,34 @@ fn permissions(mode: u32) -> String {
 }
 
 fn time(seconds: i64, format: &str) -> String {
-    DateTime::from_timestamp(seconds, 0).unwrap_or_default().with_timezone(&Local).format(format).to_string()
+    DateTime::from_timestamp(seconds, 0)
+        .unwrap_or_default()
+        .with_timezone(&Local)
+        .format(format)
+        .to_string()
 }
 
 pub(super) fn now() -> String {
     time(crate::output::unix_seconds(std::time::SystemTime::now()) as i64, TIME)
 }
 
-/// Writes control characters and bytes outside UTF-8 as `\#ooo`, and likewise the backslash of such a text.
+/// Writes control characters and bytes outside UTF-8 as `\#ooo`, and likewise the backslash of such
+/// a text.
 pub(super) fn escape(name: &[u8], options: &Options) -> Vec<u8> {
     let mut escaped = Vec::new();
-    let mut push =
-        |bytes: &[u8], is_plain: bool| match is_plain || options.eight_bit_output && !bytes.is_ascii() {
-            true => escaped.extend(bytes),
-            false => escaped.extend(bytes.iter().flat_map(|byte| format!("\\#{byte:03o}").into_bytes())),
-        };
+    let mut push = |bytes: &[u8], is_plain: bool| match is_plain
+        || options.eight_bit_output && !bytes.is_ascii()
+    {
+        true => escaped.extend(bytes),
+        false => {
+            escaped.extend(bytes.iter().flat_map(|byte| format!("\\#{byte:03o}").into_bytes()))
+        }
+    };
     for chunk in name.utf8_chunks() {
         for (at, c) in chunk.valid().char_indices() {
             let rest = &chunk.valid().as_bytes()[at..];
-            let is_escape = matches!(rest, [b'\\', b'#', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', ..]);
+            let is_escape =
+                matches!(rest, [b'\\', b'#', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', ..]);
             push(&rest[..c.len_utf8()], c == '\t' || !c.is_control() && !is_escape);
         }
         push(chunk.invalid(), false);

@@ -1,9 +1,11 @@
-//! Errors, warnings and the log. Backup tools judge a run by the form of these lines, and some ignore its exit code.
+//! Errors, warnings and the log. Backup tools judge a run by the form of these lines, and some
+//! ignore its exit code.
 //!
-//! - An error begins with `rsync: ` and ends with a number in brackets. No warning contains `rsync:`.
+//! - An error begins with `rsync: ` and ends with a number in brackets. No warning contains
+//!   `rsync:`.
 //! - `No space left on device (28)` lets a tool remove old backups, and try again.
-//! - The last line of a failed run begins with `rsync error: `. If files have only vanished or were in use, it begins with
-//!   `rsync warning: `, so that a tool keeps the backup.
+//! - The last line of a failed run begins with `rsync error: `. If files have only vanished or were
+//!   in use, it begins with `rsync warning: `, so that a tool keeps the backup.
 
 use std::fs::File;
 use std::io::Write;
@@ -28,7 +30,11 @@ pub(in crate::rsync) struct Messages {
 impl Messages {
     pub(in crate::rsync) fn open(options: &Options) -> Result<Self, Error> {
         let Some(path) = &options.log_file else { return Ok(Self::default()) };
-        let log = links::open_file(options, path.as_ref(), OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE);
+        let log = links::open_file(
+            options,
+            path.as_ref(),
+            OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE,
+        );
         let log = log.map_err(|e| {
             Error::new(ExitCode::FILE_IO, format!("cannot open the log {}: {e}", path.display()))
         })?;
@@ -63,7 +69,9 @@ impl Messages {
     pub(in crate::rsync) fn finish(&mut self) -> u8 {
         let has_error = self.code.is_some_and(|code| code != ExitCode::VANISHED);
         if self.has_file_in_use && !has_error {
-            self.print("rsync warning: some files changed while they were read (code 23) [octopii]");
+            self.print(
+                "rsync warning: some files changed while they were read (code 23) [octopii]",
+            );
             return ExitCode::PARTIAL.0;
         }
         if self.has_file_in_use {

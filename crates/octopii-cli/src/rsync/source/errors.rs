@@ -1,4 +1,5 @@
-//! Reports the errors of the sources. After one that can leave a gap in the list, `--delete` removes nothing.
+//! Reports the errors of the sources. After one that can leave a gap in the list, `--delete`
+//! removes nothing.
 
 use std::collections::BTreeSet;
 use std::io;

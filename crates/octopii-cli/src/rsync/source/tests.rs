@@ -22,7 +22,8 @@ impl Home {
         let home = Self { dir: tempfile::tempdir().unwrap(), said: Arc::default() };
         for entry in entries.split(' ') {
             let (name, rest) = entry.split_once(['=', '>']).unwrap_or((entry, ""));
-            fs::create_dir_all(home.path(name.rsplit_once('/').map_or("", |(dir, _)| dir))).unwrap();
+            fs::create_dir_all(home.path(name.rsplit_once('/').map_or("", |(dir, _)| dir)))
+                .unwrap();
             match () {
                 () if entry.contains('>') => symlink(rest, home.path(name)).unwrap(),
                 () if name.ends_with('/') => {}
@@ -38,7 +39,8 @@ impl Home {
 
     fn options(&self, words: &str) -> (Options, Vec<OsString>) {
         let home = format!("{}/", self.dir.path().display());
-        let words: Vec<_> = words.split(' ').chain(["dst"]).map(|it| it.replace('@', &home).into()).collect();
+        let words: Vec<_> =
+            words.split(' ').chain(["dst"]).map(|it| it.replace('@', &home).into()).collect();
         let options = Options::parse(&words).unwrap();
         let sources = options.paths[..options.paths.len() - 1].to_vec();
         (options, sources)
@@ -58,7 +60,8 @@ impl Home {
 
     /// Returns the file list. The receiver of a pull must admit all of it.
     fn list(&self, words: &str) -> String {
-        let (source, scope, mut listed) = (self.source(words), self.scope(words).unwrap(), Vec::new());
+        let (source, scope, mut listed) =
+            (self.source(words), self.scope(words).unwrap(), Vec::new());
         let mut todo = vec![PathBuf::new()];
         while let Some(dir) = todo.pop() {
             for path in source.list(&dir).unwrap().map(|name| dir.join(name)) {
@@ -134,7 +137,8 @@ fn first_matching_rule_decides() {
 
 #[test]
 fn directories_add_their_own_rules() {
-    let home = Home::new(".r=-_up s/.r=-_/top\n-_deep s/up s/top s/a/top s/a/deep s/b/.r=! s/b/deep");
+    let home =
+        Home::new(".r=-_up s/.r=-_/top\n-_deep s/up s/top s/a/top s/a/deep s/b/.r=! s/b/deep");
     for (rule, list) in [
         (":e_.r", "a/ a/top b/ b/deep up"),
         (":ne_.r", "a/ a/deep a/top b/ b/deep up"),
@@ -151,8 +155,9 @@ fn directories_add_their_own_rules() {
 fn unsupported_and_wrong_rules_are_refused() {
     let home = Home::new("s/ sided=H_a");
     fs::write(home.path("self"), format!(". {}", home.path("self").display())).unwrap();
-    let codes = ["-x_a", "-C_a", "a", "-", "!a", "Hr_a", ":!_a", ".s_@sided", "._@self", "._@missing"]
-        .map(|rule| home.scope(&format!("-r -f{rule} @s/")).unwrap_err().code.0);
+    let codes =
+        ["-x_a", "-C_a", "a", "-", "!a", "Hr_a", ":!_a", ".s_@sided", "._@self", "._@missing"]
+            .map(|rule| home.scope(&format!("-r -f{rule} @s/")).unwrap_err().code.0);
     assert_eq!(codes, [4, 1, 1, 1, 1, 1, 1, 1, 1, 11]);
 }
 
@@ -175,12 +180,21 @@ fn receiver_admits_and_removes_only_what_was_asked_for() {
     let admitted = ["a/b/c", "logs/1.gz", "a", "a/c", "a/b/c.o", "logs/1", "c"]
         .map(|it| scope.admits(it.as_ref(), false));
     assert_eq!(admitted, [true, true, false, false, false, false, false]);
-    assert_eq!(["", "a", "a/b", "a/b/c"].map(|it| scope.deletes_in(it.as_ref())), [false, false, true, true]);
+    assert_eq!(
+        ["", "a", "a/b", "a/b/c"].map(|it| scope.deletes_in(it.as_ref())),
+        [false, false, true, true]
+    );
     let scope = home.scope("-r --exclude=key -F s/*").unwrap();
     assert!(!scope.deletes_in("".as_ref()));
-    assert_eq!(["a", ".bashrc", "a/key"].map(|it| scope.admits(it.as_ref(), false)), [true, false, false]);
+    assert_eq!(
+        ["a", ".bashrc", "a/key"].map(|it| scope.admits(it.as_ref(), false)),
+        [true, false, false]
+    );
     let scope = home.scope("-r ~ann").unwrap();
-    assert_eq!(["ann", "ann/a", "bob"].map(|it| scope.admits(it.as_ref(), true)), [true, true, false]);
+    assert_eq!(
+        ["ann", "ann/a", "bob"].map(|it| scope.admits(it.as_ref(), true)),
+        [true, true, false]
+    );
     let scope = home.scope("-d s/").unwrap();
     assert_eq!(["", "a"].map(|it| scope.deletes_in(it.as_ref())), [true, false]);
 }
@@ -189,11 +203,13 @@ fn receiver_admits_and_removes_only_what_was_asked_for() {
 fn rules_protect_entries_of_the_receiver() {
     let home = Home::new("d/a/.r=-_own d/b/");
     let protected = |words: &str, is_in_removed| {
-        let scope =
-            home.scope(&format!("-r --delete -f:_.r --exclude=up/* -fP_p -fH_h -f-p_o {words}")).unwrap();
+        let scope = home
+            .scope(&format!("-r --delete -f:_.r --exclude=up/* -fP_p -fH_h -f-p_o {words}"))
+            .unwrap();
         let paths = ["a/up/x", "a/own", "b/own", "own", "p", "h", "o"].into_iter();
-        let kept =
-            paths.filter(|it| scope.protects(&home.path("d"), it.as_ref(), false, is_in_removed).unwrap());
+        let kept = paths.filter(|it| {
+            scope.protects(&home.path("d"), it.as_ref(), false, is_in_removed).unwrap()
+        });
         kept.collect::<Vec<_>>().join(" ")
     };
     assert_eq!(protected("s/", false), "a/up/x a/own p o");
@@ -242,14 +258,18 @@ fn incomplete_list_proves_no_absence() {
 fn directory_without_its_content_proves_no_absence() {
     let home = Home::new("s/d/");
     let answer = |words| cause(&home.source(words).attributes("d/stray".as_ref()).unwrap_err());
-    assert_eq!(["-d --delete @s/", "-r --delete @s/"].map(answer), [Some(ViewError::Incomplete), None]);
+    assert_eq!(
+        ["-d --delete @s/", "-r --delete @s/"].map(answer),
+        [Some(ViewError::Incomplete), None]
+    );
 }
 
 #[test]
 fn only_a_list_of_one_entry_takes_the_name_of_the_destination() {
     let home = Home::new("s/f s/e/");
-    let single = ["@s/f", "@s/e", "--exclude=* @s/", "@s/f @s/missing", "@s/f @s/f", "@s", "-R @./s/f"]
-        .map(|words| home.source(&format!("-r {words}")).single_file());
+    let single =
+        ["@s/f", "@s/e", "--exclude=* @s/", "@s/f @s/missing", "@s/f @s/f", "@s", "-R @./s/f"]
+            .map(|words| home.source(&format!("-r {words}")).single_file());
     assert_eq!(
         single,
         [Some("f"), Some("e"), Some(""), Some("f"), None, None, None].map(|it| it.map(Into::into))
@@ -288,7 +308,11 @@ fn only_acknowledged_and_unchanged_sources_are_removed() {
 #[test]
 fn receiver_recognizes_the_source_itself() {
     let home = Home::new("s/f copy");
-    let attributes = home.source("-r --remove-source-files @s/").extended_attributes("f".as_ref()).unwrap();
+    let attributes =
+        home.source("-r --remove-source-files @s/").extended_attributes("f".as_ref()).unwrap();
     let dir = RealVfs.open_dir(home.dir.path()).unwrap();
-    assert_eq!(["s/f", "copy"].map(|path| is_same_file(&attributes, &*dir, path.as_ref())), [true, false]);
+    assert_eq!(
+        ["s/f", "copy"].map(|path| is_same_file(&attributes, &*dir, path.as_ref())),
+        [true, false]
+    );
 }

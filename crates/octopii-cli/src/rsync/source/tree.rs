@@ -1,6 +1,7 @@
 //! Finds the real entry behind a path of the file list.
 //!
-//! Only the arguments are in memory. Everything below them is looked up on demand, so the sender sees a live directory.
+//! Only the arguments are in memory. Everything below them is looked up on demand, so the sender
+//! sees a live directory.
 
 mod arguments;
 
@@ -33,7 +34,8 @@ pub(super) struct Tree {
     pub(super) arguments: usize,
     /// The arguments and their implied directories, by parent and name. The root has an empty name.
     places: BTreeMap<OsString, BTreeMap<OsString, Vec<Arc<Place>>>>,
-    /// For some directories, the real ones that supply their content, each with its own rules added.
+    /// For some directories, the real ones that supply their content, each with its own rules
+    /// added.
     layers: Mutex<BTreeMap<OsString, Arc<[Found]>>>,
     /// The latest entry that has kept directories from `-m`.
     content: Mutex<PathBuf>,
@@ -99,7 +101,8 @@ impl Tree {
 
     /// Returns the root of the transfer without links, if all arguments have the same.
     pub(super) fn common_base(&self) -> Option<PathBuf> {
-        let mut bases = self.places.get(OsStr::new(""))?.values().flatten().map(|place| &place.base);
+        let mut bases =
+            self.places.get(OsStr::new(""))?.values().flatten().map(|place| &place.base);
         bases.next().filter(|first| bases.all(|base| base == *first))?.canonicalize().ok()
     }
 
@@ -127,12 +130,16 @@ impl Tree {
         Ok(only.unwrap_or_else(|| lists.into_iter().flatten().chain(self.named(dir)).collect()))
     }
 
-    /// Reports the names that a transfer takes for Octopii's temporary files. The real ones have a digit.
+    /// Reports the names that a transfer takes for Octopii's temporary files. The real ones have a
+    /// digit.
     pub(super) fn report_reserved(&self, dir: &Path, names: Names) {
         for name in names.take_while(|name| name.as_bytes() < b".octopii.".as_slice()) {
             let is_reserved = name.as_bytes().starts_with(b".octopii-") && name != ".octopii-trees";
             let path = dir.join(&name);
-            if is_reserved && !name.as_bytes().iter().any(u8::is_ascii_digit) && self.find(&path).is_ok() {
+            if is_reserved
+                && !name.as_bytes().iter().any(u8::is_ascii_digit)
+                && self.find(&path).is_ok()
+            {
                 self.errors.once(format!(
                     "{path:?} is left out, because Octopii reserves such names: rename or exclude it"
                 ));
@@ -159,20 +166,24 @@ impl Tree {
         self.find(path).and_then(|found| found.dir.open(&found.below, OpenMode::Read))
     }
 
-    /// Of several entries with one path, rsync sends a directory, and otherwise that of the first argument.
+    /// Of several entries with one path, rsync sends a directory, and otherwise that of the first
+    /// argument.
     fn choose(&self, path: &Path) -> io::Result<Found> {
         if path == Path::new("") && !self.has_root() {
             let dir = RealVfs.open_dir(Path::new("/"))?;
             let filter = Filter::default();
-            let place = Place { order: 0, base: path.into(), role: Role::Implied, filter, id: None };
-            let mut root = self.look(&dir, PathBuf::new(), &Arc::new(place), &Filter::default(), path)?;
+            let place =
+                Place { order: 0, base: path.into(), role: Role::Implied, filter, id: None };
+            let mut root =
+                self.look(&dir, PathBuf::new(), &Arc::new(place), &Filter::default(), path)?;
             // No directory of the receiver may pass for this one.
             root.status.attributes.id = (0, 0);
             return Ok(root);
         }
         let all = self.find_all(path)?;
         let has_content = all.iter().any(|found| found.has_content);
-        let newest = all.iter().map(|found| found.status.attributes.modified).max().unwrap_or_default();
+        let newest =
+            all.iter().map(|found| found.status.attributes.modified).max().unwrap_or_default();
         let first = all.into_iter().min_by_key(|found| (!found.is_dir(), found.place.order));
         Ok(Found { has_content, newest, ..first.ok_or(ErrorKind::NotFound)? })
     }
@@ -187,7 +198,9 @@ impl Tree {
         let named = self.places(parent, name).iter().map(|place| {
             let found = self.open_place(place, path);
             // A directory that is being removed appears emptier than the one that has replaced it.
-            if place.id.is_some() && place.id != found.as_ref().ok().map(|found| found.status.attributes.id) {
+            if place.id.is_some()
+                && place.id != found.as_ref().ok().map(|found| found.status.attributes.id)
+            {
                 self.errors.unreadable(
                     &place.base.join(path),
                     &io::Error::other("it was removed or replaced meanwhile"),
@@ -211,28 +224,41 @@ impl Tree {
     }
 
     fn open_place(&self, place: &Arc<Place>, path: &Path) -> io::Result<Found> {
-        let (above, name) =
-            if place.role == Role::Named { split(path) } else { (path.as_os_str(), OsStr::new("")) };
+        let (above, name) = if place.role == Role::Named {
+            split(path)
+        } else {
+            (path.as_os_str(), OsStr::new(""))
+        };
         // With the dot, a base that cannot be searched fails here.
         let dir = self.checked.open(&self.options, &place.base.join(".").join(above))?;
         let found = self.look(&dir, name.into(), place, &place.filter, path)?;
-        let is_entered = place.role == Role::Content || place.role == Role::Named && self.options.recursive;
+        let is_entered =
+            place.role == Role::Content || place.role == Role::Named && self.options.recursive;
         Ok(Found { has_content: found.is_dir() && is_entered, ..found })
     }
 
     fn child(&self, parent: &Found, name: &OsStr, path: &Path) -> io::Result<Found> {
         let is_hidden = |is_dir| parent.filter.excludes(Question::Hide, path, is_dir);
-        let found = match self.look(&parent.dir, parent.below.join(name), &parent.place, &parent.filter, path)
-        {
-            Err(_) if is_hidden(false) && is_hidden(true) => return Err(io::Error::other(ViewError::Hidden)),
+        let found = match self.look(
+            &parent.dir,
+            parent.below.join(name),
+            &parent.place,
+            &parent.filter,
+            path,
+        ) {
+            Err(_) if is_hidden(false) && is_hidden(true) => {
+                return Err(io::Error::other(ViewError::Hidden));
+            }
             Err(e) if e.get_ref().is_some() => {
                 self.errors.unreadable(&parent.real(path), &e);
                 return Err(io::Error::other(ViewError::Hidden));
             }
             found => found?,
         };
-        let is_mount = found.is_dir() && found.status.attributes.id.0 != parent.status.attributes.id.0;
-        let stops = if is_mount && self.options.recursive { self.options.one_file_system } else { 0 };
+        let is_mount =
+            found.is_dir() && found.status.attributes.id.0 != parent.status.attributes.id.0;
+        let stops =
+            if is_mount && self.options.recursive { self.options.one_file_system } else { 0 };
         if stops > 1 || is_hidden(found.is_dir()) {
             return Err(io::Error::other(ViewError::Hidden));
         }
@@ -267,13 +293,14 @@ impl Tree {
         let follows = status.attributes.kind == EntryKind::Link
             && (copy_links
                 || copy_dirlinks && found.real(path).is_dir()
-                || copy_unsafe_links && is_unsafe_link(found.dir.read_link(&found.below)?.as_bytes(), path));
+                || copy_unsafe_links
+                    && is_unsafe_link(found.dir.read_link(&found.below)?.as_bytes(), path));
         if !follows {
             return Ok(found);
         }
         let target = RealVfs.canonicalize(&found.real(path));
-        let target =
-            target.map_err(|e| io::Error::new(e.kind(), format!("the symlink has no referent: {e}")))?;
+        let target = target
+            .map_err(|e| io::Error::new(e.kind(), format!("the symlink has no referent: {e}")))?;
         let below = PathBuf::from(target.file_name().unwrap_or_default());
         let dir = RealVfs.open_dir(target.parent().unwrap_or(&target))?;
         let status = dir.status(&below)?;
@@ -283,7 +310,8 @@ impl Tree {
                 layers.iter().any(|it| it.place.order == found.place.order && is_same(it))
             })
         };
-        if status.attributes.kind == EntryKind::Directory && path.ancestors().skip(1).any(is_target) {
+        if status.attributes.kind == EntryKind::Directory && path.ancestors().skip(1).any(is_target)
+        {
             return Err(io::Error::other("the symlink leads to a directory above it: exclude it"));
         }
         Ok(Found { dir, below, status, ..found })
@@ -300,10 +328,17 @@ impl Tree {
             dir.ancestors().take_while(|above| *above == dir || cached(above).is_none()).collect();
         let mut layers = Arc::default();
         for dir in missing.into_iter().rev() {
-            let all = if dir == Path::new("") && !self.has_root() { Vec::new() } else { self.find_all(dir)? };
+            let all = if dir == Path::new("") && !self.has_root() {
+                Vec::new()
+            } else {
+                self.find_all(dir)?
+            };
             let entered = all.into_iter().filter(|found| found.has_content).filter_map(|found| {
                 let filter = found.filter.enter(dir, &|path| self.rule_files.read(path));
-                Some(Found { filter: filter.map_err(|error| self.errors.gap(error.message)).ok()?, ..found })
+                Some(Found {
+                    filter: filter.map_err(|error| self.errors.gap(error.message)).ok()?,
+                    ..found
+                })
             });
             layers = entered.collect::<Arc<[_]>>();
             let mut cache = self.layers.lock();
@@ -321,7 +356,9 @@ impl Tree {
         while !self.content.lock().starts_with(dir) {
             let Some(path) = todo.pop() else { return false };
             match self.choose(&path) {
-                Ok(found) if found.is_dir() && !found.filter.excludes(Question::Protect, &path, true) => {
+                Ok(found)
+                    if found.is_dir() && !found.filter.excludes(Question::Protect, &path, true) =>
+                {
                     todo.extend(self.list(&path).into_iter().flatten().map(|name| path.join(name)));
                 }
                 Err(e) if is_left_out(&e) || e.kind() == ErrorKind::NotFound => {}
@@ -334,24 +371,28 @@ impl Tree {
         true
     }
 
-    /// Returns whether the source lacks what the list lacks in `dir`. That is unknown after an error, and for a
-    /// directory that is sent without its content.
+    /// Returns whether the source lacks what the list lacks in `dir`. That is unknown after an
+    /// error, and for a directory that is sent without its content.
     pub(super) fn is_complete(&self, dir: &Path) -> bool {
         !self.errors.stop_removals() && !self.layers(dir).is_ok_and(|layers| layers.is_empty())
     }
 
-    /// Returns the name of the only entry. As in rsync, duplicates count, and so does what `-m` leaves out.
+    /// Returns the name of the only entry. As in rsync, duplicates count, and so does what `-m`
+    /// leaves out.
     pub(super) fn only_entry(&self) -> Option<OsString> {
-        let names = self.places.get(OsStr::new("")).filter(|names| names.len() == 1 && self.arguments == 1);
+        let names =
+            self.places.get(OsStr::new("")).filter(|names| names.len() == 1 && self.arguments == 1);
         let path = Path::new(names?.keys().next()?);
-        let is_hidden = |name: OsString| self.choose(&path.join(name)).is_err_and(|e| is_left_out(&e));
+        let is_hidden =
+            |name: OsString| self.choose(&path.join(name)).is_err_and(|e| is_left_out(&e));
         self.list(path).ok()?.all(is_hidden).then(|| path.into())
     }
 }
 
 /// Returns the parent and the name. Both are empty for the root.
 fn split(path: &Path) -> (&OsStr, &OsStr) {
-    let mut parts = path.as_os_str().as_bytes().rsplitn(2, |byte| *byte == b'/').map(OsStr::from_bytes);
+    let mut parts =
+        path.as_os_str().as_bytes().rsplitn(2, |byte| *byte == b'/').map(OsStr::from_bytes);
     let name = parts.next().unwrap_or_default();
     (parts.next().unwrap_or_default(), name)
 }

@@ -43,7 +43,10 @@ fn bundled_flags_of_rsync_copy_and_a_single_h_never_does() {
     let scene = Scene::new(&["web1"]);
     for wrong in [&["-av", "-h"][..], &["-avh", "--unknown"], &["-H"], &["--as", "x", "login"]] {
         let output = scene.run(&[&["send"], wrong, &["site", "web1:"]].concat());
-        assert!(output.status.code() == Some(2) && !stderr(&output).contains("octopii-cli"), "{output:?}");
+        assert!(
+            output.status.code() == Some(2) && !stderr(&output).contains("octopii-cli"),
+            "{output:?}"
+        );
     }
     for help in [&["send", "-h"][..], &["get", "-h"], &["send", "site", "web1:", "--help"]] {
         assert!(succeeded(&scene.run(help)).contains("Usage:"));
@@ -75,7 +78,11 @@ fn a_file_is_sent_to_its_full_path() {
     assert_eq!(scene.text("hosts/web1/etc/renamed"), "new");
     failed(&scene.run(&["send", "app", "--as", "renamed", "web1:other"]), 1, "not a directory");
     failed(&scene.run(&["send", "app", "login", "web1:other"]), 1, "not a directory");
-    failed(&scene.run(&["send", "app", "login", "web1:other", "--exclude", "app"]), 1, "not a directory");
+    failed(
+        &scene.run(&["send", "app", "login", "web1:other", "--exclude", "app"]),
+        1,
+        "not a directory",
+    );
 }
 
 #[test]
@@ -131,7 +138,10 @@ fn the_only_match_of_a_wildcard_does_not_replace_the_destination() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/sites/shop/page", "page");
     succeeded(&scene.run(&["get", "--delete", "web1:sites/*/", "site"]));
-    assert_eq!([scene.names("site"), scene.text("site/shop/page")], ["css index.html shop", "page"]);
+    assert_eq!(
+        [scene.names("site"), scene.text("site/shop/page")],
+        ["css index.html shop", "page"]
+    );
 }
 
 #[test]
@@ -148,12 +158,18 @@ fn a_command_needs_no_state_directory() {
 #[test]
 fn get_takes_several_sources_and_wildcards() {
     let scene = Scene::new(&["web1"]);
-    for name in ["logs/a.log", "logs/b.log", "logs/.c.log", "logs/d.txt", "logs/[ab].txt", "old/a.log"] {
+    for name in
+        ["logs/a.log", "logs/b.log", "logs/.c.log", "logs/d.txt", "logs/[ab].txt", "old/a.log"]
+    {
         scene.put(format!("hosts/web1/{name}"), name);
     }
     succeeded(&scene.run(&["get", "web1:logs/*.log", "web1:logs/[ab].txt", "new/all"]));
     assert_eq!(scene.names("new/all"), "[ab].txt a.log b.log");
-    assert_eq!([scene.mode("new"), scene.mode("new/all")], [scene.mode("site"); 2], "as mkdir creates them");
+    assert_eq!(
+        [scene.mode("new"), scene.mode("new/all")],
+        [scene.mode("site"); 2],
+        "as mkdir creates them"
+    );
     assert_eq!(succeeded(&scene.run(&["get", "web1:l*/d.*", "-"])), "logs/d.txt");
     failed(&scene.run(&["get", "-q", "web1:logs/*.log", "-"]), 1, "matches 2 entries");
     failed(&scene.run(&["get", "web1:logs/*/", "none/"]), 1, r#"nothing matches "logs/*/""#);
@@ -182,10 +198,16 @@ fn many_matches_keep_their_order_and_their_own_results() {
     let refused = scene.run(&["get", "--existing", "refuse", "web1:many/*", "in"]);
     let errors = stderr(&refused);
     assert_eq!(refused.status.code(), Some(1));
-    assert!(errors.contains("f20: the destination exists") && errors.contains("1 of 40"), "{errors}");
+    assert!(
+        errors.contains("f20: the destination exists") && errors.contains("1 of 40"),
+        "{errors}"
+    );
     let output = scene.run(&["get", "--existing", "keep-both", "web1:many/*", "in"]);
     let lines = succeeded(&output);
-    assert!(names.iter().map(|name| lines.find(&format!("in/{name}")).unwrap()).is_sorted(), "{lines}");
+    assert!(
+        names.iter().map(|name| lines.find(&format!("in/{name}")).unwrap()).is_sorted(),
+        "{lines}"
+    );
     assert!(stderr(&output).contains("f20 (1)"), "{}", stderr(&output));
     assert_eq!(
         ["f20", "f20 (1)", "f49"].map(|name| scene.text(format!("in/{name}"))),
@@ -226,7 +248,10 @@ fn a_directory_is_restored_only_on_request() {
     for source in ["web1:backup/site", "web1:bin/site"] {
         assert_eq!(scene.warnings(&["get", "--existing", "replace", source, "site"]), [""; 0]);
     }
-    assert_eq!([scene.text("site/index.html"), scene.text("site/site")], ["from the backup", "program"]);
+    assert_eq!(
+        [scene.text("site/index.html"), scene.text("site/site")],
+        ["from the backup", "program"]
+    );
 }
 
 #[test]
@@ -238,7 +263,8 @@ fn quiet_prints_each_failure_and_nothing_else() {
     scene.put("hosts/web1/notes/inner", "");
     let output = scene.run(&["send", "-q", "stick", "notes", "site", "web1:", "web9:"]);
     let printed = stdout(&output);
-    let subjects: Vec<_> = printed.lines().map(|line| line.split_once("  failed: ").unwrap().0).collect();
+    let subjects: Vec<_> =
+        printed.lines().map(|line| line.split_once("  failed: ").unwrap().0).collect();
     assert_eq!((output.status.code(), subjects), (Some(1), vec!["web9:", "stick", "notes"]));
     assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
     let output = scene.run(&["send", "-q", "--delete", "site/", "web1:"]);
@@ -269,14 +295,19 @@ fn warnings_of_a_host_arrive_unless_the_command_is_quiet() {
 
 #[test]
 fn entries_are_named_if_only_their_metadata_changes() {
-    for (command, flags) in [(["send", "site", "web1:"], "-r"), (["get", "web1:site", "./"], "-a")] {
+    for (command, flags) in [(["send", "site", "web1:"], "-r"), (["get", "web1:site", "./"], "-a")]
+    {
         let scene = Scene::new(&["web1"]);
         succeeded(&scene.run(&["send", "-a", "site", "web1:"]));
         scene.set_mode("site/index.html", 0o400);
         scene.set_mode("site/css", 0o711);
         let named = |more: &str, words: &str| {
             let printed = succeeded(&scene.run(&[&command[..], &[flags, more]].concat()));
-            printed.lines().filter_map(|line| Some(line.split_once(words)?.1)).collect::<Vec<_>>().join(" ")
+            printed
+                .lines()
+                .filter_map(|line| Some(line.split_once(words)?.1))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         assert_eq!(named("-n", "  would correct "), "css index.html");
         assert_eq!(named("-v", "  corrected "), "css index.html");
@@ -284,7 +315,10 @@ fn entries_are_named_if_only_their_metadata_changes() {
         // A new entry explains the time of its directory.
         let source = if command[0] == "send" { "site" } else { "hosts/web1/site" };
         scene.put(format!("{source}/new/page"), "");
-        fs::File::open(scene.path(source).join("css")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        fs::File::open(scene.path(source).join("css"))
+            .unwrap()
+            .set_modified(std::time::UNIX_EPOCH)
+            .unwrap();
         assert_eq!(named("-v", "  corrected "), "css");
     }
 }
@@ -293,7 +327,8 @@ fn entries_are_named_if_only_their_metadata_changes() {
 fn a_sent_file_is_named_if_only_its_mode_or_time_changes() {
     let scene = Scene::new(&["web1"]);
     scene.put("notes", "text");
-    let prints = |flag, words| succeeded(&scene.run(&["send", flag, "notes", "web1:"])).contains(words);
+    let prints =
+        |flag, words| succeeded(&scene.run(&["send", flag, "notes", "web1:"])).contains(words);
     assert!(!prints("-v", "corrected"));
     scene.set_mode("notes", 0o600);
     assert!(prints("-n", "would correct notes") && scene.mode("hosts/web1/notes") != 0o600);
@@ -306,7 +341,8 @@ fn a_sent_file_is_named_if_only_its_mode_or_time_changes() {
 fn a_fetched_file_is_named_if_only_its_mode_changes() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/notes", "text");
-    let prints = |flag, words| succeeded(&scene.run(&["get", flag, "web1:notes", "."])).contains(words);
+    let prints =
+        |flag, words| succeeded(&scene.run(&["get", flag, "web1:notes", "."])).contains(words);
     assert!(!prints("-v", "corrected") && !prints("-n", "would correct"));
     scene.set_mode("hosts/web1/notes", 0o600);
     assert!(prints("-n", "would correct notes") && scene.mode("notes") != 0o600);
@@ -337,11 +373,17 @@ fn a_dry_run_names_no_owner_that_the_receiver_cannot_set() {
         "--bind",
         &address,
     ]));
-    let send =
-        |flags| succeeded(&without_root(&["send", flags, "site", "/etc/passwd", &address]).output().unwrap());
+    let send = |flags| {
+        succeeded(
+            &without_root(&["send", flags, "site", "/etc/passwd", &address]).output().unwrap(),
+        )
+    };
     send("-a");
     let printed = send("-an");
-    assert!(!printed.contains("would correct") && printed.contains("would send 0 files"), "{printed}");
+    assert!(
+        !printed.contains("would correct") && printed.contains("would send 0 files"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -364,11 +406,13 @@ fn a_pasted_ticket_needs_no_end_of_the_input() {
     let mut sending = Running::spawn(&mut scene.0.command(&send));
     let ticket = sending.line()["ticket"].as_str().unwrap().to_owned();
     let mut receiving = Running::spawn(&mut scene.0.command(&["recv", "in", "-"]));
-    writeln!(receiving.child.stdin.as_mut().unwrap(), "{}\n{}", &ticket[..30], &ticket[30..]).unwrap();
+    writeln!(receiving.child.stdin.as_mut().unwrap(), "{}\n{}", &ticket[..30], &ticket[30..])
+        .unwrap();
     until("the directory arrives", || scene.text("in/site/index.html") == "index");
 }
 
-/// The shutdown waits some seconds for a fetch in progress. Whether that is enough depends on the machine.
+/// The shutdown waits some seconds for a fetch in progress. Whether that is enough depends on the
+/// machine.
 #[test]
 fn a_stopped_get_fails_only_without_its_file() {
     let (scene, address) = (Scene::new(&[]), free_addresses(1)[0].to_string());
@@ -376,7 +420,9 @@ fn a_stopped_get_fails_only_without_its_file() {
     let _sharing = scene.0.start(&["share", "big", "--bind", &address]);
     let get = ["get", "--limit-rate", "1M", &format!("{address}:big"), "in/"];
     let mut getting = Running::spawn(&mut scene.command(&get));
-    until("the fetch begins", || scene.path("in").read_dir().is_ok_and(|mut names| names.next().is_some()));
+    until("the fetch begins", || {
+        scene.path("in").read_dir().is_ok_and(|mut names| names.next().is_some())
+    });
     succeeded(&scene.0.program("kill", &[&getting.child.id().to_string()]).output().unwrap());
     let status = getting.child.wait().unwrap();
     assert_eq!(status.code(), Some(if scene.path("in/big").exists() { 0 } else { 130 }));

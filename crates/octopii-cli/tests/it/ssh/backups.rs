@@ -1,5 +1,5 @@
-//! What backup tools need: files in use, errors that they can read, and the options of their scripts.
-//! `tests/rsync/surroundings` has the cases that need root.
+//! What backup tools need: files in use, errors that they can read, and the options of their
+//! scripts. `tests/rsync/surroundings` has the cases that need root.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -44,7 +44,10 @@ pub(super) fn midway(scene: &Scene, line: &str, action: impl FnOnce(u32)) -> Out
         String::from_utf8(update).ok()?.split_whitespace().next()?.replace(',', "").parse().ok()
     };
 
-    assert!(updates.any(|update| arrived(update.unwrap()) >= Some(8 << 20)), "{line} has ended too early");
+    assert!(
+        updates.any(|update| arrived(update.unwrap()) >= Some(8 << 20)),
+        "{line} has ended too early"
+    );
     action(running.id());
 
     updates.for_each(drop);
@@ -81,7 +84,8 @@ fn a_file_that_keeps_shrinking_arrives_padded_with_zeroes() {
             "{line}: {printed}"
         );
         let copy = fs::read(scene.path("copy/vm/disk")).unwrap();
-        let read = copy.iter().zip(&content).take_while(|(copied, original)| copied == original).count();
+        let read =
+            copy.iter().zip(&content).take_while(|(copied, original)| copied == original).count();
         assert!(read as u64 >= status(&scene, "vm/disk").len(), "{line}");
         assert!(copy[read..].iter().all(|byte| *byte == 0), "{line}");
     }
@@ -112,14 +116,18 @@ fn files_in_use_end_with_a_warning_unless_something_else_has_failed() {
             let output = beside_writer(&scene, &line);
 
             let printed = stderr(&output);
-            assert!(output.status.code() == Some(23) && printed.contains("can mix versions"), "{printed}");
+            assert!(
+                output.status.code() == Some(23) && printed.contains("can mix versions"),
+                "{printed}"
+            );
             let summary = printed.lines().last().unwrap();
             assert!(
                 summary.starts_with(&format!("rsync {weight}: ")) && summary.contains("(code 23)"),
                 "{printed}"
             );
             // rsync-time-backup searches the log for these words.
-            let has_error = ["rsync:", "rsync error:"].iter().any(|words| scene.text("log").contains(words));
+            let has_error =
+                ["rsync:", "rsync error:"].iter().any(|words| scene.text("log").contains(words));
             assert_eq!(has_error, weight == "error", "{line}");
         }
     }
@@ -137,7 +145,10 @@ fn a_file_that_changes_and_then_disappears_has_vanished() {
         file.set_len(0).unwrap();
     });
 
-    assert!(output.status.code() == Some(24) && stderr(&output).contains("file has vanished"), "{output:?}");
+    assert!(
+        output.status.code() == Some(24) && stderr(&output).contains("file has vanished"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -171,9 +182,11 @@ fn a_file_in_use_arrives_with_a_warning_and_another_time() {
 fn by_default_send_and_get_store_no_mix_and_name_the_option() {
     let scene = Scene::new(&["web1"]);
     scene.put("vm/disk", noise(24 << 20));
-    for line in
-        ["send vm web1:../../copy", "send vm/disk web1:../../copy/vm/", "get web1:../../vm/disk copy/vm/"]
-    {
+    for line in [
+        "send vm web1:../../copy",
+        "send vm/disk web1:../../copy/vm/",
+        "get web1:../../vm/disk copy/vm/",
+    ] {
         let output = beside_writer(&scene, &format!("{line} --limit-rate 20M"));
         assert!(
             output.status.code() == Some(1) && stderr(&output).contains("--allow-changing"),
@@ -316,8 +329,10 @@ fn cvs_rules_come_last_and_literal_rules_keep_their_place() {
         scene.put(format!("s/{path}"), "");
     }
     scene.put("s/d/.cvsignore", "own .cvsignore");
-    let line = "rsync -rnC --out-format=%n -f+_a.o -f+_/d/x -f-_d/x -f+_x -f-_d/? -f+_y -f-_own/ s/ copy/";
-    let output = scene.command(&Vec::from_iter(line.split(' '))).env("CVSIGNORE", "env").output().unwrap();
+    let line =
+        "rsync -rnC --out-format=%n -f+_a.o -f+_/d/x -f-_d/x -f+_x -f-_d/? -f+_y -f-_own/ s/ copy/";
+    let output =
+        scene.command(&Vec::from_iter(line.split(' '))).env("CVSIGNORE", "env").output().unwrap();
     assert_eq!(
         Vec::from_iter(succeeded(&output).lines().filter(|line| !line.ends_with('/'))),
         ["a.o", "own", "d/x", "ed/x"]

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// The same source at this machine and at the host, each with the command that copies it and the path of the copy.
+/// The same source at this machine and at the host, each with the command that copies it and the
+/// path of the copy.
 const DIRECTIONS: [Direction; 2] = [
     Direction { home: ".", line: "send cache/model web1:out/", copy: "hosts/web1/out/model" },
     Direction { home: "hosts/web1", line: "get web1:cache/model out/", copy: "out/model" },
@@ -150,8 +151,9 @@ fn loops_fail_and_the_rest_arrives() {
     let output = cache.run("-L");
     failed(&output, 1, "3 entries");
     assert!(
-        stdout(&output)
-            .contains("tokenizer/back: cannot be read: the symbolic link leads to a directory above")
+        stdout(&output).contains(
+            "tokenizer/back: cannot be read: the symbolic link leads to a directory above"
+        )
     );
     assert_eq!(cache.copy(), everything());
 }
@@ -196,7 +198,10 @@ fn link_that_leaves_a_followed_directory_keeps_its_meaning() {
     cache.put("config", "of the cache");
     cache.link("shared/settings", "../config");
     succeeded(&cache.run("-l --copy-unsafe-links"));
-    assert_eq!(cache.scene.text(Path::new(cache.direction.copy).join("tokenizer/settings")), "of the cache");
+    assert_eq!(
+        cache.scene.text(Path::new(cache.direction.copy).join("tokenizer/settings")),
+        "of the cache"
+    );
 }
 
 #[test]
@@ -209,13 +214,22 @@ fn every_kind_of_destination_gets_the_content() {
     let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
     succeeded(&scene.run(&["send", "-L", "cache/model", &address]));
 
-    let mut sender =
-        Running::spawn(&mut scene.0.command(&["send", "-L", "cache/model", "--listen", "127.0.0.1:0"]));
+    let mut sender = Running::spawn(&mut scene.0.command(&[
+        "send",
+        "-L",
+        "cache/model",
+        "--listen",
+        "127.0.0.1:0",
+    ]));
     succeeded(&scene.0.run(&["recv", "paired", sender.line()["ticket"].as_str().unwrap()]));
 
-    for copy in
-        ["hosts/web1/model", "hosts/web2/model", "hosts/web1/live/current", "inbox/model", "paired/model"]
-    {
+    for copy in [
+        "hosts/web1/model",
+        "hosts/web2/model",
+        "hosts/web1/live/current",
+        "inbox/model",
+        "paired/model",
+    ] {
         assert_eq!(describe(&scene.path(copy)), everything(), "{copy}");
     }
 }
@@ -235,7 +249,9 @@ fn a_watch_sends_changes_behind_links() {
         let time = cache.path("blobs/1").metadata().unwrap().modified().unwrap();
         fs::File::open(cache.path("blobs/2")).unwrap().set_modified(time).unwrap();
         cache.link("model/weights", "../blobs/2");
-        until("a new target with the same size and time", || cache.copy().contains("weights=trained"));
+        until("a new target with the same size and time", || {
+            cache.copy().contains("weights=trained")
+        });
     }
 }
 
@@ -286,8 +302,11 @@ fn each_advised_option_works_for_its_link() {
                 for option in advised {
                     fs::remove_dir_all(cache.scene.path(direction.copy)).unwrap();
                     // For `--no-links`, the advice is to leave it out.
-                    let options =
-                        if option == no_links { String::new() } else { format!("{options} {option}") };
+                    let options = if option == no_links {
+                        String::new()
+                    } else {
+                        format!("{options} {option}")
+                    };
                     let options = if option == "--archive" { option } else { &options };
                     cache.run(options);
                     let copy = cache.scene.path(direction.copy).join(name);
@@ -305,7 +324,10 @@ fn a_receiver_names_the_option_that_admits_a_link() {
     let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
     let printed = stdout(&scene.run(&["send", "-a", "cache/model", &address]));
     for (link, option) in [("alias:", "`--links`"), ("weights:", "`--privileged`")] {
-        assert!(printed.lines().any(|line| line.contains(link) && line.contains(option)), "{printed}");
+        assert!(
+            printed.lines().any(|line| line.contains(link) && line.contains(option)),
+            "{printed}"
+        );
     }
 }
 
@@ -327,8 +349,10 @@ fn root_is_warned_of_the_link_of_another_user() {
         "get web1:planted/secret in/",
         "get web1:etc/secret planted/new/",
     ] {
-        scene
-            .warns(&Vec::from_iter(line.split(' ')), "planted belongs to user 4242, but its target does not");
+        scene.warns(
+            &Vec::from_iter(line.split(' ')),
+            "planted belongs to user 4242, but its target does not",
+        );
     }
     std::os::unix::fs::chown(scene.path("etc"), Some(4242), None).unwrap();
     assert_eq!(scene.warnings(&["send", "planted/secret", "web1:in/"]), [""; 0]);

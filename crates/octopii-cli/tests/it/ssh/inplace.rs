@@ -46,8 +46,9 @@ impl Disks {
 
     fn has_journal_record(&self) -> bool {
         const HEADER: u64 = 44;
-        let entries =
-            |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let entries = |dir: PathBuf| {
+            fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+        };
         let mut hidden = entries(self.scene.path("copy")).flat_map(entries);
         hidden.any(|file| {
             file.extension() == Some("journal".as_ref())
@@ -133,11 +134,17 @@ fn a_write_of_another_program_fails_the_update_and_stays() {
 #[test]
 fn a_large_source_can_become_a_small_one() {
     let mut disks = Disks::new();
-    // In its search for differences from a large file, the sender would read the whole source in advance.
+    // In its search for differences from a large file, the sender would read the whole source in
+    // advance.
     disks.copy.set_len(3).unwrap();
 
     let output = midway(&disks.scene, "-a --inplace vm/ copy/", |_| {
-        fs::File::options().write(true).open(disks.scene.path("vm/disk")).unwrap().set_len(100).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(disks.scene.path("vm/disk"))
+            .unwrap()
+            .set_len(100)
+            .unwrap();
     });
 
     succeeded(&output);
@@ -151,7 +158,8 @@ fn a_writable_file_in_a_read_only_directory_is_updated() {
     scene.drop_privileges();
     scene.put("etc/small", "old");
     scene.put("etc/large", "old");
-    let chmod = |mode| fs::set_permissions(scene.path("etc"), fs::Permissions::from_mode(mode)).unwrap();
+    let chmod =
+        |mode| fs::set_permissions(scene.path("etc"), fs::Permissions::from_mode(mode)).unwrap();
     chmod(0o555);
 
     for (name, content) in [("small", noise(100)), ("large", noise(5 * MIB))] {
@@ -167,7 +175,8 @@ fn a_writable_file_in_a_read_only_directory_is_updated() {
 
 #[test]
 fn a_name_that_the_source_has_separated_is_replaced() {
-    let read = |scene: &Scene, dir: &str| ["a", "b", "c"].map(|name| scene.text(format!("{dir}/{name}")));
+    let read =
+        |scene: &Scene, dir: &str| ["a", "b", "c"].map(|name| scene.text(format!("{dir}/{name}")));
     for (from, to) in WAYS {
         for changed in [&["a"][..], &["c"], &["a", "b"]] {
             let scene = Scene::new(&["web1"]);

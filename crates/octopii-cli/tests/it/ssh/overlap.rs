@@ -25,10 +25,20 @@ fn no_source_is_removed_with_the_copy_of_another_one() {
     ] {
         let output = scene.run(&args);
         let printed = stdout(&output) + &stderr(&output);
-        assert!(output.status.code() == Some(1) && printed.contains("on one machine"), "{args:?}: {printed}");
+        assert!(
+            output.status.code() == Some(1) && printed.contains("on one machine"),
+            "{args:?}: {printed}"
+        );
         assert_eq!(scene.text("srv/site/uploads/photo"), "photo", "{args:?}");
     }
-    succeeded(&scene.run(&["send", "site/css", "srv", "web1:../../srv/copies", "--exclude", "copies/"]));
+    succeeded(&scene.run(&[
+        "send",
+        "site/css",
+        "srv",
+        "web1:../../srv/copies",
+        "--exclude",
+        "copies/",
+    ]));
     assert_eq!(scene.text("srv/copies/css/main.css"), "css");
 }
 

@@ -13,7 +13,10 @@ impl Scene {
 }
 
 fn events_of<'a>(objects: &'a [Value], peer: &str) -> Vec<&'a Value> {
-    objects.iter().filter(|object| object["event"] == "progress" && object["peer"] == peer).collect()
+    objects
+        .iter()
+        .filter(|object| object["event"] == "progress" && object["peer"] == peer)
+        .collect()
 }
 
 #[test]
@@ -31,15 +34,24 @@ fn events_show_bytes_total_and_rate_until_the_end() {
         for peer in peers {
             let events = events_of(&objects, peer);
             let is_midway = |event: &&Value| (1..SIZE).contains(&event["bytes"].as_u64().unwrap());
-            let midway =
-                events.iter().copied().find(is_midway).unwrap_or_else(|| panic!("{line}: {objects:?}"));
-            assert!(midway["total"] == SIZE && midway["bytes_per_second"].is_u64(), "{line}: {midway}");
+            let midway = events
+                .iter()
+                .copied()
+                .find(is_midway)
+                .unwrap_or_else(|| panic!("{line}: {objects:?}"));
+            assert!(
+                midway["total"] == SIZE && midway["bytes_per_second"].is_u64(),
+                "{line}: {midway}"
+            );
 
             let last = events.last().unwrap();
             assert!(last["bytes"] == SIZE && last["total"] == SIZE, "{line}: {last}");
             assert!(last["phase"] == "done" && last["path"] == path, "{line}: {last}");
         }
-        assert!(objects.last().unwrap().get("event").is_none(), "the result comes last: {objects:?}");
+        assert!(
+            objects.last().unwrap().get("event").is_none(),
+            "the result comes last: {objects:?}"
+        );
     }
 }
 
@@ -50,7 +62,10 @@ fn a_stream_has_a_total_only_at_its_end() {
     let objects = scene.slow("send --exec=cat<film copy web1:");
     let events = events_of(&objects, "web1:");
     let [earlier @ .., last] = &events[..] else { panic!("{objects:?}") };
-    assert!(!earlier.is_empty() && earlier.iter().all(|event| event["total"].is_null()), "{objects:?}");
+    assert!(
+        !earlier.is_empty() && earlier.iter().all(|event| event["total"].is_null()),
+        "{objects:?}"
+    );
     assert!(last["bytes"] == SIZE && last["total"] == SIZE, "{last}");
 }
 
@@ -59,8 +74,9 @@ fn a_watch_has_events_too() {
     let scene = Scene::new(&["web1"]);
     for line in [["send", "site", "web1:"], ["get", "web1:site", "back/"]] {
         let mut watch = Running::spawn(scene.command(&line).args(["--watch", "--progress-events"]));
-        let objects: Vec<_> =
-            std::iter::repeat_with(|| watch.line()).take_while(|it| it["in_step"] != true).collect();
+        let objects: Vec<_> = std::iter::repeat_with(|| watch.line())
+            .take_while(|it| it["in_step"] != true)
+            .collect();
         let peer = line.into_iter().find(|word| word.contains(':')).unwrap();
         assert!(!events_of(&objects, peer).is_empty(), "{objects:?}");
     }
@@ -69,6 +85,8 @@ fn a_watch_has_events_too() {
 #[test]
 fn events_need_both_options() {
     let scene = Scene::new(&["web1"]);
-    assert!(events_of(&objects(&scene.run(&["send", "site", "web1:", "--json"])), "web1:").is_empty());
+    assert!(
+        events_of(&objects(&scene.run(&["send", "site", "web1:", "--json"])), "web1:").is_empty()
+    );
     scene.warns(&["send", "site", "web1:", "--progress-events"], "no effect without --json");
 }

@@ -66,7 +66,11 @@ fn let_a_month_pass(scene: &Scene) {
 /// A transfer that starts again writes a new file, so the inode shows that it has continued.
 fn assert_continued(scene: &Scene, partial: &fs::File, copy: &str, line: &str) {
     assert!(fs::read(scene.path(copy)).unwrap() == noise(SIZE), "{line}");
-    assert_eq!(scene.path(copy).metadata().unwrap().ino(), partial.metadata().unwrap().ino(), "{line}");
+    assert_eq!(
+        scene.path(copy).metadata().unwrap().ino(),
+        partial.metadata().unwrap().ino(),
+        "{line}"
+    );
     assert_eq!(hidden(&scene.path("dst")), [] as [PathBuf; 0], "{line}");
 }
 
@@ -107,7 +111,10 @@ fn get_continues_a_partial_file_of_any_age() {
 fn rsync_continues_a_partial_file_of_any_age() {
     for (from, to) in WAYS {
         // The first pass of `--delete-before` completes without asking for any file.
-        continues_after_a_month(&format!("rsync -a --delete-before {from}dumps {to}dst/"), "dst/dumps/b");
+        continues_after_a_month(
+            &format!("rsync -a --delete-before {from}dumps {to}dst/"),
+            "dst/dumps/b",
+        );
     }
 }
 
@@ -163,7 +170,10 @@ fn partial_file_of_a_running_copy_is_neither_taken_nor_removed() {
     let_a_month_pass(&scene);
 
     succeeded(&rsync(&scene, "-a dumps/b dst/dumps/"));
-    assert_ne!(scene.path("dst/dumps/b").metadata().unwrap().ino(), partial.metadata().unwrap().ino());
+    assert_ne!(
+        scene.path("dst/dumps/b").metadata().unwrap().ino(),
+        partial.metadata().unwrap().ino()
+    );
     succeeded(&rsync(&scene, "-a --delete site/ dst/"));
     assert_eq!(partial.metadata().unwrap().nlink(), 1);
 
@@ -187,7 +197,8 @@ fn run_into_the_parent_directory_disturbs_no_running_copy() {
 fn survives_a_suspension(line: &str, suspends_host: bool) {
     let scene = scene();
     let (mut running, partial) = start(&scene, line);
-    let process = if suspends_host { scene.logins("web1").remove(0) } else { running.id().to_string() };
+    let process =
+        if suspends_host { scene.logins("web1").remove(0) } else { running.id().to_string() };
     signal("-STOP", &process);
     std::thread::sleep(Duration::from_secs(42));
     signal("-CONT", &process);
@@ -199,7 +210,9 @@ fn survives_a_suspension(line: &str, suspends_host: bool) {
 #[test]
 fn run_that_cannot_log_in_again_waits_for_a_silent_side() {
     std::thread::scope(|scope| {
-        scope.spawn(|| survives_a_suspension("rsync -a --timeout=600 dumps/ web1:../../dst/", false));
+        scope.spawn(|| {
+            survives_a_suspension("rsync -a --timeout=600 dumps/ web1:../../dst/", false)
+        });
         scope.spawn(|| survives_a_suspension("rsync -ab dumps/ web1:../../dst/", true));
         scope.spawn(|| survives_a_suspension("rsync -ab web1:../../dumps/ dst/", true));
         scope.spawn(|| survives_a_suspension("rsync -ab dumps/ dst/", false));

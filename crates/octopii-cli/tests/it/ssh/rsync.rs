@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// The prefixes of source and destination in a local copy, a push and a pull. `web1` has the home `hosts/web1`.
+/// The prefixes of source and destination in a local copy, a push and a pull. `web1` has the home
+/// `hosts/web1`.
 pub(super) const WAYS: [(&str, &str); 3] = [("", ""), ("", "web1:../../"), ("web1:../../", "")];
 
 fn scene() -> Scene {
@@ -114,7 +115,11 @@ fn rsync_path_puts_its_words_before_octopii() {
         "web1:",
     ]));
     assert_eq!(scene.text("hosts/web1/x/index.html"), "index");
-    failed(&scene.run(&["rsync", "--rsync-path=sudo -iu app rsync", "site", "web1:"]), 4, "sudo -i");
+    failed(
+        &scene.run(&["rsync", "--rsync-path=sudo -iu app rsync", "site", "web1:"]),
+        4,
+        "sudo -i",
+    );
 }
 
 #[test]
@@ -146,9 +151,12 @@ fn a_frozen_host_ends_a_run_with_a_timeout() {
         let mut command = scene.command(&["rsync", "-r", "--timeout=2", "--bwlimit=200k"]);
         command.args([format!("{from}site/"), format!("{to}www")]).stderr(Stdio::null());
         let mut running = command.spawn().unwrap();
-        until("the host runs", || scene.path("www").exists() || !is_running(&running.id().to_string()));
-        let signal =
-            |name: &str| Command::new("kill").args([name, &scene.logins("web1")[0]]).output().unwrap();
+        until("the host runs", || {
+            scene.path("www").exists() || !is_running(&running.id().to_string())
+        });
+        let signal = |name: &str| {
+            Command::new("kill").args([name, &scene.logins("web1")[0]]).output().unwrap()
+        };
         signal("-STOP");
         until("the command ends", || !is_running(&running.id().to_string()));
         signal("-KILL");
@@ -182,8 +190,9 @@ fn a_link_named_rsync_lists_counts_and_logs() {
     let scene = scene();
     symlink(env!("CARGO_BIN_EXE_octopii"), scene.path("rsync")).unwrap();
     let run = |line: &str| {
-        let mut command =
-            scene.0.program(scene.path("rsync").to_str().unwrap(), &line.split(' ').collect::<Vec<_>>());
+        let mut command = scene
+            .0
+            .program(scene.path("rsync").to_str().unwrap(), &line.split(' ').collect::<Vec<_>>());
         succeeded(&command.env("RSYNC_RSH", "sh login").env("TZ", "UTC").output().unwrap())
     };
     let version = run("--version");
@@ -197,7 +206,8 @@ fn a_link_named_rsync_lists_counts_and_logs() {
     let printed = run("-th --stats --log-file log --out-format=%o|%-8n|%6'l|%M web1:a?b copy");
     assert!(printed.starts_with("recv|a\\#012b     | 1,234|1970/01/01-00:00:00\n"), "{printed}");
     assert!(
-        printed.contains("\nNumber of regular files transferred: 1\nTotal file size: 1.23K bytes\n"),
+        printed
+            .contains("\nNumber of regular files transferred: 1\nTotal file size: 1.23K bytes\n"),
         "{printed}"
     );
     assert!(scene.text("log").contains("] >f+++++++++ a\\#012b\n"));
@@ -220,10 +230,14 @@ fn a_lost_login_continues_without_repeated_lines() {
         let printed = succeeded(&running.wait_with_output().unwrap());
         let lines: Vec<_> = printed.lines().collect();
         assert!(
-            lines.contains(&"css/z") && (1..lines.len()).all(|at| !lines[..at].contains(&lines[at])),
+            lines.contains(&"css/z")
+                && (1..lines.len()).all(|at| !lines[..at].contains(&lines[at])),
             "{printed}"
         );
-        assert!(fs::read(scene.path("www/css/z")).unwrap() == content && scene.logins("web1").len() == 2);
+        assert!(
+            fs::read(scene.path("www/css/z")).unwrap() == content
+                && scene.logins("web1").len() == 2
+        );
     }
 }
 
@@ -261,7 +275,8 @@ fn a_source_is_removed_only_if_it_has_a_copy_elsewhere() {
         );
         assert_eq!(scene.text("old/new"), "1");
         failed(&rsync(&scene, &format!("{line}www/")), 23, "blocked");
-        let left = ["old/new", "www/new", "old/skipped", "old/blocked"].map(|path| scene.path(path).exists());
+        let left = ["old/new", "www/new", "old/skipped", "old/blocked"]
+            .map(|path| scene.path(path).exists());
         assert_eq!(left, [false, true, true, true]);
     }
 }
@@ -314,6 +329,9 @@ fn the_variable_selects_the_transport() {
         [("tcp", 255, "TCP does not reach web1"), ("quic", 1, "OCTOPII_TRANSPORT is")]
     {
         let output = run(transport, "web1");
-        assert!(output.status.code() == Some(code) && stderr(&output).contains(cause), "{output:?}");
+        assert!(
+            output.status.code() == Some(code) && stderr(&output).contains(cause),
+            "{output:?}"
+        );
     }
 }

@@ -4,7 +4,8 @@ use super::resuming::{hidden, signal, stop};
 use super::rsync::WAYS;
 use super::*;
 
-/// Sends the signal while the last part of a file is arriving. A command that lets its node drain would finish.
+/// Sends the signal while the last part of a file is arriving. A command that lets its node drain
+/// would finish.
 fn changes_nothing_after_a_signal(line: &str, copy: &str) {
     const SIZE: usize = 12 << 20;
     let scene = Scene::new(&["web1"]);
@@ -25,7 +26,10 @@ fn changes_nothing_after_a_signal(line: &str, copy: &str) {
 #[test]
 fn rsync_changes_nothing_after_a_signal() {
     for (from, to) in WAYS {
-        changes_nothing_after_a_signal(&format!("rsync -a --delete --bwlimit=3m {from}src/ {to}dst"), "dst");
+        changes_nothing_after_a_signal(
+            &format!("rsync -a --delete --bwlimit=3m {from}src/ {to}dst"),
+            "dst",
+        );
     }
 }
 
@@ -39,7 +43,10 @@ fn get_changes_nothing_after_a_signal() {
 #[test]
 fn send_and_its_watch_change_nothing_after_a_signal() {
     changes_nothing_after_a_signal("send --limit-rate=3M --delete src web1:", "hosts/web1/src");
-    changes_nothing_after_a_signal("send --limit-rate=3M --delete --watch src web1:", "hosts/web1/src");
+    changes_nothing_after_a_signal(
+        "send --limit-rate=3M --delete --watch src web1:",
+        "hosts/web1/src",
+    );
 }
 
 #[test]
@@ -56,7 +63,8 @@ fn each_file_that_was_replaced_before_a_signal_has_its_line() {
     signal("-INT", running.id());
 
     let printed = stdout(&running.wait_with_output().unwrap());
-    let replaced: Vec<_> = (0..1000).map(|n| format!("{n:03}")).filter(|name| is_replaced(name)).collect();
+    let replaced: Vec<_> =
+        (0..1000).map(|n| format!("{n:03}")).filter(|name| is_replaced(name)).collect();
     assert_eq!(printed.lines().collect::<Vec<_>>(), replaced);
 }
 

@@ -19,7 +19,10 @@ impl Scene {
     /// Lets permissions apply to the login at `web1`, also if the test runs as root.
     pub(super) fn drop_privileges(&self) {
         if rustix::process::geteuid().is_root() {
-            self.put("hosts/web1/profile", r#"exec setpriv --bounding-set=-all --inh-caps=-all sh -c "$2""#);
+            self.put(
+                "hosts/web1/profile",
+                r#"exec setpriv --bounding-set=-all --inh-caps=-all sh -c "$2""#,
+            );
         }
     }
 }
@@ -60,7 +63,9 @@ fn surprising_arguments_cause_one_warning() {
 #[test]
 fn a_pattern_that_cannot_match_causes_a_warning() {
     let scene = Scene::new(&["web1"]);
-    for pattern in ["  key", "\"key\"", "key # private", "key\t", "~/key", "../key", "*.{a,b}", r"css\key"] {
+    for pattern in
+        ["  key", "\"key\"", "key # private", "key\t", "~/key", "../key", "*.{a,b}", r"css\key"]
+    {
         scene.put("list", format!("*.log \r\n{pattern}\n  # comment\n{pattern}\n"));
         scene.warns(&words("send site web1: --exclude-from list"), "list: line 2 and 1 more");
     }
@@ -82,7 +87,10 @@ fn wildcards_of_get_and_ls_pass_over_an_unreadable_directory() {
     assert_eq!(scene.names("in"), "a.log z.log");
     assert!(stdout(&listed).contains("  z/z.log"), "{listed:?}");
     for output in [fetched, listed] {
-        assert!(output.status.code() == Some(1) && stderr(&output).contains("log/private"), "{output:?}");
+        assert!(
+            output.status.code() == Some(1) && stderr(&output).contains("log/private"),
+            "{output:?}"
+        );
     }
     assert!(succeeded(&scene.line("ls web1:log/a/*.log")).ends_with("  a.log\n"));
 }
@@ -102,7 +110,10 @@ fn both_streams_name_each_failure() {
 #[test]
 fn a_repeated_warning_is_counted() {
     let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/profile", "for n in 1 2 3; do echo 'octopii: warning: look out' >&2; done");
+    scene.put(
+        "hosts/web1/profile",
+        "for n in 1 2 3; do echo 'octopii: warning: look out' >&2; done",
+    );
     assert_eq!(
         scene.warnings(&words("send login web1:")),
         ["web1: look out", "web1: look out (2 more times)"]
@@ -122,12 +133,18 @@ fn a_habit_of_scp_gets_the_line_that_works() {
         ("ls web1", 2, "ls web1:"),
     ] {
         // Without a `PATH`, no mistake can start the real ssh.
-        let output =
-            scene.0.command(&words(typed)).env_remove("OCTOPII_SSH").env("PATH", "").output().unwrap();
+        let output = scene
+            .0
+            .command(&words(typed))
+            .env_remove("OCTOPII_SSH")
+            .env("PATH", "")
+            .output()
+            .unwrap();
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert!(stderr(&output).contains(&format!("`octopii {suggested}`")), "{output:?}");
     }
-    let mut sending = Running::spawn(&mut scene.0.command(&words("send site --listen 127.0.0.1:0")));
+    let mut sending =
+        Running::spawn(&mut scene.0.command(&words("send site --listen 127.0.0.1:0")));
     let output = scene.run(&["get", sending.line()["ticket"].as_str().unwrap()]);
     assert!(stderr(&output).contains("octopii recv"), "{output:?}");
 }
@@ -153,9 +170,11 @@ fn the_bar_of_a_verbose_directory_names_its_file_and_rate() {
     let scene = Scene::new(&["web1"]);
     scene.put("videos/film", noise(6 << 20));
     for line in ["send videos web1:", "get web1:videos back/"] {
-        let line = format!("stty cols 80 rows 24; bin/octopii {line} -v -e 'sh login' --limit-rate 2M");
+        let line =
+            format!("stty cols 80 rows 24; bin/octopii {line} -v -e 'sh login' --limit-rate 2M");
         let mut terminal = scene.0.program("script", &["-qefc", &line, "/dev/null"]);
-        let screen = succeeded(&terminal.env("TERM", "xterm").stdin(Stdio::null()).output().unwrap());
+        let screen =
+            succeeded(&terminal.env("TERM", "xterm").stdin(Stdio::null()).output().unwrap());
         for part in ["[=", "B/s", "B  film", "stored film"] {
             assert!(screen.contains(part), "{part}: {screen:?}");
         }
@@ -174,7 +193,10 @@ fn a_directory_without_a_slash_is_named_with_the_way_into_it() {
 
     for source in ["web1:logs", &format!("{address}:logs")] {
         let warnings = scene.warnings(&["get", source, "Downloads"]);
-        assert!(warnings[0].contains(&format!("Downloads (1); {}", advice("Downloads"))), "{warnings:?}");
+        assert!(
+            warnings[0].contains(&format!("Downloads (1); {}", advice("Downloads"))),
+            "{warnings:?}"
+        );
         let skipped = succeeded(&scene.run(&["get", source, "locked/tmp", "--existing", "skip"]));
         assert!(
             skipped.contains("skipped: locked/tmp: ") && skipped.contains(&advice("locked/tmp")),
@@ -200,14 +222,19 @@ fn a_refusal_of_the_only_source_names_it() {
     scene.put("hosts/web1/site", "");
     failed(&scene.line("send login web1:"), 1, "octopii: login: web1: refused");
     failed(&scene.line("send site web1:"), 1, "octopii: site: web1: refused");
-    failed(&scene.line("get -q web1:login -"), 1, "octopii: login: a directory cannot be written to a pipe");
+    failed(
+        &scene.line("get -q web1:login -"),
+        1,
+        "octopii: login: a directory cannot be written to a pipe",
+    );
 }
 
 #[test]
 fn lists_and_rule_files_in_utf16_are_named() {
     let scene = Scene::new(&["web1"]);
     scene.put("hosts/web1/site/index.html", "");
-    let encode = |text: &str, order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
+    let encode =
+        |text: &str, order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
     for content in [
         encode("\u{feff}index.html\r\n", u16::to_le_bytes),
         encode("\u{feff}index.html\r\n", u16::to_be_bytes),
@@ -215,11 +242,16 @@ fn lists_and_rule_files_in_utf16_are_named() {
         encode("./index.html", u16::to_be_bytes),
     ] {
         scene.put("list", content);
-        for command in ["send site web1:in", "get web1:site in", "rsync -r site/ in", "rsync -r0 site/ in"] {
+        for command in
+            ["send site web1:in", "get web1:site in", "rsync -r site/ in", "rsync -r0 site/ in"]
+        {
             for option in ["--files-from", "--exclude-from", "--include-from"] {
                 for name in ["list", "-"] {
                     let mut command = scene.command(&words(&format!("{command} {option}={name}")));
-                    let output = command.stdin(fs::File::open(scene.path("list")).unwrap()).output().unwrap();
+                    let output = command
+                        .stdin(fs::File::open(scene.path("list")).unwrap())
+                        .output()
+                        .unwrap();
                     assert!(
                         !output.status.success() && stderr(&output).contains("UTF-16"),
                         "{command:?}: {output:?}"

@@ -70,7 +70,10 @@ const LIMITS: &[(&str, &str)] = &[
     ("request_size", "`rpc.max_request`"),
     ("requests_in_flight", "`raft.max_in_flight`"),
     ("store_space", "the disk of a voter. The leader counts these refusals."),
-    ("stream_calls", "the [share](settings.md#reserves) of calls with streams in the limits of `calls`"),
+    (
+        "stream_calls",
+        "the [share](settings.md#reserves) of calls with streams in the limits of `calls`",
+    ),
     ("transfer_size", "the sizes and numbers that the receive policy permits"),
     ("transfer_space", "the disk, and `transfer.min_free_space`"),
     (
@@ -102,8 +105,9 @@ fn reference_page_is_current() {
         "store_bytes ",
         "wal_segments ",
     ];
-    let (plain, member) =
-        until(scrape, |(_, text)| late.iter().all(|name| text.contains(&format!("\noctopii_{name}"))));
+    let (plain, member) = until(scrape, |(_, text)| {
+        late.iter().all(|name| text.contains(&format!("\noctopii_{name}")))
+    });
 
     let limits = member.split("{limit=\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     assert_eq!(
@@ -141,7 +145,9 @@ fn row(metric: &str) -> [String; 4] {
     let (name, help) = lines.next().unwrap().split_once(' ').unwrap();
     let kind = lines.next().unwrap().rsplit(' ').next().unwrap();
     let mut labels = BTreeMap::<_, BTreeSet<_>>::new();
-    for pair in lines.filter_map(|line| line.split(['{', '}']).nth(1)).flat_map(|pairs| pairs.split(',')) {
+    for pair in
+        lines.filter_map(|line| line.split(['{', '}']).nth(1)).flat_map(|pairs| pairs.split(','))
+    {
         let (label, value) = pair.split_once('=').unwrap();
         labels.entry(label).or_default().insert(value.replace('"', "`"));
     }

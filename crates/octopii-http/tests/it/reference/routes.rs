@@ -47,7 +47,8 @@ fn reference_page_is_current() {
         let mut methods = Vec::from_iter(fields(methods));
         methods.sort_by_key(|(method, _)| *method == "delete");
         for (method, route) in methods {
-            let section = SECTIONS.iter().position(|(tag, _)| route["tags"][0] == *tag).expect("a known tag");
+            let section =
+                SECTIONS.iter().position(|(tag, _)| route["tags"][0] == *tag).expect("a known tag");
             routes.push((section, format!("{} {path}", method.to_uppercase()), route));
         }
     }
@@ -66,13 +67,15 @@ fn reference_page_is_current() {
         assert!([200, 503].contains(&port.request(path, Some(&port.token)).0), "{path}");
         [format!("`GET {path}`"), answer.to_owned()]
     });
-    page += &format!("## Monitoring\n\n{}## JSON types\n\n", table(["route", "answer"], &monitoring));
+    page +=
+        &format!("## Monitoring\n\n{}## JSON types\n\n", table(["route", "answer"], &monitoring));
     page.extend(fields(&document["components"]["schemas"]).into_iter().map(describe_type));
     check("routes.md", "the OpenAPI document", &page);
 }
 
 fn describe_route(name: &str, route: &Value) -> String {
-    let parameters = items(&route["parameters"]).iter().filter(|parameter| parameter["in"] != "path");
+    let parameters =
+        items(&route["parameters"]).iter().filter(|parameter| parameter["in"] != "path");
     let rows = Vec::from_iter(parameters.map(|parameter| {
         let place = if parameter["in"] == "header" { "header " } else { "" };
         let required = if parameter["required"] == true { ", required" } else { "" };
@@ -80,29 +83,41 @@ fn describe_route(name: &str, route: &Value) -> String {
             "Idempotency-Key" => "Makes it safe to [repeat the request](http.md)".to_owned(),
             _ => text(&parameter["description"]).replace('*', "`*`"),
         };
-        [format!("{place}`{}`", text(&parameter["name"])), kind(&parameter["schema"]) + required, meaning]
+        [
+            format!("{place}`{}`", text(&parameter["name"])),
+            kind(&parameter["schema"]) + required,
+            meaning,
+        ]
     }));
     let about = format!("{}. {}", text(&route["summary"]), text(&route["description"]));
-    let mut page =
-        format!("### `{name}`\n\n{}\n\n{}", about.trim(), table(["parameter", "type", "meaning"], &rows));
+    let mut page = format!(
+        "### `{name}`\n\n{}\n\n{}",
+        about.trim(),
+        table(["parameter", "type", "meaning"], &rows)
+    );
     if route["requestBody"].is_object() {
         page += &format!("- Body{}\n", content(&route["requestBody"]));
     }
     for (status, response) in
         fields(&route["responses"]).into_iter().filter(|(status, _)| *status != "default")
     {
-        page += &format!("- Status {status}. {}{}\n", text(&response["description"]), content(response));
+        page += &format!(
+            "- Status {status}. {}{}\n",
+            text(&response["description"]),
+            content(response)
+        );
     }
     page + "\n"
 }
 
 fn content(message: &Value) -> String {
-    let forms = Vec::from_iter(fields(&message["content"]).into_iter().map(|(media, form)| match media {
-        "application/json" => kind(&form["schema"]),
-        "application/octet-stream" => "raw bytes".to_owned(),
-        "text/event-stream" => "server-sent events".to_owned(),
-        _ => format!("`{media}`"),
-    }));
+    let forms =
+        Vec::from_iter(fields(&message["content"]).into_iter().map(|(media, form)| match media {
+            "application/json" => kind(&form["schema"]),
+            "application/octet-stream" => "raw bytes".to_owned(),
+            "text/event-stream" => "server-sent events".to_owned(),
+            _ => format!("`{media}`"),
+        }));
     if forms.is_empty() { ".".to_owned() } else { format!(": {}.", forms.join(" or ")) }
 }
 
@@ -121,7 +136,8 @@ fn describe_type((name, schema): (&str, &Value)) -> String {
         }
         let rows = Vec::from_iter(fields(&part["properties"]).into_iter().map(|(field, value)| {
             let optional = if is_required(part, field) { "" } else { ", optional" };
-            let meaning = items(&value["oneOf"]).iter().chain([value]).map(|it| text(&it["description"]));
+            let meaning =
+                items(&value["oneOf"]).iter().chain([value]).map(|it| text(&it["description"]));
             [format!("`{field}`"), kind(value) + optional, meaning.collect()]
         }));
         page += &table(["field", "type", "meaning"], &rows);

@@ -48,7 +48,11 @@ impl Raw {
         let mut raw = Self::open(fixture, from).await;
         let (block, size) = (4096_u32.to_le_bytes(), 8192_u64.to_le_bytes());
         let lengths = [purpose.len() as u8, 1, 0, 0, 0, 0, 0];
-        raw.write(1, &[&[15], &[1; 16], &block, &size, &lengths, purpose.as_bytes(), b"f", &KEY, &KEY]).await;
+        raw.write(
+            1,
+            &[&[15], &[1; 16], &block, &size, &lengths, purpose.as_bytes(), b"f", &KEY, &KEY],
+        )
+        .await;
         raw
     }
 
@@ -59,7 +63,10 @@ impl Raw {
 
     async fn write(&mut self, tag: u8, parts: &[&[u8]]) {
         let body = parts.concat();
-        self.0.write_all(&[&[tag][..], &(body.len() as u32).to_le_bytes(), &body].concat()).await.unwrap();
+        self.0
+            .write_all(&[&[tag][..], &(body.len() as u32).to_le_bytes(), &body].concat())
+            .await
+            .unwrap();
     }
 
     /// Returns the tag of the next message, except progress.
@@ -79,9 +86,10 @@ impl Raw {
 #[tokio::test]
 async fn unexpected_offer_ends_no_other_transfer() {
     let inbox = tempfile::tempdir().unwrap();
-    let fixture = Fixture::with(|builder| builder.receive("raw", InboxPolicy::new(inbox.path()))).await;
-    let [sender, limited] =
-        [(10, ""), (11, "prefix=a")].map(|(id, rights)| fixture.endpoint(&fixture.limited(id, rights)));
+    let fixture =
+        Fixture::with(|builder| builder.receive("raw", InboxPolicy::new(inbox.path()))).await;
+    let [sender, limited] = [(10, ""), (11, "prefix=a")]
+        .map(|(id, rights)| fixture.endpoint(&fixture.limited(id, rights)));
     let mut running = Raw::begin(&fixture, &sender).await;
     for purpose in ["raw", "octopii.tree", "octopii.packs", "octopii.fetch"] {
         assert_eq!(Raw::offer(&fixture, &limited, purpose).await.answer().await, 3, "{purpose}");

@@ -55,7 +55,11 @@ const NOBODY: &str = "-- -------- ----";
 fn identities(fixture: &Fixture) -> Vec<Identity> {
     let roles = [(8, PeerRole::Member), (9, PeerRole::Operator)];
     let clients = (10..).zip(CLIENTS).map(|(id, rights)| fixture.limited(id, rights));
-    roles.into_iter().map(|(id, role)| fixture.authority.issue_as(id, role).unwrap()).chain(clients).collect()
+    roles
+        .into_iter()
+        .map(|(id, role)| fixture.authority.issue_as(id, role).unwrap())
+        .chain(clients)
+        .collect()
 }
 
 /// Collects all differences, so that one run shows them.
@@ -122,7 +126,11 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.token.list", none(), ADMINISTRATORS),
         ("octopii.token.revoke", Json(json!("missing")), OPERATORS),
         ("octopii.token.rights", none(), ADMINISTRATORS),
-        ("octopii.watch_shared", Failing(json!({ "path": "missing", "exclude": "" }), "missing"), FETCHERS),
+        (
+            "octopii.watch_shared",
+            Failing(json!({ "path": "missing", "exclude": "" }), "missing"),
+            FETCHERS,
+        ),
     ];
     for (session, key, readers, writers) in
         [(1, "in/a", READERS, WRITERS), (3, "out", ALL_KEYS, WRITERS_OF_ALL_KEYS)]
@@ -171,7 +179,8 @@ fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
         // The answer has only the releases that the caller can read.
         rows.push((method, read(Value::Null), ALL));
     }
-    let demand = json!({ "name": "site", "content": content, "largest": null, "is_for_voters": true });
+    let demand =
+        json!({ "name": "site", "content": content, "largest": null, "is_for_voters": true });
     rows.push(("octopii.release_room", Json(demand), PUBLISHERS_OF_SITE));
     rows
 }
@@ -185,17 +194,25 @@ fn release_changes(content: &Value) -> Vec<(Request, &'static str)> {
     let progress = json!({ "rollout": 0, "standing": "Busy", "good": null, "leftovers": 0 });
     let follow = json!({ "report": report, "progress": progress, "replaces": null });
     let origin = json!({ "node": 0, "publisher": null, "note": null });
-    let publish = json!({ "content": content, "created": 0, "origin": origin, "needs_ledger": false });
+    let publish =
+        json!({ "content": content, "created": 0, "origin": origin, "needs_ledger": false });
     let order = json!({ "version": 1, "ordered": 0, "is_staged": false, "keep": null });
-    let switch = json!({ "version": 1, "ordered": 0, "action": "Switch", "keep": null, "interrupts": true });
+    let switch =
+        json!({ "version": 1, "ordered": 0, "action": "Switch", "keep": null, "interrupts": true });
     let change = |change: Value| json!(["site", change]);
     vec![
         (Json(change(json!({ "Report": report }))), FOLLOWERS_OF_SITE),
         (Json(change(json!({ "Follow": follow }))), FOLLOWERS_OF_SITE),
         (Failing(change(json!({ "Use": order })), "no longer exists"), PUBLISHERS_OF_SITE),
         (Failing(change(json!({ "Order": switch })), "no longer exists"), PUBLISHERS_OF_SITE),
-        (Failing(change(json!({ "Cancel": { "ordered": 0 } })), "has no rollout"), PUBLISHERS_OF_SITE),
-        (Json(change(json!({ "Begin": { "content": content, "created": 0 } }))), PUBLISHERS_OF_SITE),
+        (
+            Failing(change(json!({ "Cancel": { "ordered": 0 } })), "has no rollout"),
+            PUBLISHERS_OF_SITE,
+        ),
+        (
+            Json(change(json!({ "Begin": { "content": content, "created": 0 } }))),
+            PUBLISHERS_OF_SITE,
+        ),
         (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
         (Json(change(json!({ "Publish": publish }))), PUBLISHERS_OF_SITE),
         (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
@@ -237,7 +254,8 @@ async fn call(client: &Client, method: &MethodInfo, request: &Request) -> Result
 async fn every_method_beside_every_certificate() {
     let (fixture, rows, mut table) = (Fixture::start().await, rows(), Table::default());
     fixture.node().upgrade().await.unwrap();
-    let clients: Vec<_> = identities(&fixture).iter().map(|identity| fixture.client(identity)).collect();
+    let clients: Vec<_> =
+        identities(&fixture).iter().map(|identity| fixture.client(identity)).collect();
     let methods: Vec<MethodInfo> =
         clients[0].rpc().call(fixture.node().local_addr(), METHODS, &(), PATIENCE).await.unwrap();
     assert_eq!(
@@ -251,7 +269,9 @@ async fn every_method_beside_every_certificate() {
         for client in &clients {
             permitted.push(match (call(client, method, request).await, request) {
                 (Err(status), Request::Failing(_, text)) if status.message.contains(text) => true,
-                (Err(status), _) if status.message.contains("replicates no `Replicated` type") => true,
+                (Err(status), _) if status.message.contains("replicates no `Replicated` type") => {
+                    true
+                }
                 (Err(status), _) if status.code == Code::PermissionDenied => false,
                 (outcome, _) => {
                     table.0.extend(outcome.err().map(|status| format!("{name}: {status}")));
@@ -267,13 +287,15 @@ async fn every_method_beside_every_certificate() {
 #[tokio::test]
 async fn every_kind_of_stream_beside_every_certificate() {
     let (inbox, mut table) = (tempfile::tempdir().unwrap(), Table::default());
-    let fixture = Fixture::with(|builder| builder.receive("raw", InboxPolicy::new(inbox.path()))).await;
+    let fixture =
+        Fixture::with(|builder| builder.receive("raw", InboxPolicy::new(inbox.path()))).await;
     let (node, shared) = (fixture.node().clone(), fixture.dir.path().join("shared"));
     let addr = node.local_addr();
     tokio::spawn(async move { while node.next_message().await.is_some() {} });
     let mut columns = Vec::new();
     for identity in identities(&fixture) {
-        let peer = fixture.peer(&identity.node_id().to_string(), IdentitySource::Identity(identity)).await;
+        let peer =
+            fixture.peer(&identity.node_id().to_string(), IdentitySource::Identity(identity)).await;
         let outcomes = [
             peer.peer(addr).send("message").await.map_err(|e| e.to_string()),
             peer.transfer(shared.join("file"), addr).await.map(drop).map_err(|e| e.to_string()),
@@ -306,15 +328,20 @@ async fn every_kind_of_stream_beside_every_certificate() {
         (StreamKind::Transfer, "fetch from a relay", RELAYED),
         (StreamKind::Raft, "consensus", MEMBERS),
     ];
-    assert_eq!(BTreeSet::from(rows.map(|row| row.0)), StreamKind::ALL.into(), "each kind needs a row");
+    assert_eq!(
+        BTreeSet::from(rows.map(|row| row.0)),
+        StreamKind::ALL.into(),
+        "each kind needs a row"
+    );
     for (at, (_, name, expected)) in rows.into_iter().enumerate() {
         table.compare(name, expected, &columns.iter().map(|column| column[at]).collect::<Vec<_>>());
     }
     assert!(table.0.is_empty(), "{:#?}", table.0);
 }
 
-/// The columns: no token, that of a file, an operator, a client, read-only, the prefix `in/` with its locks, and both limits.
-/// Then the release `site`, all releases, and the prefix with another release.
+/// The columns: no token, that of a file, an operator, a client, read-only, the prefix `in/` with
+/// its locks, and both limits. Then the release `site`, all releases, and the prefix with another
+/// release.
 const ROUTES: [(&str, &str, &str, &str); 43] = [
     ("/v1/kv/{key}", "PUT /v1/kv/in/a", "", "-- ++-+- --+"),
     ("/v1/kv/{key}", "PUT /v1/kv/out", "", "-- ++--- ---"),
@@ -348,8 +375,18 @@ const ROUTES: [(&str, &str, &str, &str); 43] = [
     ("/v1/releases", "GET /v1/releases", "", "-- ++--- +++"),
     ("/v1/releases/{name}", "GET /v1/releases/site", "", "-- ++--- ++-"),
     ("/v1/releases/{name}/{version}", "GET /v1/releases/site/current", "", "-- ++--- ++-"),
-    ("/v1/releases/{name}/{version}/{path}", "GET /v1/releases/site/current/file", "", "-- ++--- ++-"),
-    ("/v1/releases/{name}/{version}/{path}", "HEAD /v1/releases/site/current/file", "", "-- ++--- ++-"),
+    (
+        "/v1/releases/{name}/{version}/{path}",
+        "GET /v1/releases/site/current/file",
+        "",
+        "-- ++--- ++-",
+    ),
+    (
+        "/v1/releases/{name}/{version}/{path}",
+        "HEAD /v1/releases/site/current/file",
+        "",
+        "-- ++--- ++-",
+    ),
     ("/v1/token", "GET /v1/token", "", "-+ +++++ +++"),
     ("/v1/openapi.json", "GET /v1/openapi.json", "", "-+ +++++ +++"),
     ("/status.json", "GET /status.json", "", "-+ +++-- ---"),
@@ -368,18 +405,24 @@ async fn every_route_beside_every_token() {
     settings.token_file = Some(file.clone());
     let server = HttpServer::start(fixture.node(), &settings).await.unwrap();
     let of_file = std::fs::read_to_string(file).unwrap().trim().to_owned();
-    let user =
-        |secret| (User { addr: server.local_addr(), secret, token: HttpToken::default() }, "1".to_owned());
+    let user = |secret| {
+        (User { addr: server.local_addr(), secret, token: HttpToken::default() }, "1".to_owned())
+    };
     let mut users = vec![user(String::new()), user(of_file)];
     let shared = fixture.dir.path().join("shared");
     fixture.node().releases().put("site", shared).await.unwrap();
-    for column in ["operator", "", "read-only", "prefix", "prefix read-only", "=site", "=*", "prefix =other"]
+    for column in
+        ["operator", "", "read-only", "prefix", "prefix read-only", "=site", "=*", "prefix =other"]
     {
         let limit = |token: &mut HttpTokenRequest| {
-            (token.is_operator, token.is_read_only) = (column == "operator", column.contains("read-only"));
+            (token.is_operator, token.is_read_only) =
+                (column == "operator", column.contains("read-only"));
             token.releases.extend(column.split_once('=').map(|(_, name)| name.to_owned()));
             token.prefixes.extend(
-                ["in/", "locks/in/"].map(Vec::from).into_iter().filter(|_| column.contains("prefix")),
+                ["in/", "locks/in/"]
+                    .map(Vec::from)
+                    .into_iter()
+                    .filter(|_| column.contains("prefix")),
             );
         };
         let user = fixture.cluster.user_with(limit).await;
@@ -387,17 +430,26 @@ async fn every_route_beside_every_token() {
         users.push((user, lease));
     }
 
-    let has_row =
-        |path: &str, method: &str| ROUTES.iter().any(|row| row.0 == path && row.1.starts_with(method));
+    let has_row = |path: &str, method: &str| {
+        ROUTES.iter().any(|row| row.0 == path && row.1.starts_with(method))
+    };
     let document = users[2].0.ask("GET /v1/openapi.json", "").await.ok();
     for (path, item) in document["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
-            assert!(has_row(path, &method.to_uppercase()), "{} needs a row", text(&operation["operationId"]));
+            assert!(
+                has_row(path, &method.to_uppercase()),
+                "{} needs a row",
+                text(&operation["operationId"])
+            );
         }
     }
     // A route can be missing from the document.
-    let sources = [include_str!("../../../src/api.rs"), include_str!("../../../src/monitoring.rs")].concat();
-    for path in sources.split(".route(").skip(1).map(|rest| rest.split('"').nth(1).unwrap().replace('*', ""))
+    let sources =
+        [include_str!("../../../src/api.rs"), include_str!("../../../src/monitoring.rs")].concat();
+    for path in sources
+        .split(".route(")
+        .skip(1)
+        .map(|rest| rest.split('"').nth(1).unwrap().replace('*', ""))
     {
         assert!(has_row(&path, ""), "{path} needs a row");
     }
@@ -405,9 +457,14 @@ async fn every_route_beside_every_token() {
     for (_, line, body, expected) in ROUTES {
         let mut permitted = Vec::new();
         for (user, lease) in &users {
-            let status =
-                user.open(&line.replace("LEASE", lease), &[], body.replace("LEASE", lease)).await.status();
-            assert!(status.is_success() || [401, 403].contains(&status.as_u16()), "{line}: {status}");
+            let status = user
+                .open(&line.replace("LEASE", lease), &[], body.replace("LEASE", lease))
+                .await
+                .status();
+            assert!(
+                status.is_success() || [401, 403].contains(&status.as_u16()),
+                "{line}: {status}"
+            );
             permitted.push(status.is_success());
         }
         table.compare(&format!("{line} {body}"), expected, &permitted);

@@ -59,7 +59,8 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     let Some(saved) = saved else { return Ok(is_pending) };
     let keep_bytes =
         if machine.room.is_short() { config.keep_bytes.min(SHORT_KEEP) } else { config.keep_bytes };
-    let mut last = machine.growth().purgeable(keep_bytes, saved).max(outdated.filter(|last| *last <= saved));
+    let mut last =
+        machine.growth().purgeable(keep_bytes, saved).max(outdated.filter(|last| *last <= saved));
     if last <= purged {
         return Ok(is_pending);
     }
@@ -78,7 +79,8 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
 
 /// Returns the last entry that no running member needs from this node.
 ///
-/// A member that receives a snapshot needs all entries after it. Without them, it would need the next snapshot.
+/// A member that receives a snapshot needs all entries after it. Without them, it would need the
+/// next snapshot.
 fn replicated(raft: &Raft, network: &Network) -> Option<u64> {
     let in_transit = &network.snapshots_in_transit;
     let recently = network.config.append_timeout;

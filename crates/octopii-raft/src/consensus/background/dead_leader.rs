@@ -1,11 +1,13 @@
-//! Replaces a leader after the end of its process, without the wait for its lease and for an election timeout.
+//! Replaces a leader after the end of its process, without the wait for its lease and for an
+//! election timeout.
 //!
-//! If its connection to the leader is in doubt, a follower probes the leader, and asks the other voters to do the same. If
-//! a majority has its own doubt and gets no sign of life, its most up-to-date voter starts an election that ignores the
-//! lease. The election itself is an ordinary one, so safety depends on none of this.
+//! If its connection to the leader is in doubt, a follower probes the leader, and asks the other
+//! voters to do the same. If a majority has its own doubt and gets no sign of life, its most
+//! up-to-date voter starts an election that ignores the lease. The election itself is an ordinary
+//! one, so safety depends on none of this.
 //!
-//! The question replaces the pre-vote. For a pre-vote, each voter would have to end the lease, and openraft would not renew
-//! it for the rest of the term. The question leaves no state behind.
+//! The question replaces the pre-vote. For a pre-vote, each voter would have to end the lease, and
+//! openraft would not renew it for the rest of the term. The question leaves no state behind.
 //!
 //! A leader that stops in order needs none of this, because it hands over (`handover.rs`).
 
@@ -29,22 +31,26 @@ use crate::network::removal::Removal;
 use crate::protocol::types::{LogId, Vote, is_majority};
 use crate::protocol::wire::WireVote;
 
-/// Silence that confirms a doubt, in addition to the round trips. The last probe leaves after 50 ms, and a firewall that
-/// reloads its rules rejects for less.
+/// Silence that confirms a doubt, in addition to the round trips. The last probe leaves after
+/// 50 ms, and a firewall that reloads its rules rejects for less.
 const SILENCE: Duration = Duration::from_millis(60);
 
-/// Interval of the probes. Their silence counts, and not further reports of a closed port, because Linux sends few of these.
+/// Interval of the probes. Their silence counts, and not further reports of a closed port, because
+/// Linux sends few of these.
 const PROBE_EVERY: Duration = Duration::from_millis(10);
 
-/// Number of times that a follower asks the voters about one silence. After that, the timeouts apply.
+/// Number of times that a follower asks the voters about one silence. After that, the timeouts
+/// apply.
 const ROUNDS: usize = 3;
 
 pub(crate) struct DeadLeader {
     local: LocalNode,
     network: Network,
-    /// The vote of the leader, and the connection to it. The endpoint forgets a connection when it is closed.
+    /// The vote of the leader, and the connection to it. The endpoint forgets a connection when it
+    /// is closed.
     followed: Mutex<Option<(Vote, Connection)>>,
-    /// Arrival of the latest entries or heartbeat. Behind NAT, they use another connection than the probes.
+    /// Arrival of the latest entries or heartbeat. Behind NAT, they use another connection than the
+    /// probes.
     heard: Mutex<Option<Instant>>,
 }
 
@@ -58,7 +64,8 @@ impl DeadLeader {
         *self.heard.lock() = Some(Instant::now());
     }
 
-    /// Returns whether a leader has called since probes began at `begun`. Its last requests can still be on their way then.
+    /// Returns whether a leader has called since probes began at `begun`. Its last requests can
+    /// still be on their way then.
     fn has_heard_since(&self, begun: Instant) -> bool {
         *self.heard.lock() > Some(begun + PROBE_EVERY)
     }
@@ -87,14 +94,17 @@ impl DeadLeader {
 
     /// Returns the connection to the leader, if `vote` names an elected one besides this node.
     async fn connect(&self, vote: Vote) -> Option<Connection> {
-        let leader = Some(vote.leader_id.node_id).filter(|id| vote.committed && *id != self.local.node_id)?;
+        let leader = Some(vote.leader_id.node_id)
+            .filter(|id| vote.committed && *id != self.local.node_id)?;
         let end = Instant::now() + self.network.patience();
-        let connection = self.network.connect(leader, &self.local.member(leader)?, end).await.ok()?;
+        let connection =
+            self.network.connect(leader, &self.local.member(leader)?, end).await.ok()?;
         *self.followed.lock() = Some((vote, connection.clone()));
         Some(connection)
     }
 
-    /// Waits for a doubt, and starts an election if it is this node's turn. Returns false if the doubt was withdrawn.
+    /// Waits for a doubt, and starts an election if it is this node's turn. Returns false if the
+    /// doubt was withdrawn.
     async fn act_on_doubt(&self, vote: Vote, connection: &Connection) -> bool {
         connection.doubted().await;
         for _ in 0..ROUNDS {
@@ -110,23 +120,32 @@ impl DeadLeader {
             // An earlier release lacks this method, so it counts as a voter without a doubt.
             let asking = others.map(async |id| {
                 let member = membership.get_node(&id)?;
-                let reply: LeaderGoneReply =
-                    self.network.call(id, member, message::LEADER_GONE, question, limit).await.ok()?;
+                let reply: LeaderGoneReply = self
+                    .network
+                    .call(id, member, message::LEADER_GONE, question, limit)
+                    .await
+                    .ok()?;
                 Some((id, LogId::from(reply?)))
             });
             let begun = Instant::now();
             let (own, answers) = tokio::join!(self.confirm(vote), join_all(asking));
-            let Some(own) = own.filter(|_| connection.is_in_doubt() && !self.has_heard_since(begun)) else {
+            let Some(own) =
+                own.filter(|_| connection.is_in_doubt() && !self.has_heard_since(begun))
+            else {
                 return false;
             };
             let agreed: BTreeMap<_, _> =
                 answers.into_iter().flatten().chain([(self.local.node_id, own)]).collect();
             // The others have a doubt of their own, so a better candidate asks too.
             let best = agreed.iter().max_by_key(|(id, last)| (**last, **id)).map(|(id, _)| *id);
-            if best == Some(self.local.node_id) && is_majority(&membership, &agreed.into_keys().collect()) {
-                // The core ignores this if its vote has changed. The status reports a core that has stopped.
+            if best == Some(self.local.node_id)
+                && is_majority(&membership, &agreed.into_keys().collect())
+            {
+                // The core ignores this if its vote has changed. The status reports a core that has
+                // stopped.
                 let succession = TransferLeaderRequest::new(vote, self.local.node_id, None);
-                let started = catch_core_panic(self.local.raft.handle_transfer_leader(succession)).await;
+                let started =
+                    catch_core_panic(self.local.raft.handle_transfer_leader(succession)).await;
                 tracing::debug!(
                     ?started,
                     "the process of the leader has ended, so this node starts an election"
@@ -137,14 +156,17 @@ impl DeadLeader {
         true
     }
 
-    /// Probes the leader with this vote. If its process seems to have ended, returns the last entry of this node.
+    /// Probes the leader with this vote. If its process seems to have ended, returns the last entry
+    /// of this node.
     pub(crate) async fn confirm(&self, vote: Vote) -> Option<LogId> {
-        let (_, connection) = self.followed.lock().clone().filter(|(followed, _)| *followed == vote)?;
+        let (_, connection) =
+            self.followed.lock().clone().filter(|(followed, _)| *followed == vote)?;
         let leader = vote.leader_id.node_id;
         let member = self.local.member(vote.leader_id.node_id)?;
         let begun = Instant::now();
         let received = connection.stats().bytes_received;
-        // A pause of this node must not count as silence of the leader, so the clock does not end the loop.
+        // A pause of this node must not count as silence of the leader, so the clock does not end
+        // the loop.
         for _ in 0..silence(&connection).as_millis() / PROBE_EVERY.as_millis() {
             let next = Instant::now() + PROBE_EVERY;
             // Any datagram is a sign of life, so the outcome of the call does not matter.
@@ -153,7 +175,8 @@ impl DeadLeader {
                 .call::<_, MembershipReply>(leader, &member, message::MEMBERSHIP, (), PROBE_EVERY)
                 .await;
             sleep_until(next).await;
-            let current = self.network.endpoint.cached_connection(&member.addr).filter(|it| !it.is_closed());
+            let current =
+                self.network.endpoint.cached_connection(&member.addr).filter(|it| !it.is_closed());
             let is_alive = current.is_some_and(|current| match current.id() == connection.id() {
                 true => current.stats().bytes_received != received,
                 // A restarted process no longer leads.
@@ -187,10 +210,15 @@ mod tests {
     async fn silence_over_tcp_outlasts_the_head_start_of_udp() {
         let authority = ClusterAuthority::generate().unwrap();
         let executor = Executor::new(tokio::runtime::Handle::current());
-        let bind = |id| Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default());
-        let leader = (0..100).map(|_| bind(1).unwrap()).find(|node| node.listen_on_tcp().is_ok()).unwrap();
+        let bind = |id| {
+            Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default())
+        };
+        let leader =
+            (0..100).map(|_| bind(1).unwrap()).find(|node| node.listen_on_tcp().is_ok()).unwrap();
         let follower = bind(2).unwrap();
         follower.set_transport(Transport::Tcp);
-        assert!(silence(&follower.connect(leader.local_addr()).await.unwrap()) >= HEAD_START + SILENCE);
+        assert!(
+            silence(&follower.connect(leader.local_addr()).await.unwrap()) >= HEAD_START + SILENCE
+        );
     }
 }

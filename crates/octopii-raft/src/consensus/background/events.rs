@@ -52,7 +52,8 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
             observer.observe(&metrics, silence(&metrics, &removal));
         }
         let is_alone = metrics.state.is_leader() && metrics.membership_config.nodes().count() == 1;
-        let is_settled = is_alone && observer.membership.as_ref() == Some(&metrics.membership_config);
+        let is_settled =
+            is_alone && observer.membership.as_ref() == Some(&metrics.membership_config);
         let changed = match is_settled {
             true => Ok(changes.changed().await),
             false => timeout(TICK, changes.changed()).await,
@@ -67,7 +68,8 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
     }
 }
 
-/// Returns whether a majority has answered this leader recently, or a leader has called this follower.
+/// Returns whether a majority has answered this leader recently, or a leader has called this
+/// follower.
 pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConfig) -> bool {
     let metrics = local.raft.metrics().borrow_watched().clone();
     metrics.running_state.is_ok()
@@ -75,11 +77,17 @@ pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConf
 }
 
 /// Returns the leader, unless this node has had no sign of a quorum for too long.
-pub(crate) fn living_leader(local: &LocalNode, removal: &Removal, network: &Network) -> Option<NodeId> {
+pub(crate) fn living_leader(
+    local: &LocalNode,
+    removal: &Removal,
+    network: &Network,
+) -> Option<NodeId> {
     let metrics = local.raft.metrics().borrow_watched().clone();
     // The votes are the first sign of a quorum.
-    let since_election =
-        metrics.state.is_leader().then(|| network.counters.time_since_election(metrics.current_term));
+    let since_election = metrics
+        .state
+        .is_leader()
+        .then(|| network.counters.time_since_election(metrics.current_term));
     let is_recent = silence(&metrics, removal)
         .or(since_election)
         .is_some_and(|silence| silence < patience(&network.config));
@@ -89,7 +97,8 @@ pub(crate) fn living_leader(local: &LocalNode, removal: &Removal, network: &Netw
 /// Returns the members that have not answered this leader recently.
 pub(crate) fn silent_members(local: &LocalNode, config: &RaftConfig) -> BTreeSet<NodeId> {
     let answers = local.raft.data_metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
-    let silent = answers.into_iter().filter(|(_, at)| at.is_none_or(|at| at.elapsed() >= patience(config)));
+    let silent =
+        answers.into_iter().filter(|(_, at)| at.is_none_or(|at| at.elapsed() >= patience(config)));
     silent.map(|(id, _)| id).filter(|id| *id != local.node_id).collect()
 }
 
@@ -139,7 +148,10 @@ impl Observer<'_> {
     fn observe_store(&mut self) {
         let is_damaged = self.network.machine.is_damaged();
         if is_damaged && !self.is_damaged {
-            self.record(EventKind::Damaged, format!("a part of the store cannot be read. {HOW_TO_REPAIR}"));
+            self.record(
+                EventKind::Damaged,
+                format!("a part of the store cannot be read. {HOW_TO_REPAIR}"),
+            );
         }
         self.is_damaged = is_damaged;
     }
@@ -162,8 +174,11 @@ impl Observer<'_> {
         let now = Instant::now();
         let patience = patience(&self.network.config);
         let is_member = metrics.membership_config.get_node(&metrics.id).is_some();
-        let contact =
-            if is_member { silence.and_then(|silence| now.checked_sub(silence)) } else { Some(now) };
+        let contact = if is_member {
+            silence.and_then(|silence| now.checked_sub(silence))
+        } else {
+            Some(now)
+        };
         self.last_contact = self.last_contact.max(contact.unwrap_or(self.last_contact));
         let is_lost = now.duration_since(self.last_contact) >= patience;
         match (std::mem::replace(&mut self.has_lost_quorum, is_lost), is_lost) {
@@ -178,7 +193,10 @@ impl Observer<'_> {
                 self.record(EventKind::QuorumLost, message);
             }
             (true, false) => {
-                self.record(EventKind::QuorumRestored, "this node reaches a quorum again".to_owned());
+                self.record(
+                    EventKind::QuorumRestored,
+                    "this node reaches a quorum again".to_owned(),
+                );
             }
             _ => {}
         }
@@ -223,7 +241,8 @@ impl Observer<'_> {
         let (Some(committed), Some(applied)) = (committed, metrics.last_applied) else { return };
         let Some(&is_voter) = votes(membership).get(&id) else { return };
         // A follower without room gets no entries, so it falls behind at once.
-        let is_full = self.was_member && !metrics.state.is_leader() && self.network.machine.room.own() < 0;
+        let is_full =
+            self.was_member && !metrics.state.is_leader() && self.network.machine.room.own() < 0;
         if self.leader.is_none() || is_full || applied.index + CAUGHT_UP < committed.index {
             return;
         }
@@ -234,20 +253,28 @@ impl Observer<'_> {
                 format!("node {id} has joined the cluster as a {}", role(is_voter)),
             );
         } else if !metrics.state.is_leader() {
-            self.record(EventKind::CaughtUp, format!("node {id} has caught up, at entry {}", applied.index));
+            self.record(
+                EventKind::CaughtUp,
+                format!("node {id} has caught up, at entry {}", applied.index),
+            );
         }
     }
 
     /// Reports on the leader that members fall silent and catch up.
     fn observe_members(&mut self, metrics: &Metrics) {
-        let (Some(answers), Some(matches)) = (&metrics.heartbeat, &metrics.replication) else { return };
+        let (Some(answers), Some(matches)) = (&metrics.heartbeat, &metrics.replication) else {
+            return;
+        };
         let patience = patience(&self.network.config);
         let last = metrics.last_log_index.unwrap_or(0);
-        for (&id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id) {
+        for (&id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id)
+        {
             let silence = answers.get(&id).copied().flatten().map(|at| at.elapsed());
-            let matched = matches.get(&id).copied().flatten().filter(|entry| entry.index + CAUGHT_UP >= last);
+            let matched =
+                matches.get(&id).copied().flatten().filter(|entry| entry.index + CAUGHT_UP >= last);
             // A new member has not answered yet.
-            let is_known = self.membership.as_ref().is_none_or(|known| known.get_node(&id).is_some());
+            let is_known =
+                self.membership.as_ref().is_none_or(|known| known.get_node(&id).is_some());
             if silence.unwrap_or(self.leader_since.elapsed()) >= patience {
                 if is_known && self.lagging.insert(id) {
                     self.record(
@@ -273,7 +300,10 @@ impl Observer<'_> {
 
 /// Returns for each member whether it is a voter.
 fn votes(membership: &StoredMembership) -> BTreeMap<NodeId, bool> {
-    membership.nodes().map(|(id, _)| (*id, membership.voter_ids().any(|voter| voter == *id))).collect()
+    membership
+        .nodes()
+        .map(|(id, _)| (*id, membership.voter_ids().any(|voter| voter == *id)))
+        .collect()
 }
 
 fn role(is_voter: bool) -> &'static str {

@@ -1,4 +1,5 @@
-//! Keeps one full disk from stopping the cluster, and lets deletions reach a follower that is behind for lack of room.
+//! Keeps one full disk from stopping the cluster, and lets deletions reach a follower that is
+//! behind for lack of room.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,8 @@ use crate::core::catch_core_panic;
 /// Pause between two checks. The members have reported to a new leader by then.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Part of its reserve that a follower can use for a snapshot. The rest is for its log and the segments in transit.
+/// Part of its reserve that a follower can use for a snapshot. The rest is for its log and the
+/// segments in transit.
 const USABLE_RESERVE: i64 = 40 << 20;
 
 /// Size of the deletions after which the leader checks again whether the store fits.
@@ -36,20 +38,26 @@ pub(crate) async fn run(leader: LeaderOperations) {
         // An installed snapshot starts to count again.
         checked = deleted.min(checked);
         sent = deleted.min(sent);
-        if let Some((member, room, next)) = stalled(&leader).filter(|_| deleted >= checked + MIN_DELETED) {
+        if let Some((member, room, next)) =
+            stalled(&leader).filter(|_| deleted >= checked + MIN_DELETED)
+        {
             checked = deleted;
-            // Frequent small deletions, such as those of locks, must not cause one snapshot after the other.
+            // Frequent small deletions, such as those of locks, must not cause one snapshot after
+            // the other.
             let limit = (deleted - sent).min((room + USABLE_RESERVE).max(0).unsigned_abs());
             match replace_log(&leader, next, limit).await {
                 Ok(true) => sent = deleted,
                 Ok(false) => {}
-                Err(error) => tracing::warn!("cannot prepare a snapshot for node {member}: {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot prepare a snapshot for node {member}: {error}")
+                }
             }
         }
     }
 }
 
-/// Passes the leadership on, if this node would refuse growth that a majority can take. Returns false if no successor has taken it.
+/// Passes the leadership on, if this node would refuse growth that a majority can take. Returns
+/// false if no successor has taken it.
 async fn hand_over(leader: &LeaderOperations) -> bool {
     let successors = leader.network.successors_with_room();
     for &to in &successors {
@@ -61,7 +69,8 @@ async fn hand_over(leader: &LeaderOperations) -> bool {
     successors.is_empty()
 }
 
-/// Returns the member with the most room among those that are full and behind, with that room and the entry that it needs next.
+/// Returns the member with the most room among those that are full and behind, with that room and
+/// the entry that it needs next.
 fn stalled(leader: &LeaderOperations) -> Option<(NodeId, i64, u64)> {
     let metrics = leader.local.raft.data_metrics().borrow_watched().clone();
     let reports = leader.network.machine.room.reports().into_iter().filter(|(_, room)| *room < 0);
@@ -72,9 +81,11 @@ fn stalled(leader: &LeaderOperations) -> Option<(NodeId, i64, u64)> {
     behind.max_by_key(|(_, room, _)| *room)
 }
 
-/// Purges the log up to the entry `next`, if the store has at most `limit` bytes. Returns whether it did.
+/// Purges the log up to the entry `next`, if the store has at most `limit` bytes. Returns whether
+/// it did.
 ///
-/// In the log, the deletions follow entries for which the member has no room. A snapshot skips both.
+/// In the log, the deletions follow entries for which the member has no room. A snapshot skips
+/// both.
 async fn replace_log(leader: &LeaderOperations, next: u64, limit: u64) -> io::Result<bool> {
     let raft = &leader.local.raft;
     let machine = &leader.network.machine;
@@ -95,7 +106,8 @@ async fn replace_log(leader: &LeaderOperations, next: u64, limit: u64) -> io::Re
     machine.snapshot_with(last).await?;
     // openraft purges only what a snapshot that it knows has replaced.
     let waiting = raft.wait(Some(leader.config.request_timeout));
-    let is_known = waiting.metrics(|now| now.snapshot.is_some_and(|id| id.index >= next), "a snapshot");
+    let is_known =
+        waiting.metrics(|now| now.snapshot.is_some_and(|id| id.index >= next), "a snapshot");
     is_known.await.map_err(io::Error::other)?;
     catch_core_panic(raft.trigger().purge_log(next)).await.map_err(io::Error::other)?;
     Ok(true)

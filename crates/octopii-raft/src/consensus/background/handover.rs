@@ -1,4 +1,5 @@
-//! Hands the leadership to another voter if the leader stops, cannot read a snapshot, or has a stuck log or state machine.
+//! Hands the leadership to another voter if the leader stops, cannot read a snapshot, or has a
+//! stuck log or state machine.
 //!
 //! A stuck leader still sends heartbeats and commits entries, but it answers no proposal.
 
@@ -20,24 +21,30 @@ use crate::protocol::wire::WireVote;
 /// Longest delay of a shutdown, however long the election timeout is.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 
-/// First pause after a handover for an unreadable snapshot. It doubles, because the other voters can be damaged too.
+/// First pause after a handover for an unreadable snapshot. It doubles, because the other voters
+/// can be damaged too.
 const DAMAGE_PAUSE: Duration = Duration::from_secs(30);
 
 /// Hands over if this node leads, so that the others need not find out that it has stopped.
 pub(crate) async fn before_stop(operations: &LeaderOperations) {
     let limit = operations.config.election_timeout_max.min(STOP_DELAY);
-    if operations.local.raft.is_leader() && timeout(limit, hand_over(operations)).await != Ok(Some(())) {
+    if operations.local.raft.is_leader()
+        && timeout(limit, hand_over(operations)).await != Ok(Some(()))
+    {
         tracing::debug!("this leader stops without a successor");
     }
 }
 
 /// Returns `None` if no other voter can lead.
-async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOperations) -> Option<()> {
+async fn hand_over(
+    LeaderOperations { local, network, config, .. }: &LeaderOperations,
+) -> Option<()> {
     let membership = local.membership();
     let progress = local.raft.data_metrics().borrow_watched().clone();
     let connected = membership.voter_ids().filter(|id| *id != local.node_id).filter_map(|id| {
         let member = membership.get_node(&id)?;
-        let connection = network.endpoint.cached_connection(&member.addr).filter(|it| !it.is_in_doubt())?;
+        let connection =
+            network.endpoint.cached_connection(&member.addr).filter(|it| !it.is_in_doubt())?;
         Some((id, (member, connection)))
     });
     let connected: BTreeMap<_, _> = connected.collect();
@@ -46,10 +53,12 @@ async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOpera
     }
     // The first answer comes from a voter that neither stops too nor is far away.
     let matched = progress.replication?;
-    let current =
-        connected.iter().filter(|(id, _)| matched.get(*id).copied().flatten() >= progress.local_committed);
+    let current = connected
+        .iter()
+        .filter(|(id, _)| matched.get(*id).copied().flatten() >= progress.local_committed);
     let asking = current.map(|(id, (member, connection))| {
-        let asking = network.call(*id, member, message::CURRENT_VOTE, (), config.heartbeat_interval);
+        let asking =
+            network.call(*id, member, message::CURRENT_VOTE, (), config.heartbeat_interval);
         Box::pin(async move { asking.await.map(|_: Option<WireVote>| (*id, connection)) })
     });
     let asking = Some(Vec::from_iter(asking)).filter(|asking| !asking.is_empty())?;
@@ -66,7 +75,8 @@ async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOpera
 /// Checks the progress after each heartbeat of this node. Returns if consensus stops.
 pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     // The next leader can still answer the requests that have waited that long.
-    let limit = (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
+    let limit =
+        (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
     let mut applying = Stall::new();
     let mut storing = Stall::new();
     let mut paused_until = Instant::now();
@@ -93,7 +103,10 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
             pause = 2 * pause;
             // A voter that needs the snapshot itself cannot lead.
             let purged = operations.local.raft.metrics().borrow_watched().purged;
-            ("this node cannot send its state".to_owned(), purged.and_then(|id| id.index.checked_sub(1)))
+            (
+                "this node cannot send its state".to_owned(),
+                purged.and_then(|id| id.index.checked_sub(1)),
+            )
         } else {
             continue;
         };
@@ -125,27 +138,29 @@ impl Stall {
 
     fn observe(&mut self, term: u64, position: Option<u64>, committed: Option<u64>) {
         let waiting = (position < committed).then_some(position);
-        // A stall from an earlier term would blame a new leader that has yet to store its first entry.
+        // A stall from an earlier term would blame a new leader that has yet to store its first
+        // entry.
         if waiting.is_none() || waiting != self.waiting || term != self.term {
             *self = Self { waiting, term, since: Instant::now() };
         }
     }
 }
 
-/// Returns the voter that has applied the most, if that is more than `applied`. A command that is slow on every member
-/// therefore causes no election.
+/// Returns the voter that has applied the most, if that is more than `applied`. A command that is
+/// slow on every member therefore causes no election.
 async fn successor(operations: &LeaderOperations, applied: Option<u64>) -> Option<NodeId> {
     let membership = operations.local.membership();
     let others = membership.voter_ids().filter(|id| *id != operations.local.node_id);
-    let asking =
-        others.filter_map(|id| Some((id, membership.get_node(&id)?))).map(|(id, member)| async move {
+    let asking = others.filter_map(|id| Some((id, membership.get_node(&id)?))).map(
+        |(id, member)| async move {
             // An older release does not report its progress. It is the last choice.
             let reply = operations.ask_version(id, member).await.ok()?;
             reply
                 .as_ref()
                 .is_none_or(|reply| reply.applied > applied)
                 .then(|| (reply.map(|reply| reply.applied), id))
-        });
+        },
+    );
     // Equal voters take turns, so that two damaged ones do not only choose each other.
     let turn = |id: NodeId| operations.local.node_id.wrapping_sub(id);
     join_all(asking)

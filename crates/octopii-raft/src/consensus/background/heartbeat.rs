@@ -1,4 +1,5 @@
-//! Sends the heartbeats of the leader, and stops the clock of openraft while no election can be due.
+//! Sends the heartbeats of the leader, and stops the clock of openraft while no election can be
+//! due.
 //!
 //! This clock wakes a node five times per heartbeat interval.
 
@@ -17,8 +18,8 @@ use crate::network::removal::Removal;
 
 /// Runs until consensus stops.
 ///
-/// A blocked state machine can also block the next task of its thread. The search for it therefore shares this task:
-/// either it runs, or the heartbeats end and the others elect a leader.
+/// A blocked state machine can also block the next task of its thread. The search for it therefore
+/// shares this task: either it runs, or the heartbeats end and the others elect a leader.
 pub(crate) async fn run(operations: LeaderOperations, removal: Arc<Removal>) {
     let sent = Notify::new();
     tokio::select! {

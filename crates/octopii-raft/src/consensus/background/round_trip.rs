@@ -13,8 +13,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Number of consecutive slow round trips that cause a warning. A new connection has few samples.
 const SLOW_LIMIT: u32 = 5;
 
-/// Monitors the round trips until a member is too far away for the heartbeat interval. Then logs a warning
-/// and returns.
+/// Monitors the round trips until a member is too far away for the heartbeat interval. Then logs a
+/// warning and returns.
 pub(crate) async fn monitor_round_trips(local: LocalNode, network: Network) {
     let mut slow = 0;
     while slow < SLOW_LIMIT {
@@ -39,14 +39,16 @@ pub(crate) async fn monitor_round_trips(local: LocalNode, network: Network) {
 
 fn farthest(local: &LocalNode, network: &Network) -> Option<(NodeId, Duration)> {
     let connections = network.endpoint.connections();
-    // Without a membership, check every connection: nodes that are too far apart may fail to form a cluster.
+    // Without a membership, check every connection: nodes that are too far apart may fail to form a
+    // cluster.
     let is_formed = local.membership().nodes().next().is_some();
-    let members = connections.iter().filter(|c| !is_formed || local.member(c.peer.node_id).is_some());
+    let members =
+        connections.iter().filter(|c| !is_formed || local.member(c.peer.node_id).is_some());
     members.map(|c| (c.peer.node_id, c.min_rtt)).max_by_key(|(_, rtt)| *rtt)
 }
 
-/// Returns the settings to change for members that are a round trip of `round_trip` apart, or `None` if the
-/// current settings fit.
+/// Returns the settings to change for members that are a round trip of `round_trip` apart, or
+/// `None` if the current settings fit.
 ///
 /// A heartbeat takes a round trip and some processing, and must finish within the interval.
 fn advice(config: &RaftConfig, round_trip: Duration) -> Option<String> {

@@ -1,6 +1,7 @@
 //! Keeps calling the members that do not answer, on new connections.
 //!
-//! A member that has lost its data learns from these calls that its cluster exists; see `earlier_cluster`.
+//! A member that has lost its data learns from these calls that its cluster exists; see
+//! `earlier_cluster`.
 
 use std::sync::Arc;
 
@@ -17,10 +18,13 @@ use crate::network::removal::Removal;
 /// Runs until consensus stops.
 pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
     let patience = network.patience();
-    // The leader expects answers from all members. A follower looks for the others only if it has no leader.
+    // The leader expects answers from all members. A follower looks for the others only if it has
+    // no leader.
     let is_silent = |id: NodeId| match &local.raft.metrics().borrow_watched().heartbeat {
         _ if removal.is_removed() => false,
-        Some(answers) => answers.get(&id).copied().flatten().is_none_or(|at| at.elapsed() > patience),
+        Some(answers) => {
+            answers.get(&id).copied().flatten().is_none_or(|at| at.elapsed() > patience)
+        }
         None => removal.last_leader_request().is_none_or(|at| at.elapsed() > patience),
     };
     loop {
@@ -34,9 +38,11 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         let silent = membership.nodes().filter(|(id, _)| **id != local.node_id && is_silent(**id));
         join_all(silent.map(|(id, member)| async move {
             if network.redial_if_silent(&member.addr).await {
-                // Only the arrival of the request matters: it contains the incarnation of the member.
-                let _ =
-                    network.call::<_, MembershipReply>(*id, member, message::MEMBERSHIP, (), patience).await;
+                // Only the arrival of the request matters: it contains the incarnation of the
+                // member.
+                let _ = network
+                    .call::<_, MembershipReply>(*id, member, message::MEMBERSHIP, (), patience)
+                    .await;
             }
         }))
         .await;

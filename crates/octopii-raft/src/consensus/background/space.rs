@@ -1,4 +1,5 @@
-//! Watches the free space of a state machine on disk, and returns the space of deleted values without further writes.
+//! Watches the free space of a state machine on disk, and returns the space of deleted values
+//! without further writes.
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ const SHORT_HISTORY: u64 = 4 << 20;
 /// Growth of the store after which a node that is short of space looks for garbage again.
 const SHORT_GROWTH: u64 = 8 << 20;
 
-/// With enough space, an idle node compacts after deletions of this size, and of a third of the store.
+/// With enough space, an idle node compacts after deletions of this size, and of a third of the
+/// store.
 const MIN_DELETED: u64 = 16 << 20;
 
 /// Time without commands after which a node counts as idle.
@@ -49,7 +51,8 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
             let message = "the disk is almost full, so the store on this node refuses to grow: delete keys, or free some disk space";
             monitor.record(EventKind::DiskLow, message);
         } else if room < SHORT && !was_low {
-            let message = format!("the disk has room for only {} MiB more: free some disk space", room >> 20);
+            let message =
+                format!("the disk has room for only {} MiB more: free some disk space", room >> 20);
             monitor.record(EventKind::DiskLow, message);
         } else if room >= 2 * SHORT && was_low {
             monitor.record(EventKind::DiskRecovered, "the disk has enough free space again");
@@ -64,7 +67,8 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         let reports = was_short || room < SHORT || is_behind;
         let leader = local.leader().filter(|(id, _)| *id != local.node_id && reports);
         if let Some((id, member)) = leader {
-            let reporting = network.call::<_, ()>(id, &member, message::ROOM, room, message::HELLO_TIMEOUT);
+            let reporting =
+                network.call::<_, ()>(id, &member, message::ROOM, room, message::HELLO_TIMEOUT);
             // The next report follows soon. A leader of an older release takes none.
             drop(reporting.await);
         }
@@ -72,7 +76,10 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         sleep(Duration::from_millis(if room < PLENTY { 20 } else { 500 })).await;
         let commit = network.announced_commit.load(Ordering::Relaxed);
         let before = applied.borrow().index.unwrap_or(0);
-        drop(timeout(Duration::from_millis(if reports { 500 } else { 5000 }), applied.changed()).await);
+        drop(
+            timeout(Duration::from_millis(if reports { 500 } else { 5000 }), applied.changed())
+                .await,
+        );
         is_behind = before < commit && applied.borrow().index.unwrap_or(0) == before;
     }
 }
@@ -118,7 +125,8 @@ pub(crate) async fn reclaim(machine: Arc<SharedMachine>, wal: WriteAheadLog) {
     }
 }
 
-/// Frees the space that only saves time: old history, the log before a checkpoint, and spare files of the log.
+/// Frees the space that only saves time: old history, the log before a checkpoint, and spare files
+/// of the log.
 async fn shed(machine: &Arc<SharedMachine>, wal: WriteAheadLog) -> io::Result<()> {
     blocking(machine, move |machine| {
         wal.remove_spare_files();
@@ -133,14 +141,16 @@ async fn shed(machine: &Arc<SharedMachine>, wal: WriteAheadLog) -> io::Result<()
 async fn compact(machine: &Arc<SharedMachine>) -> io::Result<()> {
     let mut size = u64::MAX;
     for round in 0..MAX_ROUNDS {
-        // The store drops data and files only after the views of the next checkpoints have replaced the older ones.
+        // The store drops data and files only after the views of the next checkpoints have replaced
+        // the older ones.
         for _ in 0..3 {
             blocking(machine, |machine| machine.write_snapshot(false)).await?;
             wait_for_compaction(machine).await?;
         }
         // The first round only counts the garbage of files that also have live values.
         let size_before = std::mem::replace(&mut size, machine.stored_bytes());
-        let starting = move |machine: &SharedMachine| machine.with_store(|store| store.reclaim(round == 0));
+        let starting =
+            move |machine: &SharedMachine| machine.with_store(|store| store.reclaim(round == 0));
         if (round > 1 && size >= size_before) || !blocking(machine, starting).await? {
             break;
         }
@@ -150,7 +160,8 @@ async fn compact(machine: &Arc<SharedMachine>) -> io::Result<()> {
 }
 
 async fn wait_for_compaction(machine: &Arc<SharedMachine>) -> io::Result<()> {
-    while blocking(machine, |machine| machine.with_store(|store| Ok(store.is_compacting()))).await? {
+    while blocking(machine, |machine| machine.with_store(|store| Ok(store.is_compacting()))).await?
+    {
         sleep(Duration::from_millis(20)).await;
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! Proposes the commands of expired timers, such as the end of a lease.
 //!
-//! Only the leader reads a clock. A timer never expires early, and a new leader starts all delays again.
+//! Only the leader reads a clock. A timer never expires early, and a new leader starts all delays
+//! again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -49,12 +50,16 @@ async fn lead(
             machine.read(move |state| schedule.advance(state)).await?;
         if !expired.is_empty() {
             let open: Vec<_> = expired.iter().map(|_| proposer.open()).collect();
-            let commands = open.iter().zip(expired).map(|(open, payload)| Command::new(open.id(), payload));
+            let commands =
+                open.iter().zip(expired).map(|(open, payload)| Command::new(open.id(), payload));
             let commands = Commands::Batch(commands.collect());
-            // No later leader may write these commands, because it may have restarted their timers. For the same
-            // reason, this term must not begin another schedule before they are applied.
-            while !matches!(leader.operations.write_in_term(term, commands.clone()).await, Attempt::Done(()))
-            {
+            // No later leader may write these commands, because it may have restarted their timers.
+            // For the same reason, this term must not begin another schedule before they are
+            // applied.
+            while !matches!(
+                leader.operations.write_in_term(term, commands.clone()).await,
+                Attempt::Done(())
+            ) {
                 sleep(PAUSE).await;
             }
             continue;

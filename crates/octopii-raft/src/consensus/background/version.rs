@@ -6,7 +6,8 @@ use crate::network::member_client::Network;
 
 /// Runs until it is cancelled. `is_member` is whether this node has started with a membership.
 pub(crate) async fn run(network: Network, is_member: bool) {
-    let record = |message: String| network.endpoint.monitor().record(EventKind::ClusterVersion, message);
+    let record =
+        |message: String| network.endpoint.monitor().record(EventKind::ClusterVersion, message);
     let mut known = network.machine.version().number;
     if is_member {
         record(format!("the cluster version is {known}"));

@@ -1,6 +1,8 @@
-//! The leader checks commands before it appends them: their types, and the disk space that they need.
+//! The leader checks commands before it appends them: their types, and the disk space that they
+//! need.
 //!
-//! The leader refuses growth, not the state machine. Free space differs between members, so `apply` never reads it.
+//! The leader refuses growth, not the state machine. Free space differs between members, so `apply`
+//! never reads it.
 
 use std::sync::Arc;
 
@@ -20,11 +22,16 @@ use crate::store::disk_machine::DiskStateMachine;
 type Checked = Result<Command, String>;
 
 const OUTDATED: &str = "the cluster version has changed";
-const AWAITS_ROOM: &str = "a disk is almost full, and the leader waits for the voters that have room";
+const AWAITS_ROOM: &str =
+    "a disk is almost full, and the leader waits for the voters that have room";
 
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
-    pub(crate) async fn propose(&self, commands: Arc<[Command]>, deadline: Instant) -> Attempt<Vec<Outcome>> {
+    pub(crate) async fn propose(
+        &self,
+        commands: Arc<[Command]>,
+        deadline: Instant,
+    ) -> Attempt<Vec<Outcome>> {
         let machine = &self.network.machine;
         if let Some(typed) = &machine.typed {
             return Box::pin(self.propose_typed(&**typed, commands)).await;
@@ -49,9 +56,10 @@ impl LeaderOperations {
             return Attempt::NotLeader;
         }
 
-        // A refusal is final, whereas the proposer repeats a failed attempt, also at the next leader. The last quarter
-        // of the time is for the commit of the refusal.
-        let can_wait = deadline.saturating_duration_since(Instant::now()) > self.config.request_timeout / 4;
+        // A refusal is final, whereas the proposer repeats a failed attempt, also at the next
+        // leader. The last quarter of the time is for the commit of the refusal.
+        let can_wait =
+            deadline.saturating_duration_since(Instant::now()) > self.config.request_timeout / 4;
         let grows = commands.iter().any(|command| disk_machine.needs_space(&command.payload));
         if grows && can_wait && self.network.may_admit_soon() {
             return Attempt::Failed(AWAITS_ROOM.to_owned());
@@ -62,9 +70,9 @@ impl LeaderOperations {
         let mut check = |command: &Command| {
             if disk_machine.needs_space(&command.payload) {
                 let room = self.network.admit(command.encoded_len() as u64);
-                admitted.push(
-                    room.inspect_err(|_| self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE))?,
-                );
+                admitted.push(room.inspect_err(|_| {
+                    self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE)
+                })?);
             }
             Ok(command.clone())
         };
@@ -79,7 +87,8 @@ impl LeaderOperations {
     ) -> Attempt<Vec<Outcome>> {
         let version = self.network.machine.version();
         if version.types.is_empty() {
-            // The proposer of a typed command has applied an upgrade that this node has not reached yet.
+            // The proposer of a typed command has applied an upgrade that this node has not reached
+            // yet.
             return match commands.iter().any(|command| command.is_typed) {
                 true => Attempt::Failed(OUTDATED.to_owned()),
                 false => self.write_unless_outdated(Commands::Batch(commands)).await,
@@ -101,14 +110,16 @@ impl LeaderOperations {
         self.write_checked(&version, &commands, checked).await
     }
 
-    /// Writes the commands that have passed their check under `version`, and the refusals of the others.
+    /// Writes the commands that have passed their check under `version`, and the refusals of the
+    /// others.
     async fn write_checked(
         &self,
         version: &ClusterVersion,
         commands: &[Command],
         checked: Vec<Checked>,
     ) -> Attempt<Vec<Outcome>> {
-        let refuse = |id, reason: String| Command { is_refused: true, ..Command::new(id, reason.into()) };
+        let refuse =
+            |id, reason: String| Command { is_refused: true, ..Command::new(id, reason.into()) };
         let checked = commands
             .iter()
             .zip(checked)
@@ -127,23 +138,33 @@ impl LeaderOperations {
         }
     }
 
-    /// Refuses the commands that a running member cannot read. Any other member stops when it meets such a command.
+    /// Refuses the commands that a running member cannot read. Any other member stops when it meets
+    /// such a command.
     async fn ask_members(&self, prepared: &mut [Checked]) {
         let membership = self.local.membership();
         let recently = self.config.election_timeout_max;
-        let payloads: Vec<_> =
-            prepared.iter().flatten().map(|command| ByteBuf::from(command.payload.to_vec())).collect();
+        let payloads: Vec<_> = prepared
+            .iter()
+            .flatten()
+            .map(|command| ByteBuf::from(command.payload.to_vec()))
+            .collect();
         let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id);
         let asking = others.filter_map(|(&id, member)| {
             let limit = self.network.time_to_answer(id, 2 * recently)?;
-            let reasons =
-                self.network.call::<_, Vec<Option<String>>>(id, member, message::CHECK, &payloads, limit);
+            let reasons = self.network.call::<_, Vec<Option<String>>>(
+                id,
+                member,
+                message::CHECK,
+                &payloads,
+                limit,
+            );
             Some(async move { (id, reasons.await) })
         });
         let mut asked: Vec<_> = prepared.iter_mut().filter(|prepared| prepared.is_ok()).collect();
         for (id, reasons) in join_all(asking).await {
-            let reasons =
-                reasons.inspect_err(|status| tracing::debug!("node {id} has not checked commands: {status}"));
+            let reasons = reasons.inspect_err(|status| {
+                tracing::debug!("node {id} has not checked commands: {status}")
+            });
             for (prepared, reason) in asked.iter_mut().zip(reasons.unwrap_or_default()) {
                 if let Some(reason) = reason {
                     **prepared = Err(format!("on node {id}, {reason}: upgrade every member first"));

@@ -64,7 +64,8 @@ impl LeaderClient {
         deadline: Instant,
     ) -> Result<LeaderAnswer, ConsensusError> {
         // The request may have waited in a queue, and that time counts too.
-        let start = deadline.checked_sub(self.network.config.request_timeout).unwrap_or_else(Instant::now);
+        let start =
+            deadline.checked_sub(self.network.config.request_timeout).unwrap_or_else(Instant::now);
         let mut leaders = LeaderWatch { metrics: self.operations.local.raft.server_metrics() };
         let mut failures = 0_u32;
         let mut asked = None;
@@ -90,8 +91,9 @@ impl LeaderClient {
             let attempt = tokio::select! {
                 biased;
                 attempt = &mut attempting => attempt,
-                // A replaced leader may never answer, or answer too late. It may still carry out the request.
-                // A repetition is safe, because the id of a proposal prevents a second application.
+                // A replaced leader may never answer, or answer too late. It may still carry out
+                // the request. A repetition is safe, because the id of a proposal prevents a second
+                // application.
                 replaced = leaders.replaced(leader) => match replaced {
                     Ok(()) => {
                         last = Some(format!("node {leader} is no longer the leader"));
@@ -117,7 +119,8 @@ impl LeaderClient {
                 Attempt::Refused(reason) if matches!(request, LeaderRequest::Change(_)) => {
                     return Err(ConsensusError::Refused(reason));
                 }
-                // The leader refuses the requests of this node. An earlier attempt may have succeeded.
+                // The leader refuses the requests of this node. An earlier attempt may have
+                // succeeded.
                 Attempt::Refused(reason) => return Err(timeout_error(start, Some(reason))),
                 Attempt::Stopped(reason) if leader == self.network.node_id => {
                     return Err(ConsensusError::Stopped(reason));
@@ -146,10 +149,12 @@ impl LeaderClient {
         applied.max(self.network.announced_commit.load(Ordering::Relaxed))
     }
 
-    /// Returns an entry that was committed recently. Asks the leader if this node has not heard from it.
+    /// Returns an entry that was committed recently. Asks the leader if this node has not heard
+    /// from it.
     pub(crate) async fn recent_commit(&self, deadline: Instant) -> Result<u64, ConsensusError> {
         let is_recent = |at: Instant| at.elapsed() < self.network.config.election_timeout_max;
-        if self.operations.local.raft.is_leader() || self.removal.last_leader_request().is_some_and(is_recent)
+        if self.operations.local.raft.is_leader()
+            || self.removal.last_leader_request().is_some_and(is_recent)
         {
             return Ok(self.known_commit());
         }
@@ -160,7 +165,9 @@ impl LeaderClient {
     pub(crate) async fn read_position(&self, deadline: Instant) -> Result<u64, ConsensusError> {
         match self.ask(&LeaderRequest::ReadIndex, deadline).await? {
             LeaderAnswer::ReadIndex(index) => Ok(index),
-            other => Err(ConsensusError::Stopped(format!("unexpected answer to a read: {other:?}"))),
+            other => {
+                Err(ConsensusError::Stopped(format!("unexpected answer to a read: {other:?}")))
+            }
         }
     }
 
@@ -173,15 +180,19 @@ impl LeaderClient {
     ) -> Attempt<LeaderAnswer> {
         if leader == self.network.node_id {
             return match request {
-                LeaderRequest::Propose(commands) => {
-                    self.operations.propose(Arc::clone(commands), deadline).await.map(LeaderAnswer::Outcomes)
-                }
+                LeaderRequest::Propose(commands) => self
+                    .operations
+                    .propose(Arc::clone(commands), deadline)
+                    .await
+                    .map(LeaderAnswer::Outcomes),
                 LeaderRequest::ReadIndex => {
                     self.read_index.find(leader, None).await.map(LeaderAnswer::ReadIndex)
                 }
-                LeaderRequest::Change(change) => Box::pin(self.operations.change(change.clone(), deadline))
-                    .await
-                    .map(|()| LeaderAnswer::Changed),
+                LeaderRequest::Change(change) => {
+                    Box::pin(self.operations.change(change.clone(), deadline))
+                        .await
+                        .map(|()| LeaderAnswer::Changed)
+                }
                 LeaderRequest::Upgrade(types) => {
                     Box::pin(self.operations.upgrade(types)).await.map(LeaderAnswer::Upgraded)
                 }
@@ -198,7 +209,9 @@ impl LeaderClient {
                 return self.propose_to(leader, member, commands, left).await;
             }
             LeaderRequest::ReadIndex => {
-                self.network.call(leader, member, message::READ_INDEX, self.read_index.vote(), left).await
+                self.network
+                    .call(leader, member, message::READ_INDEX, self.read_index.vote(), left)
+                    .await
             }
             LeaderRequest::Change(change) => {
                 self.network.call(leader, member, message::CHANGE, change.clone(), left).await
@@ -227,7 +240,9 @@ impl LeaderClient {
             Ok(LeaderReply::ReadIndex(index)) => Attempt::Done(LeaderAnswer::ReadIndex(index)),
             Ok(LeaderReply::Changed) => Attempt::Done(LeaderAnswer::Changed),
             Ok(LeaderReply::Upgraded(upgraded)) => Attempt::Done(LeaderAnswer::Upgraded(upgraded)),
-            Ok(LeaderReply::Restarted(restarted)) => Attempt::Done(LeaderAnswer::Restarted(restarted)),
+            Ok(LeaderReply::Restarted(restarted)) => {
+                Attempt::Done(LeaderAnswer::Restarted(restarted))
+            }
             Ok(LeaderReply::NotLeader) => Attempt::NotLeader,
             Ok(LeaderReply::Refused(reason)) => Attempt::Refused(reason),
             Ok(LeaderReply::Failed(reason)) => Attempt::Failed(reason),
@@ -243,7 +258,8 @@ impl LeaderClient {
         left: Duration,
     ) -> Attempt<LeaderAnswer> {
         let body = message::encode_propose(self.network.header(leader, member), commands);
-        let reply = match self.network.call_raw(leader, member, message::PROPOSE, body, left).await {
+        let reply = match self.network.call_raw(leader, member, message::PROPOSE, body, left).await
+        {
             Ok(reply) => reply,
             Err(status) => return to_attempt(&status),
         };
@@ -305,8 +321,8 @@ impl LeaderWatch {
         Ok(())
     }
 
-    /// Waits until `leader` no longer leads. A leader that removes itself from the membership leads until the
-    /// change is committed.
+    /// Waits until `leader` no longer leads. A leader that removes itself from the membership leads
+    /// until the change is committed.
     async fn replaced(&mut self, leader: NodeId) -> Result<(), String> {
         while self.metrics.borrow_watched().current_leader == Some(leader) {
             self.next_change().await?;

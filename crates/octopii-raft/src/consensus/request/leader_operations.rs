@@ -39,7 +39,8 @@ pub(crate) enum Attempt<T> {
     Stopped(String),
 }
 
-/// Performs the leader's operations on this node. They return [`Attempt::NotLeader`] if another node leads.
+/// Performs the leader's operations on this node. They return [`Attempt::NotLeader`] if another
+/// node leads.
 #[derive(Clone)]
 pub(crate) struct LeaderOperations {
     pub(crate) local: LocalNode,
@@ -76,8 +77,8 @@ impl LeaderOperations {
     pub(crate) async fn change(&self, change: Change, deadline: Instant) -> Attempt<()> {
         let Some(term) = self.term_as_leader() else { return Attempt::NotLeader };
         match self.change_as_leader(change, deadline).await {
-            // The checks take time. A node that has lost the leadership meanwhile sees no progress of the members, and
-            // its successor may reach those that it does not.
+            // The checks take time. A node that has lost the leadership meanwhile sees no progress
+            // of the members, and its successor may reach those that it does not.
             Attempt::Refused(_) if self.term_as_leader() != Some(term) => Attempt::NotLeader,
             attempt => attempt,
         }
@@ -111,8 +112,8 @@ impl LeaderOperations {
         }
     }
 
-    /// Checks that node `id` answers at `addr`, that it has not lost the log of a member, and that it has no log of
-    /// another cluster.
+    /// Checks that node `id` answers at `addr`, that it has not lost the log of a member, and that
+    /// it has no log of another cluster.
     async fn find(&self, id: NodeId, addr: Address, deadline: Instant) -> Result<Member, String> {
         // A host name must be resolved first, which takes longer.
         let hello_timeout =
@@ -138,8 +139,12 @@ impl LeaderOperations {
                  promote it, then remove node {id}"
             ));
         }
-        // Entries of two clusters can have the same position and leader, so the node would keep foreign ones.
-        if self.local.member(id).is_none() && hello.has_membership && hello.is_same_sender != Some(true) {
+        // Entries of two clusters can have the same position and leader, so the node would keep
+        // foreign ones.
+        if self.local.member(id).is_none()
+            && hello.has_membership
+            && hello.is_same_sender != Some(true)
+        {
             return Err(format!(
                 "node {id} has the data of another cluster, or of an earlier membership: start it with an empty data \
                  directory and without initial members"
@@ -152,13 +157,16 @@ impl LeaderOperations {
         match self.local.member(id) {
             None => Attempt::Refused(format!("node {id} is not a member: add it instead")),
             Some(known) if known == member => Attempt::Done(()),
-            Some(known) if self.runs_twice(id, &known.addr, &member.addr).await => Attempt::Refused(format!(
-                "node {id} runs at {} and at {}: stop the copy of its data directory, and never start it again",
-                known.addr, member.addr
-            )),
+            Some(known) if self.runs_twice(id, &known.addr, &member.addr).await => {
+                Attempt::Refused(format!(
+                    "node {id} runs at {} and at {}: stop the copy of its data directory, and never start it again",
+                    known.addr, member.addr
+                ))
+            }
             Some(_) => {
                 let _changing = self.change_lock.lock().await;
-                self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+                self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true)
+                    .await
             }
         }
     }
@@ -184,8 +192,10 @@ impl LeaderOperations {
             None => {}
         }
         let membership = self.local.membership();
-        let is_wildcard = |member: &Member| member.addr.ip().is_some_and(|addr| addr.ip().is_unspecified());
-        if let Some((other, Member { addr, .. })) = membership.nodes().find(|(_, member)| is_wildcard(member))
+        let is_wildcard =
+            |member: &Member| member.addr.ip().is_some_and(|addr| addr.ip().is_unspecified());
+        if let Some((other, Member { addr, .. })) =
+            membership.nodes().find(|(_, member)| is_wildcard(member))
         {
             return Attempt::Refused(format!(
                 "node {id} could not reach node {other} at {addr}: give node {other} a real address first (`octopii cluster move`)"
@@ -203,8 +213,8 @@ impl LeaderOperations {
         }
     }
 
-    /// Asks the node at `addr` for its identity and state. Fails if its id is not `id`. The node need not be
-    /// a member.
+    /// Asks the node at `addr` for its identity and state. Fails if its id is not `id`. The node
+    /// need not be a member.
     pub(crate) async fn hello(
         &self,
         id: NodeId,
@@ -215,13 +225,16 @@ impl LeaderOperations {
         let no_answer = HelloError::NoAnswer;
         let connection = match timeout_at(end, self.network.endpoint.connect_to(id, addr)).await {
             Ok(Ok(connection)) => connection,
-            Ok(Err(ConnectError::WrongNode { found, .. })) => return Err(HelloError::OtherNode(found)),
+            Ok(Err(ConnectError::WrongNode { found, .. })) => {
+                return Err(HelloError::OtherNode(found));
+            }
             Ok(Err(e)) => return Err(no_answer(e.to_string())),
             Err(_) => return Err(no_answer(format!("no connection within {deadline:?}"))),
         };
         let request = wire::encode(&HelloRequest { from_incarnation: self.local.incarnation });
         let left = end.saturating_duration_since(Instant::now());
-        let answer = self.network.client.call_on(&connection, message::HELLO, request.into(), left).await;
+        let answer =
+            self.network.client.call_on(&connection, message::HELLO, request.into(), left).await;
         let hello: Hello = answer
             .map_err(|status| status.to_string())
             .and_then(|answer| wire::decode(&answer).map_err(|e| e.to_string()))
@@ -288,7 +301,8 @@ impl LeaderOperations {
             let lag = {
                 let metrics = metrics.borrow_and_update();
                 let Some(replication) = &metrics.replication else { return Attempt::NotLeader };
-                let matched = replication.get(&id).copied().flatten().map_or(0, |matched| matched.index + 1);
+                let matched =
+                    replication.get(&id).copied().flatten().map_or(0, |matched| matched.index + 1);
                 metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(matched)
             };
             if lag <= MAX_LAG {
@@ -315,12 +329,15 @@ impl LeaderOperations {
             return Attempt::Done(());
         }
         if voters == [id].into() {
-            return Attempt::Refused(format!("node {id} is the only voter: promote another node first"));
+            return Attempt::Refused(format!(
+                "node {id} is the only voter: promote another node first"
+            ));
         }
         self.commit_removal(voters, id, None, deadline).await
     }
 
-    /// Takes `change_lock` and returns the voters. Returns `None` if the previous holder left its change unfinished.
+    /// Takes `change_lock` and returns the voters. Returns `None` if the previous holder left its
+    /// change unfinished.
     async fn lock_voters(&self) -> Option<(MutexGuard<'_, ()>, BTreeSet<NodeId>)> {
         let changing = self.change_lock.lock().await;
         self.is_change_complete().then(|| (changing, self.local.membership().voter_ids().collect()))
@@ -352,8 +369,8 @@ impl LeaderOperations {
         self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
 
-    /// Checks that the cluster would work with `voters`, that the one that is `added` works, and that no release needs
-    /// the one that is `removed`.
+    /// Checks that the cluster would work with `voters`, that the one that is `added` works, and
+    /// that no release needs the one that is `removed`.
     async fn check_new_voters(
         &self,
         voters: &BTreeSet<NodeId>,
@@ -366,7 +383,8 @@ impl LeaderOperations {
             checked.map_err(|fault| format!("{fault}, so it cannot vote: start it first"))?;
             // An earlier release may have added the learner.
             if let Some(member) = self.local.member(id)
-                && let Attempt::Refused(reason) | Attempt::Failed(reason) = self.check_kind(id, &member).await
+                && let Attempt::Refused(reason) | Attempt::Failed(reason) =
+                    self.check_kind(id, &member).await
             {
                 return Err(reason);
             }
@@ -377,20 +395,32 @@ impl LeaderOperations {
                  that do not work"
             )
         })?;
-        // This check is the last one, so that the state cannot change much before the membership does.
+        // This check is the last one, so that the state cannot change much before the membership
+        // does.
         self.ask_machine(voters, removed).await
     }
 
-    async fn ask_machine(&self, voters: &BTreeSet<NodeId>, removed: Option<NodeId>) -> Result<(), String> {
+    async fn ask_machine(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        removed: Option<NodeId>,
+    ) -> Result<(), String> {
         let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
-        let members = self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
+        let members =
+            self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
         let voters = voters.clone();
-        let checking =
-            self.network.machine.read(move |state| machine.check_voters(state, &members, &voters, removed));
+        let checking = self
+            .network
+            .machine
+            .read(move |state| machine.check_voters(state, &members, &voters, removed));
         checking.await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
     }
 
-    async fn check_working(&self, voters: &BTreeSet<NodeId>, deadline: Instant) -> Result<(), String> {
+    async fn check_working(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> Result<(), String> {
         check_majority(&self.local, &self.network, voters, deadline).await
     }
 
@@ -402,7 +432,8 @@ impl LeaderOperations {
         }
     }
 
-    /// Returns whether the last membership change is complete: committed, and not a joint membership.
+    /// Returns whether the last membership change is complete: committed, and not a joint
+    /// membership.
     fn is_change_complete(&self) -> bool {
         let metrics = self.local.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -411,11 +442,11 @@ impl LeaderOperations {
         membership.log_id() == committed.log_id() && !is_joint(membership)
     }
 
-    /// Completes changes of voters that another leader or a cancelled request left unfinished. Returns when
-    /// consensus stops.
+    /// Completes changes of voters that another leader or a cancelled request left unfinished.
+    /// Returns when consensus stops.
     ///
-    /// A change of voters writes a joint membership first, then the new one. While the joint membership is in
-    /// effect, every commit also needs a majority of the old voters.
+    /// A change of voters writes a joint membership first, then the new one. While the joint
+    /// membership is in effect, every commit also needs a majority of the old voters.
     pub(crate) async fn complete_changes(self) {
         let mut metrics = self.local.raft.server_metrics();
         loop {
@@ -436,7 +467,8 @@ impl LeaderOperations {
             }
             // A change without new voters replaces the joint membership by the new one.
             let no_voters = ChangeMembers::<u64, Member>::AddVoterIds(BTreeSet::new());
-            let completed = catch_core_panic(self.local.raft.change_membership(no_voters, false)).await;
+            let completed =
+                catch_core_panic(self.local.raft.change_membership(no_voters, false)).await;
             drop(changing);
             match completed {
                 Ok(_) => tracing::info!("completed an interrupted membership change"),
@@ -495,7 +527,8 @@ fn from_write_error<T>(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>
             Attempt::Failed(error.to_string())
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            error @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
+            error @ (ChangeMembershipError::InProgress(_)
+            | ChangeMembershipError::UncommittedLeaderLog(_)),
         )) => Attempt::Failed(error.to_string()),
         RaftError::APIError(error) => Attempt::Refused(error.to_string()),
     }

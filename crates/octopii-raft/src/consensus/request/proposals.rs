@@ -1,6 +1,7 @@
 //! Collects the proposals of this node into batches.
 //!
-//! Commands that arrive during a batch form the next one. A batch is one request to the leader and one log entry.
+//! Commands that arrive during a batch form the next one. A batch is one request to the leader and
+//! one log entry.
 
 use std::time::Duration;
 
@@ -21,12 +22,13 @@ const FULL: usize = 256 << 10;
 /// Maximum wait for the previous batch. On a long path, several batches are therefore in flight.
 const MAX_WAIT: Duration = Duration::from_millis(5);
 
-/// Maximum number of batches in flight. The other streams of a connection are for votes and entries.
+/// Maximum number of batches in flight. The other streams of a connection are for votes and
+/// entries.
 const MAX_BATCHES: usize = 128;
 
-const TOO_LATE: &str =
-    "the command arrived so late that the members may have forgotten an earlier copy: read the state";
-const NO_OUTCOME: &str = "the command is in the log, but its outcome has not arrived: read the state";
+const TOO_LATE: &str = "the command arrived so late that the members may have forgotten an earlier copy: read the state";
+const NO_OUTCOME: &str =
+    "the command is in the log, but its outcome has not arrived: read the state";
 
 /// A command that waits for its reply.
 pub(crate) struct Proposal {
@@ -40,7 +42,10 @@ pub(crate) struct Proposal {
 }
 
 /// Proposes the commands in `queue` until it is closed.
-pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+pub(crate) async fn propose_all(
+    leader: LeaderClient,
+    mut queue: mpsc::UnboundedReceiver<Proposal>,
+) {
     let mut in_flight = FuturesUnordered::new();
     let mut wait_until = Instant::now();
     let mut previous_len = 0;
@@ -56,7 +61,8 @@ pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::Unbounded
             let _ = timeout_at(wait_until, in_flight.next()).await;
         }
         if previous_len > 1 {
-            // The clients of the previous batch return together. Without this, the first one would get an entry of its own.
+            // The clients of the previous batch return together. Without this, the first one would
+            // get an entry of its own.
             tokio::task::yield_now().await;
         }
         let mut bytes = first.command.encoded_len();
@@ -93,7 +99,9 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
             Ok(LeaderAnswer::Outcomes(outcomes)) => outcomes.into_iter().map(to_reply).collect(),
             Ok(other) => {
                 vec![
-                    Err(ConsensusError::Stopped(format!("unexpected answer to a proposal: {other:?}")));
+                    Err(ConsensusError::Stopped(format!(
+                        "unexpected answer to a proposal: {other:?}"
+                    )));
                     batch.len()
                 ]
             }
@@ -118,7 +126,8 @@ async fn send(
     deadline: Instant,
 ) -> Result<LeaderAnswer, ConsensusError> {
     if leader.network.machine.version().number >= version::FOURTH {
-        // A client of an older release names no entry. While this node waits for a leader, it can send another copy.
+        // A client of an older release names no entry. While this node waits for a leader, it can
+        // send another copy.
         let known = leader.known_commit();
         for proposal in batch.iter_mut().filter(|proposal| proposal.open.is_none()) {
             proposal.command.id.seen.get_or_insert(known);
@@ -129,6 +138,7 @@ async fn send(
             id.seen = Some(id.seen.map_or(commit, |seen| seen.min(commit)));
         }
     }
-    let request = LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
+    let request =
+        LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
     leader.ask(&request, deadline).await
 }

@@ -1,7 +1,7 @@
 //! Answers the queries of this node in batches, which share one request for a read position.
 //!
-//! A query that arrives during a request waits for the next one. The response is valid only for queries that
-//! began before the request.
+//! A query that arrives during a request waits for the next one. The response is valid only for
+//! queries that began before the request.
 
 use std::sync::Arc;
 
@@ -79,14 +79,17 @@ async fn wait_until_current(
     let index = leader.read_position(deadline).await?;
     let mut applied = machine.applied();
     let waited = leader.network.config.request_timeout;
-    let lags =
-        |_| ConsensusError::NoQuorum { waited, last: format!("this node has not yet applied entry {index}") };
+    let lags = |_| ConsensusError::NoQuorum {
+        waited,
+        last: format!("this node has not yet applied entry {index}"),
+    };
     let is_stalled = async {
         if machine.room.own() >= 0 {
             return false;
         }
         sleep(leader.network.patience()).await;
-        leader.operations.local.raft.data_metrics().borrow_watched().last_log.map(|id| id.index) < Some(index)
+        leader.operations.local.raft.data_metrics().borrow_watched().last_log.map(|id| id.index)
+            < Some(index)
     };
     tokio::select! {
         biased;

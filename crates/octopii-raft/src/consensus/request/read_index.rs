@@ -1,9 +1,11 @@
 //! Finds the log position that a linearizable query must wait for.
 //!
-//! This is the commit position of the leader, if no other leader was elected before the query began. An election
-//! needs the durable votes of a majority. The leader therefore checks that a majority still has its own vote.
+//! This is the commit position of the leader, if no other leader was elected before the query
+//! began. An election needs the durable votes of a majority. The leader therefore checks that a
+//! majority still has its own vote.
 //!
-//! The read index of openraft is not safe. It can take a late answer to an entry for the answer to a newer request.
+//! The read index of openraft is not safe. It can take a late answer to an entry for the answer to
+//! a newer request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -44,12 +46,16 @@ impl ReadIndex {
         self.log.vote().map(Into::into)
     }
 
-    /// Returns the position for the queries of node `from`. That node has read its `vote` after they began.
+    /// Returns the position for the queries of node `from`. That node has read its `vote` after
+    /// they began.
     pub(crate) async fn find(&self, from: NodeId, vote: Option<WireVote>) -> Attempt<u64> {
         let state = self.local.raft.with_raft_state(|state| {
             let committed = state.cluster_committed().max(state.local_committed()).copied();
             let membership = state.membership_state.effective().clone();
-            state.server_state.is_leader().then(|| (state.vote_ref().leader_id, committed, membership))
+            state
+                .server_state
+                .is_leader()
+                .then(|| (state.vote_ref().leader_id, committed, membership))
         });
         let (leader, committed, membership) = match catch_core_panic(state).await {
             Ok(Some(state)) => state,
@@ -70,7 +76,8 @@ impl ReadIndex {
         }
     }
 
-    /// Asks further voters until a majority is for `leader`. Otherwise, returns why each of the others is not.
+    /// Asks further voters until a majority is for `leader`. Otherwise, returns why each of the
+    /// others is not.
     async fn confirm(
         &self,
         leader: LeaderId,
@@ -124,7 +131,8 @@ mod tests {
     fn joint_membership_needs_both_majorities() {
         let member = Member { addr: "127.0.0.1:1".parse().unwrap(), incarnation: 1 };
         let nodes: BTreeMap<_, _> = (1..=6).map(|id| (id, member.clone())).collect();
-        let joint = openraft::Membership::new(vec![[1, 2, 3].into(), [2, 3, 4, 5].into()], nodes).unwrap();
+        let joint =
+            openraft::Membership::new(vec![[1, 2, 3].into(), [2, 3, 4, 5].into()], nodes).unwrap();
         let joint = StoredMembership::new(None, joint);
         // Node 6 is a learner.
         for (nodes, expected) in

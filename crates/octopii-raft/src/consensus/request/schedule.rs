@@ -1,7 +1,8 @@
 //! The times at which the timers of the state machine expire. Only the leader has them, in memory.
 //!
-//! Each term has its own schedule, which counts a delay from the time at which it first sees the timer. The leader can
-//! therefore restart a timer without a log entry: every later leader starts it later still.
+//! Each term has its own schedule, which counts a delay from the time at which it first sees the
+//! timer. The leader can therefore restart a timer without a log entry: every later leader starts
+//! it later still.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,19 +39,24 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
-    pub(crate) fn new(read_index: Arc<ReadIndex>, machine: Arc<SharedMachine>, log: LogStore) -> Self {
+    pub(crate) fn new(
+        read_index: Arc<ReadIndex>,
+        machine: Arc<SharedMachine>,
+        log: LogStore,
+    ) -> Self {
         Self { read_index, machine, log, latest: Mutex::default() }
     }
 
-    /// Returns a new schedule. The commands of the previous one must be applied, or belong to an earlier term.
+    /// Returns a new schedule. The commands of the previous one must be applied, or belong to an
+    /// earlier term.
     pub(crate) fn begin(&self) -> Schedule {
         let schedule = Schedule::default();
         *self.latest.lock() = schedule.clone();
         schedule
     }
 
-    /// Starts the delays of these timers again, for node `from` with this `vote`. Returns false for each timer that is
-    /// cancelled or has expired, or that a committed entry is about to end.
+    /// Starts the delays of these timers again, for node `from` with this `vote`. Returns false for
+    /// each timer that is cancelled or has expired, or that a committed entry is about to end.
     pub(crate) async fn restart(
         &self,
         from: NodeId,
@@ -65,13 +71,20 @@ impl Timers {
         };
         // Waiting is usually cheaper than a look at the entries.
         drop(
-            timeout(PATIENCE, self.machine.applied().wait_for(|applied| applied.index >= Some(index))).await,
+            timeout(
+                PATIENCE,
+                self.machine.applied().wait_for(|applied| applied.index >= Some(index)),
+            )
+            .await,
         );
         let restarting = async {
             let spared = self.spared(revisions.iter().copied().collect(), index).await?;
             let restart_all = move |state: &StateView| {
-                let restart =
-                    |timer| Ok(spared.contains(&timer) && state.has_timer(timer)? && schedule.restart(timer));
+                let restart = |timer| {
+                    Ok(spared.contains(&timer)
+                        && state.has_timer(timer)?
+                        && schedule.restart(timer))
+                };
                 revisions.into_iter().map(restart).collect()
             };
             self.machine.read_for_renewal(restart_all).await
@@ -79,14 +92,20 @@ impl Timers {
         restarting.await.map_or_else(|error| Attempt::Failed(error.to_string()), Attempt::Done)
     }
 
-    /// Returns the timers that no unapplied entry up to `index` can end. A follower may have applied such a revocation, or an
-    /// expiry of an earlier term, and may have shown its effect to clients.
-    async fn spared(&self, mut timers: BTreeSet<u64>, index: u64) -> Result<BTreeSet<u64>, ConsensusError> {
+    /// Returns the timers that no unapplied entry up to `index` can end. A follower may have
+    /// applied such a revocation, or an expiry of an earlier term, and may have shown its effect to
+    /// clients.
+    async fn spared(
+        &self,
+        mut timers: BTreeSet<u64>,
+        index: u64,
+    ) -> Result<BTreeSet<u64>, ConsensusError> {
         let mut next = self.machine.applied().borrow().index.map_or(0, |applied| applied + 1);
         while next <= index && !timers.is_empty() {
             let entries = self.log.clone().limited_get_log_entries(next, index + 1).await;
             let entries = entries.map_err(|error| ConsensusError::Unreadable(error.to_string()))?;
-            let (Some(last), Some(machine)) = (entries.last(), self.machine.disk_machine.clone()) else {
+            let (Some(last), Some(machine)) = (entries.last(), self.machine.disk_machine.clone())
+            else {
                 return Ok(BTreeSet::new());
             };
             next = last.log_id.index + 1;
@@ -104,7 +123,8 @@ impl Timers {
     }
 }
 
-/// The timers that the leader has seen in one term. Some of them have been cancelled since. Clones share them.
+/// The timers that the leader has seen in one term. Some of them have been cancelled since. Clones
+/// share them.
 #[derive(Clone, Default)]
 pub(crate) struct Schedule(Arc<Mutex<Running>>);
 

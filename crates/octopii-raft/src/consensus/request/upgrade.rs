@@ -1,8 +1,8 @@
-//! The leader raises the cluster version when every member supports a newer one, and then refuses older joiners.
-//! It also refuses joiners with another kind of state machine.
+//! The leader raises the cluster version when every member supports a newer one, and then refuses
+//! older joiners. It also refuses joiners with another kind of state machine.
 //!
-//! An entry raises the cluster version. A member without the new version stops at that entry, so it never skips a
-//! command that another member applies.
+//! An entry raises the cluster version. A member without the new version stops at that entry, so it
+//! never skips a command that another member applies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,8 @@ impl LeaderOperations {
         }
     }
 
-    /// Raises the version as far as all members allow. `wanted` are the newest types of the node that asks.
+    /// Raises the version as far as all members allow. `wanted` are the newest types of the node
+    /// that asks.
     pub(crate) async fn upgrade(&self, wanted: &[u8]) -> Attempt<Upgraded> {
         if !self.local.raft.is_leader() {
             return Attempt::NotLeader;
@@ -82,7 +83,9 @@ impl LeaderOperations {
             if !matches!(written, Attempt::Done(_)) {
                 return written.map(|_| Upgraded { since: now.since, obstacle: None });
             } else if (now.number, &now.types) != (upgrade.number, &upgrade.types) {
-                return Attempt::Failed("an earlier leader has changed the cluster version".to_owned());
+                return Attempt::Failed(
+                    "an earlier leader has changed the cluster version".to_owned(),
+                );
             }
             tracing::info!(
                 "every member supports cluster version {} and its types, so the cluster uses them",
@@ -92,7 +95,8 @@ impl LeaderOperations {
         Attempt::Done(Upgraded { since: machine.version().since, obstacle })
     }
 
-    /// Returns the newest version that all members support, and the reason if it is not the wanted one.
+    /// Returns the newest version that all members support, and the reason if it is not the wanted
+    /// one.
     fn select(
         &self,
         members: Vec<(NodeId, Support)>,
@@ -101,29 +105,36 @@ impl LeaderOperations {
         let version = self.network.machine.version();
         let typed = &self.network.machine.typed;
         let oldest = members.iter().min_by_key(|(_, support)| support.number);
-        let (oldest, number) =
-            oldest.map(|(id, support)| (*id, support.number)).ok_or("the cluster has no members")?;
+        let (oldest, number) = oldest
+            .map(|(id, support)| (*id, support.number))
+            .ok_or("the cluster has no members")?;
         if number == version::FIRST || number < version.number {
             return Err(runs_older_release(oldest));
         }
-        if let Some((id, _)) = members.iter().find(|(_, support)| support.types.is_empty() != typed.is_none())
+        if let Some((id, _)) =
+            members.iter().find(|(_, support)| support.types.is_empty() != typed.is_none())
         {
             return Err(format!("node {id} has another kind of state machine"));
         }
         let mut obstacle = (number < version::LATEST).then(|| runs_older_release(oldest));
         let mut types = Vec::new();
         if let Some(typed) = typed {
-            let members: Vec<_> = members.into_iter().map(|(id, support)| (id, support.types)).collect();
+            let members: Vec<_> =
+                members.into_iter().map(|(id, support)| (id, support.types)).collect();
             types = typed.select(&version.types, &members)?;
             let lacks = |(id, supported): &(NodeId, Vec<u8>)| {
-                typed.reads(supported, wanted).err().map(|difference| format!("on node {id}, {difference}"))
+                typed
+                    .reads(supported, wanted)
+                    .err()
+                    .map(|difference| format!("on node {id}, {difference}"))
             };
             obstacle = obstacle.or_else(|| members.iter().find_map(lacks));
         }
         Ok((Upgrade { replaces: version.since, number, types }, obstacle))
     }
 
-    /// Checks that a node runs the same kind of state machine as this one. A node of an earlier release cannot tell.
+    /// Checks that a node runs the same kind of state machine as this one. A node of an earlier
+    /// release cannot tell.
     pub(crate) async fn check_kind(&self, id: NodeId, member: &Member) -> Attempt<()> {
         let own = self.network.machine.kind;
         match self.kind_of(id, member).await {
@@ -132,12 +143,17 @@ impl LeaderOperations {
                 self.local.node_id
             )),
             Ok(_) => Attempt::Done(()),
-            Err(status) => Attempt::Failed(format!("node {id} does not report its state machine: {status}")),
+            Err(status) => {
+                Attempt::Failed(format!("node {id} does not report its state machine: {status}"))
+            }
         }
     }
 
     /// Checks that the initial members can agree on their types. A node of 0.1.0 cannot tell.
-    pub(crate) async fn check_common_types(&self, members: &BTreeMap<NodeId, Member>) -> Attempt<()> {
+    pub(crate) async fn check_common_types(
+        &self,
+        members: &BTreeMap<NodeId, Member>,
+    ) -> Attempt<()> {
         let Some(typed) = &self.network.machine.typed else { return Attempt::Done(()) };
         let mut supported = Vec::new();
         for (&id, member) in members {
@@ -145,20 +161,26 @@ impl LeaderOperations {
                 Ok(support) if support.types.is_empty() => {}
                 Ok(support) => supported.push((id, support.types)),
                 Err(status) => {
-                    return Attempt::Failed(format!("node {id} does not report its version: {status}"));
+                    return Attempt::Failed(format!(
+                        "node {id} does not report its version: {status}"
+                    ));
                 }
             }
         }
         match typed.select(&[], &supported) {
             Ok(_) => Attempt::Done(()),
-            Err(difference) => {
-                Attempt::Refused(format!("{difference}. Start every member again, with the same types"))
-            }
+            Err(difference) => Attempt::Refused(format!(
+                "{difference}. Start every member again, with the same types"
+            )),
         }
     }
 
     /// Returns `None` if the node is too old to know the request.
-    pub(crate) async fn kind_of(&self, id: NodeId, member: &Member) -> Result<Option<MachineKind>, Status> {
+    pub(crate) async fn kind_of(
+        &self,
+        id: NodeId,
+        member: &Member,
+    ) -> Result<Option<MachineKind>, Status> {
         if id == self.local.node_id {
             return Ok(Some(self.network.machine.kind));
         }
@@ -171,7 +193,9 @@ impl LeaderOperations {
 
     /// Checks that a node can read the log and the snapshots of this cluster.
     pub(super) async fn check_joiner(&self, id: NodeId, member: &Member) -> Attempt<()> {
-        if let refused @ (Attempt::Refused(_) | Attempt::Failed(_)) = self.check_kind(id, member).await {
+        if let refused @ (Attempt::Refused(_) | Attempt::Failed(_)) =
+            self.check_kind(id, member).await
+        {
             return refused;
         }
         let machine = &self.network.machine;
@@ -215,9 +239,13 @@ impl LeaderOperations {
                 "on node {id}, {difference}: start it with the types of the members"
             )),
             Ok(())
-                if is_unchanged.is_err() && version.follows_other_types && purged < Some(version.since) =>
+                if is_unchanged.is_err()
+                    && version.follows_other_types
+                    && purged < Some(version.since) =>
             {
-                Attempt::Failed(format!("the log still has entries in types that node {id} may lack"))
+                Attempt::Failed(format!(
+                    "the log still has entries in types that node {id} may lack"
+                ))
             }
             Ok(()) => Attempt::Done(()),
         }
@@ -228,7 +256,8 @@ impl LeaderOperations {
             return Ok(self.network.machine.support());
         }
         let reply = self.ask_version(id, member).await?;
-        Ok(reply.map_or(Support { number: version::FIRST, types: Vec::new() }, |reply| reply.support))
+        Ok(reply
+            .map_or(Support { number: version::FIRST, types: Vec::new() }, |reply| reply.support))
     }
 
     /// Returns `None` if the node is too old to know the request.

@@ -22,8 +22,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Checks that a majority of `voters` works. Otherwise, returns what is wrong with the others.
 ///
-/// A member works if it answers with its log, and has caught up. The check takes up to half of the time until
-/// `deadline`.
+/// A member works if it answers with its log, and has caught up. The check takes up to half of the
+/// time until `deadline`.
 pub(super) async fn check_majority(
     local: &LocalNode,
     network: &Network,
@@ -32,7 +32,8 @@ pub(super) async fn check_majority(
 ) -> Result<(), String> {
     let now = Instant::now();
     let end = now + (deadline.saturating_duration_since(now) / 2).min(4 * network.patience());
-    let mut checks: FuturesUnordered<_> = voters.iter().map(|id| check(local, network, *id, end)).collect();
+    let mut checks: FuturesUnordered<_> =
+        voters.iter().map(|id| check(local, network, *id, end)).collect();
     let mut working = 0;
     let mut faults = BTreeSet::new();
     while let Some(checked) = checks.next().await {
@@ -47,7 +48,12 @@ pub(super) async fn check_majority(
     Err(Vec::from_iter(faults).join("; "))
 }
 
-async fn check(local: &LocalNode, network: &Network, id: NodeId, end: Instant) -> Result<(), String> {
+async fn check(
+    local: &LocalNode,
+    network: &Network,
+    id: NodeId,
+    end: Instant,
+) -> Result<(), String> {
     if id == local.node_id {
         return Ok(());
     }
@@ -55,12 +61,14 @@ async fn check(local: &LocalNode, network: &Network, id: NodeId, end: Instant) -
     let goal = local.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
     let lag = || {
         let metrics = local.raft.metrics();
-        let matched = metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&id)?);
+        let matched =
+            metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&id)?);
         goal.saturating_sub(matched.map_or(0, |matched| matched.index))
     };
     loop {
         let left = end.saturating_duration_since(Instant::now());
-        let answer = network.call::<_, Option<WireVote>>(id, &member, message::CURRENT_VOTE, (), left).await;
+        let answer =
+            network.call::<_, Option<WireVote>>(id, &member, message::CURRENT_VOTE, (), left).await;
         let fault = match (answer, lag()) {
             (Ok(_), ..=MAX_LAG) => return Ok(()),
             (Ok(_), lag) => format!("node {id} lags by {lag} entries"),

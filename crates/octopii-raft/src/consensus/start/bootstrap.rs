@@ -1,11 +1,12 @@
 //! Forms a new cluster from its initial members.
 //!
-//! Every initial member asks all others for their identity and state. When all have answered, and none has
-//! ever voted or stored an entry, the member with the lowest id writes the first membership. It contains the
-//! incarnation of each member. The other members receive it as their first log entry.
+//! Every initial member asks all others for their identity and state. When all have answered, and
+//! none has ever voted or stored an entry, the member with the lowest id writes the first
+//! membership. It contains the incarnation of each member. The other members receive it as their
+//! first log entry.
 //!
-//! A node that lost its log has another incarnation, so the cluster recognizes and refuses it. If the node is
-//! the only initial member, it has nobody to ask: `earlier_cluster` covers this case.
+//! A node that lost its log has another incarnation, so the cluster recognizes and refuses it. If
+//! the node is the only initial member, it has nobody to ask: `earlier_cluster` covers this case.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +47,8 @@ pub(crate) async fn bootstrap(
         if is_member(node)? {
             return Ok(());
         }
-        // Only the answers of this round count: a node may have voted or stored entries since the last one.
+        // Only the answers of this round count: a node may have voted or stored entries since the
+        // last one.
         let (answers, missing) = send_hellos(node, members).await?;
         for hello in answers.values().filter(|hello| hello.has_membership) {
             match hello.is_same_sender {
@@ -55,8 +57,10 @@ pub(crate) async fn bootstrap(
                 Some(true) => {}
             }
         }
-        *obstacle.lock() = (!missing.is_empty())
-            .then(|| BootstrapError::Unreachable { waited: start.elapsed(), missing: missing.clone() });
+        *obstacle.lock() = (!missing.is_empty()).then(|| BootstrapError::Unreachable {
+            waited: start.elapsed(),
+            missing: missing.clone(),
+        });
         if missing.is_empty() && log.is_blank() && answers.values().all(|hello| hello.is_blank) {
             initialize(node, members, &answers).await?;
         }
@@ -75,8 +79,8 @@ pub(crate) async fn bootstrap(
     }
 }
 
-/// Returns whether this node has a membership. Fails if the membership lacks this node or contains it with
-/// another incarnation.
+/// Returns whether this node has a membership. Fails if the membership lacks this node or contains
+/// it with another incarnation.
 fn is_member(node: &LeaderOperations) -> Result<bool, BootstrapError> {
     let membership = node.local.membership();
     if membership.nodes().next().is_none() {
@@ -96,9 +100,10 @@ async fn send_hellos(
     members: &BTreeMap<NodeId, Address>,
 ) -> Result<(BTreeMap<NodeId, Hello>, Vec<UnreachableMember>), BootstrapError> {
     let others = members.iter().filter(|(id, _)| **id != node.local.node_id);
-    let hellos = join_all(
-        others.map(|(id, addr)| async move { (*id, addr, node.hello(*id, addr, HELLO_TIMEOUT).await) }),
-    );
+    let hellos =
+        join_all(others.map(|(id, addr)| async move {
+            (*id, addr, node.hello(*id, addr, HELLO_TIMEOUT).await)
+        }));
     let mut answers = BTreeMap::new();
     let mut missing = Vec::new();
     let mut add_missing = |id: NodeId, addr: &Address, reason: String| {
@@ -111,12 +116,14 @@ async fn send_hellos(
                 let member = Member { addr: addr.clone(), incarnation: hello.incarnation };
                 match node.check_kind(expected, &member).await {
                     Attempt::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
-                    Attempt::Failed(reason) if !hello.has_membership => add_missing(expected, addr, reason),
+                    Attempt::Failed(reason) if !hello.has_membership => {
+                        add_missing(expected, addr, reason)
+                    }
                     _ => _ = answers.insert(expected, hello),
                 }
             }
-            // A host name may still resolve to an address that now belongs to another node. The next round
-            // resolves it again.
+            // A host name may still resolve to an address that now belongs to another node. The
+            // next round resolves it again.
             Err(HelloError::OtherNode(found)) if addr.host().is_some() => {
                 add_missing(expected, addr, format!("node {found} answers at this address"));
             }
@@ -129,13 +136,15 @@ async fn send_hellos(
     Ok((answers, missing))
 }
 
-/// Compares the types of the members. The member with the lowest id then writes the first membership.
+/// Compares the types of the members. The member with the lowest id then writes the first
+/// membership.
 async fn initialize(
     node: &LeaderOperations,
     members: &BTreeMap<NodeId, Address>,
     answers: &BTreeMap<NodeId, Hello>,
 ) -> Result<(), BootstrapError> {
-    let incarnation = |id: &NodeId| answers.get(id).map_or(node.local.incarnation, |hello| hello.incarnation);
+    let incarnation =
+        |id: &NodeId| answers.get(id).map_or(node.local.incarnation, |hello| hello.incarnation);
     let members: BTreeMap<NodeId, Member> = members
         .iter()
         .map(|(id, addr)| (*id, Member { addr: addr.clone(), incarnation: incarnation(id) }))

@@ -1,8 +1,8 @@
 //! Records the kind of state machine that a data directory belongs to.
 //!
-//! A new directory gets the kind of its program, and the members compare their kinds before they admit it. A directory of
-//! an earlier release gets the kind when all voters agree. A lone voter has nobody to ask, so it waits until its program
-//! has accepted a new command.
+//! A new directory gets the kind of its program, and the members compare their kinds before they
+//! admit it. A directory of an earlier release gets the kind when all voters agree. A lone voter
+//! has nobody to ask, so it waits until its program has accepted a new command.
 //!
 //! The record is a file, not an entry, because a start must check it before it applies anything.
 
@@ -25,7 +25,8 @@ use crate::store::disk_machine::{DiskStateMachine, NO_IMPORT};
 
 const FILE: &str = "machine";
 
-/// Pauses between the rounds of requests. The first ones are short, because a wrong node takes part until it stops.
+/// Pauses between the rounds of requests. The first ones are short, because a wrong node takes part
+/// until it stops.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Pauses while a voter runs an earlier release, which can last for months.
 const UNTIL_UPGRADE: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(300));
@@ -39,13 +40,17 @@ pub(super) fn check(
 ) -> Result<(), StartError> {
     let Some(stored) = read(vfs, dir)?.filter(|stored| *stored != own) else { return Ok(()) };
     let import = || catch_panic(|| on_disk?.import(&mut io::empty()).err()).ok()?;
-    let is_converted = is_convertible(stored, own) && import().is_none_or(|e| e.to_string() != NO_IMPORT);
+    let is_converted =
+        is_convertible(stored, own) && import().is_none_or(|e| e.to_string() != NO_IMPORT);
     if is_converted { Ok(()) } else { Err(StartError::OtherMachine { stored, own }) }
 }
 
-/// Replaces the record by the kind of this program, and returns whether there is one now. Writes a missing record only if
-/// `creates` is true.
-pub(super) async fn update(machine: &Arc<SharedMachine>, creates: bool) -> Result<bool, StartError> {
+/// Replaces the record by the kind of this program, and returns whether there is one now. Writes a
+/// missing record only if `creates` is true.
+pub(super) async fn update(
+    machine: &Arc<SharedMachine>,
+    creates: bool,
+) -> Result<bool, StartError> {
     let shared = Arc::clone(machine);
     let updating = move || {
         let vfs = &**shared.store.vfs();
@@ -61,21 +66,26 @@ pub(super) async fn update(machine: &Arc<SharedMachine>, creates: bool) -> Resul
     machine.executor.blocking(updating).await
 }
 
-/// Compares this node with the voters until they agree, and then writes a missing record. Stops consensus if a majority
-/// of them runs another kind. A record does not prevent that, because a leader of an earlier release admits any kind.
+/// Compares this node with the voters until they agree, and then writes a missing record. Stops
+/// consensus if a majority of them runs another kind. A record does not prevent that, because a
+/// leader of an earlier release admits any kind.
 pub(super) async fn adopt(node: LeaderOperations) {
     let machine = &node.network.machine;
     let node = &node;
     let own = machine.kind;
     let mut has_warned = false;
     let mut rounds = 0_u32;
-    let updating = |creates| update(machine, creates).inspect_err(|error| tracing::warn!("{error}"));
+    let updating =
+        |creates| update(machine, creates).inspect_err(|error| tracing::warn!("{error}"));
     let Ok(has_record) = updating(false).await else { return };
     if !has_record && node.local.membership().voter_ids().eq([node.local.node_id]) {
-        // Only a command that is not rejected raises the revision. Those in the log may be meant for another program.
+        // Only a command that is not rejected raises the revision. Those in the log may be meant
+        // for another program.
         let last = node.local.raft.data_metrics().borrow_watched().last_log.map(|id| id.index);
         let mut applied = machine.applied();
-        let Ok(old) = applied.wait_for(|it| it.index >= last).await.map(|it| it.revision) else { return };
+        let Ok(old) = applied.wait_for(|it| it.index >= last).await.map(|it| it.revision) else {
+            return;
+        };
         drop(applied.wait_for(|it| it.revision > old).await);
     }
     loop {
@@ -90,7 +100,10 @@ pub(super) async fn adopt(node: LeaderOperations) {
         if let Some(other) = others.first().filter(|_| 2 * others.len() > kinds.len()) {
             return stop(node, other).await;
         } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!("a voter runs a {}, but this node runs a {own}: replace the wrong one", others[0]);
+            tracing::warn!(
+                "a voter runs a {}, but this node runs a {own}: replace the wrong one",
+                others[0]
+            );
         }
         // A voter that is silent or runs an earlier release can have any kind.
         let needed = if has_record { kinds.len() / 2 + 1 } else { kinds.len().max(1) };
@@ -111,15 +124,18 @@ pub(super) async fn adopt(node: LeaderOperations) {
 async fn stop(node: &LeaderOperations, other: MachineKind) {
     let machine = &node.network.machine;
     let shared = Arc::clone(&node.network.machine);
-    // A snapshot can lack the commands that this program has skipped. The record keeps the right one from continuing it.
+    // A snapshot can lack the commands that this program has skipped. The record keeps the right
+    // one from continuing it.
     let has_snapshot = machine.executor.blocking(move || shared.end_snapshots()).await;
-    let remedy = match update(machine, has_snapshot).await.inspect_err(|error| tracing::warn!("{error}")) {
-        Ok(false) => "start the right one",
-        _ => "replace this node, because its state can lack commands",
-    };
+    let remedy =
+        match update(machine, has_snapshot).await.inspect_err(|error| tracing::warn!("{error}")) {
+            Ok(false) => "start the right one",
+            _ => "replace this node, because its state can lack commands",
+        };
     let own = machine.kind;
-    let reason =
-        format!("most voters run a {other}, but this node runs a {own}. If its program is wrong, {remedy}");
+    let reason = format!(
+        "most voters run a {other}, but this node runs a {own}. If its program is wrong, {remedy}"
+    );
     let reason = node.local.stop_reason.get_or_init(|| reason);
     tracing::error!("{reason}");
     crate::core::shutdown(&node.local.raft).await;

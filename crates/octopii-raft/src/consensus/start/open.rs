@@ -38,25 +38,28 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
-    /// Opens the log, the snapshots and the store of a state machine on disk. Makes them consistent after a power
-    /// cut or damage on the disk. Blocks.
+    /// Opens the log, the snapshots and the store of a state machine on disk. Makes them consistent
+    /// after a power cut or damage on the disk. Blocks.
     pub(crate) fn open(
         &self,
         on_disk: Option<Arc<dyn DiskStateMachine>>,
     ) -> Result<(LogStore, SnapshotStore, Option<OpenMachine>), StartError> {
         let log = LogStore::open(self.executor.clone(), self.wal.clone())?;
-        // A node with a blank log has never taken part in a cluster, so any program can use its directory.
+        // A node with a blank log has never taken part in a cluster, so any program can use its
+        // directory.
         if !log.is_blank() {
             machine_record::check(&*self.vfs, &self.state_dir, self.kind, on_disk.as_deref())?;
         }
-        let snapshots = SnapshotStore::open(Arc::clone(&self.vfs), &self.state_dir, |after, last| {
-            log.holds(after, last)
-        })?;
+        let snapshots =
+            SnapshotStore::open(Arc::clone(&self.vfs), &self.state_dir, |after, last| {
+                log.holds(after, last)
+            })?;
         let mut last = snapshots.current().and_then(|(meta, _)| meta.last_log_id);
         let mut opened = None;
         if let Some(machine) = on_disk {
             let (mut checkpoints, mut latest) = self.open_or_clear_store(&log, last)?;
-            // A file comes from an earlier version, from a backup, or from a member that repairs this store.
+            // A file comes from an earlier version, from a backup, or from a member that repairs
+            // this store.
             if let Some((_, path)) = snapshots.current() {
                 let imported = match last > latest.header.meta.last_log_id {
                     true => checkpoints.import(&*machine, file::open(&*self.vfs, &path)?),
@@ -87,8 +90,8 @@ impl Storage {
         Ok((log, snapshots, opened))
     }
 
-    /// Opens the store. Clears a damaged one only if the log and the snapshot file that ends at `file` contain
-    /// all of its content.
+    /// Opens the store. Clears a damaged one only if the log and the snapshot file that ends at
+    /// `file` contain all of its content.
     fn open_or_clear_store(
         &self,
         log: &LogStore,
@@ -98,7 +101,9 @@ impl Storage {
         let failed = |source| StartError::Store { path: path.clone(), source };
         let recorded = match read_meta(&*self.vfs, &record_path(&self.state_dir)) {
             Ok(meta) => meta.last_log_id,
-            Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
+            Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                None
+            }
             Err(error @ SnapshotError::Damaged { .. }) => {
                 tracing::warn!("{error}; the next checkpoint replaces it");
                 None
@@ -117,7 +122,9 @@ impl Storage {
         };
         let needed = recorded.max(log.purged());
         let damage = match open() {
-            Ok(opened) if opened.1.header.meta.last_log_id.max(file) >= needed => return Ok(opened),
+            Ok(opened) if opened.1.header.meta.last_log_id.max(file) >= needed => {
+                return Ok(opened);
+            }
             Ok(_) => damaged("it has lost its latest checkpoint"),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
             Err(error) => return Err(failed(error)),
@@ -183,7 +190,9 @@ mod tests {
 
     async fn append(log: &mut LogStore, term: u64, indexes: Range<u64>) {
         let (flushed, wait) = TypeConfig::oneshot();
-        log.append(indexes.map(|index| entry(id(term, index))), IOFlushed::signal(flushed)).await.unwrap();
+        log.append(indexes.map(|index| entry(id(term, index))), IOFlushed::signal(flushed))
+            .await
+            .unwrap();
         wait.await.unwrap().unwrap();
     }
 
@@ -194,8 +203,9 @@ mod tests {
         machine.shared.store.current().unwrap().1
     }
 
-    /// A follower that installs a snapshot truncates and purges its log. The snapshot can become durable
-    /// before these changes. After a power cut, the old log then exists beside the new snapshot.
+    /// A follower that installs a snapshot truncates and purges its log. The snapshot can become
+    /// durable before these changes. After a power cut, the old log then exists beside the new
+    /// snapshot.
     #[tokio::test]
     async fn interrupted_installation_is_completed_at_start() {
         let last = id(3, 9);
@@ -218,7 +228,8 @@ mod tests {
             }
             let (mut log, snapshots) = open_in(&dir).unwrap();
             let mut machine = RaftMachine::for_tests(snapshots);
-            let started = StorageHelper::new(&mut log, &mut machine).with_id(1).get_initial_state().await;
+            let started =
+                StorageHelper::new(&mut log, &mut machine).with_id(1).get_initial_state().await;
             assert!(started.is_ok(), "{what}: {}", started.unwrap_err());
             assert_eq!(machine.applied_state().await.unwrap().0, Some(last), "{what}");
             assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(end), "{what}");
@@ -228,8 +239,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_complete_log_replaces_a_damaged_snapshot() {
-        // The log received the entries 0 to `end` and purged those up to `purged`. The snapshots end with
-        // entries 4 and 9.
+        // The log received the entries 0 to `end` and purged those up to `purged`. The snapshots
+        // end with entries 4 and 9.
         for (end, purged, expected) in [
             (12, None, Some(4)),
             (12, Some(4), Some(4)),
@@ -257,7 +268,10 @@ mod tests {
             let opened = open_in(&dir);
             let Some(expected) = expected else {
                 let error = opened.err().expect("the log lacks an entry");
-                assert!(matches!(error, StartError::Snapshot(SnapshotError::Damaged { .. })), "{error}");
+                assert!(
+                    matches!(error, StartError::Snapshot(SnapshotError::Damaged { .. })),
+                    "{error}"
+                );
                 assert!(newest.exists(), "the damaged snapshot was removed");
                 continue;
             };

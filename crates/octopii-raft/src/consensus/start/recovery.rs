@@ -1,7 +1,8 @@
 //! Replaces a damaged snapshot or store at start by the snapshot of another member.
 //!
-//! The log and the vote of this node are intact, so the node keeps its id. It lacks the entries that its log
-//! has purged. These entries are committed, so the state of every member that has applied them contains them.
+//! The log and the vote of this node are intact, so the node keeps its id. It lacks the entries
+//! that its log has purged. These entries are committed, so the state of every member that has
+//! applied them contains them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,15 +46,16 @@ pub(crate) struct SnapshotRecovery {
 }
 
 impl SnapshotRecovery {
-    /// Asks the other members, until one of them has sent a replacement. `damaged` is a snapshot, or the record of a
-    /// checkpoint. Returns the reason if none has within `bootstrap_timeout`.
+    /// Asks the other members, until one of them has sent a replacement. `damaged` is a snapshot,
+    /// or the record of a checkpoint. Returns the reason if none has within `bootstrap_timeout`.
     pub(crate) async fn replace(&self, damaged: &Path, wal: &WriteAheadLog) -> Result<(), String> {
         let executor = self.endpoint.executor();
         let vfs = Arc::clone(&self.vfs);
         let path = damaged.to_owned();
         let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
         let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
-        let last = position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
+        let last =
+            position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
         let wal = wal.clone();
         let changed = executor.blocking(move || members_after(&wal, last)).await;
         let changed = changed.map_err(|e| format!("the members in the log cannot be read: {e}"))?;
@@ -64,7 +66,8 @@ impl SnapshotRecovery {
         }
         let known: Vec<NodeId> = members.keys().copied().collect();
         let admission = Box::new(move |from| known.contains(&from));
-        let received = ReceivedSnapshots::new(Arc::clone(&self.vfs), incoming(&self.state_dir), admission);
+        let received =
+            ReceivedSnapshots::new(Arc::clone(&self.vfs), incoming(&self.state_dir), admission);
         self.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
         let deadline = Instant::now() + self.config.bootstrap_timeout;
         loop {
@@ -82,7 +85,10 @@ impl SnapshotRecovery {
                 }
             }
             if Instant::now() >= deadline {
-                return Err(format!("no other member has sent a snapshot ({})", reasons.join("; ")));
+                return Err(format!(
+                    "no other member has sent a snapshot ({})",
+                    reasons.join("; ")
+                ));
             }
             sleep(PAUSE).await;
         }
@@ -98,11 +104,18 @@ impl SnapshotRecovery {
         let connecting = self.endpoint.connect_to(id, &member.addr);
         let connection = timeout_at(Instant::now() + CONNECT_TIMEOUT, connecting).await;
         let connection = connection.map_err(|_| "no connection")?.map_err(|e| e.to_string())?;
-        let header =
-            RequestHeader { to: id, to_incarnation: member.incarnation, from_incarnation: self.incarnation };
+        let header = RequestHeader {
+            to: id,
+            to_incarnation: member.incarnation,
+            from_incarnation: self.incarnation,
+        };
         let request = wire::encode(&Request { header, body: SnapshotRequest { last: last.index } });
-        let asking =
-            self.client.call_on(&connection, message::SNAPSHOT, request.into(), self.config.snapshot_timeout);
+        let asking = self.client.call_on(
+            &connection,
+            message::SNAPSHOT,
+            request.into(),
+            self.config.snapshot_timeout,
+        );
         let reply = asking.await.map_err(|status| status.to_string())?;
         let reply: SnapshotReply = wire::decode(&reply).map_err(|e| e.to_string())?;
         let path = received.take(id, &reply.digest).ok_or("the snapshot did not arrive")?;
@@ -132,8 +145,8 @@ fn members_after(wal: &WriteAheadLog, last: LogId) -> io::Result<Option<BTreeMap
     Ok(members)
 }
 
-/// Moves a received snapshot to its final name. Fails if the snapshot is damaged or does not contain entry
-/// `last`.
+/// Moves a received snapshot to its final name. Fails if the snapshot is damaged or does not
+/// contain entry `last`.
 fn accept_replacement(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -150,6 +163,7 @@ fn accept_replacement(
         });
     }
     received::sync(vfs, path)?;
-    let moved: io::Result<()> = vfs.rename(path, &path_of(dir, &meta)).and_then(|()| vfs.sync_dir(dir));
+    let moved: io::Result<()> =
+        vfs.rename(path, &path_of(dir, &meta)).and_then(|()| vfs.sync_dir(dir));
     moved.map_err(|source| SnapshotError::Io { path: dir.to_owned(), source })
 }

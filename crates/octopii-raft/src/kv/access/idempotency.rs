@@ -7,7 +7,8 @@
 //! | `hs` | the [`Table`] |
 //! | `hw`, token | the weight of its entries |
 //!
-//! A timer removes the entries that existed when it was set. No member reads a clock for this, so an entry never ends early.
+//! A timer removes the entries that existed when it was set. No member reads a clock for this, so
+//! an entry never ends early.
 //!
 //! A full table refuses new keys, because an evicted key would turn a retry into a second write.
 
@@ -25,7 +26,8 @@ use crate::store::state::{StateView, StateWriter};
 /// Shortest lifetime of an entry.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(300);
 
-/// Weight at which the table refuses new entries, for all tokens and for one. It is about their size in bytes.
+/// Weight at which the table refuses new entries, for all tokens and for one. It is about their
+/// size in bytes.
 const MAX_WEIGHT: u64 = 1 << 30;
 pub(crate) const MAX_TOKEN_WEIGHT: u64 = MAX_WEIGHT / 4;
 
@@ -44,7 +46,8 @@ struct Table {
     first: u64,
 }
 
-/// Returns the reply to an earlier copy of the command, or `None` if the table has room for the first one.
+/// Returns the reply to an earlier copy of the command, or `None` if the table has room for the
+/// first one.
 pub(crate) fn find(
     state: &StateView,
     token: u64,
@@ -54,7 +57,8 @@ pub(crate) fn find(
         let reply = stored.strip_prefix(&mark.command[..]).map(|reply| stored.slice_ref(reply));
         return Ok(Some(reply.ok_or(TokenRefusal::KeyReused)));
     }
-    let is_full = table(state)?.weight >= MAX_WEIGHT || token_weight(state, token)? >= MAX_TOKEN_WEIGHT;
+    let is_full =
+        table(state)?.weight >= MAX_WEIGHT || token_weight(state, token)? >= MAX_TOKEN_WEIGHT;
     Ok(is_full.then_some(Err(TokenRefusal::TableFull)))
 }
 
@@ -75,7 +79,11 @@ pub(crate) fn record(
 }
 
 /// Removes entries up to the revision `until`, unless this timer has expired before.
-pub(crate) fn forget(state: &mut StateWriter<'_>, timer: u64, until: u64) -> Result<(), MachineError> {
+pub(crate) fn forget(
+    state: &mut StateWriter<'_>,
+    timer: u64,
+    until: u64,
+) -> Result<(), MachineError> {
     let mut table = table(state)?;
     if table.timer != timer {
         return Ok(());
@@ -125,7 +133,11 @@ fn token_weight(state: &StateView, token: u64) -> io::Result<u64> {
     Ok(state.get(&weight_key(token))?.map_or(Ok(0), |mut weight| weight.try_get_u64_le())?)
 }
 
-fn set_token_weight(state: &mut StateWriter<'_>, token: u64, weight: u64) -> Result<(), MachineError> {
+fn set_token_weight(
+    state: &mut StateWriter<'_>,
+    token: u64,
+    weight: u64,
+) -> Result<(), MachineError> {
     match weight {
         0 => state.delete(&weight_key(token)),
         _ => state.put(&weight_key(token), weight.to_le_bytes().to_vec())?,

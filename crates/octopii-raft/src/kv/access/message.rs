@@ -1,4 +1,5 @@
-//! Tokens, commands and replies. The log and the store contain them, so their variants and fields keep their order.
+//! Tokens, commands and replies. The log and the store contain them, so their variants and fields
+//! keep their order.
 
 use bytes::Bytes;
 use octopii_rpc::{Code, Status};
@@ -9,8 +10,8 @@ use crate::kv::releases::Change;
 use crate::protocol::wire;
 use crate::released_text::is_rejection;
 
-/// Start of a prefix that names a release. The stored form of a token thus stays the same, and an earlier node sees a token
-/// that is limited to keys which nobody uses.
+/// Start of a prefix that names a release. The stored form of a token thus stays the same, and an
+/// earlier node sees a token that is limited to keys which nobody uses.
 const RELEASE: &[u8] = b"\0octopii.release=";
 
 /// A bearer token of the HTTP gateway, without its secret.
@@ -88,7 +89,8 @@ impl Idempotency {
     }
 }
 
-/// Reason why the store has refused the command of a token or of a limited certificate. The command has changed nothing.
+/// Reason why the store has refused the command of a token or of a limited certificate. The command
+/// has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TokenRefusal {
@@ -116,9 +118,10 @@ impl TokenRefusal {
     fn describe(self) -> (Code, &'static str) {
         match self {
             Self::Revoked => (Code::PermissionDenied, "the token is revoked"),
-            Self::ForeignLease => {
-                (Code::PermissionDenied, "the lease does not belong to this token: request one of your own")
-            }
+            Self::ForeignLease => (
+                Code::PermissionDenied,
+                "the lease does not belong to this token: request one of your own",
+            ),
             Self::ForeignKey => (
                 Code::PermissionDenied,
                 "a key has a lease that does not belong to this token: wait for its end, or use the token of an operator",
@@ -156,13 +159,15 @@ pub(crate) enum AccessCommand {
         #[serde(with = "serde_bytes")]
         command: Vec<u8>,
     },
-    /// Removes idempotency keys up to the revision `until`. The leader proposes it for the timer of the revision `timer`.
+    /// Removes idempotency keys up to the revision `until`. The leader proposes it for the timer of
+    /// the revision `timer`.
     Forget { timer: u64, until: u64 },
     /// Changes the release with this name. Needs cluster version 4.
     Release(String, Change),
 }
 
-/// Start of an [`AccessCommand`]: the tag of cluster version 3, and a byte that its other commands do not use.
+/// Start of an [`AccessCommand`]: the tag of cluster version 3, and a byte that its other commands
+/// do not use.
 pub(crate) const ACCESS: &[u8] = &[131, 128];
 
 impl AccessCommand {

@@ -1,5 +1,5 @@
-//! Owners of leases in the map: `ho` and the id of the lease. The value is the id of a token, or the hash for a certificate and
-//! the byte 1.
+//! Owners of leases in the map: `ho` and the id of the lease. The value is the id of a token, or
+//! the hash for a certificate and the byte 1.
 
 use std::io;
 

@@ -21,12 +21,17 @@ pub(crate) fn list(state: &StateView) -> io::Result<Vec<HttpToken>> {
 }
 
 /// Stores a token. A copy of the command changes nothing.
-pub(crate) fn create(state: &mut StateWriter<'_>, token: &HttpToken, now: u64) -> Result<(), MachineError> {
+pub(crate) fn create(
+    state: &mut StateWriter<'_>,
+    token: &HttpToken,
+    now: u64,
+) -> Result<(), MachineError> {
     let encoded = wire::encode(token);
     if encoded.len() > MAX_SIZE {
-        return Err(
-            Rejected::new("name and prefixes of a token have at most 2 KiB: use several tokens").into()
-        );
+        return Err(Rejected::new(
+            "name and prefixes of a token have at most 2 KiB: use several tokens",
+        )
+        .into());
     }
     match find(state, token.id())? {
         Some(stored) if stored == *token => return Ok(()),
@@ -34,11 +39,13 @@ pub(crate) fn create(state: &mut StateWriter<'_>, token: &HttpToken, now: u64) -
         None => {}
     }
     if state.range(b"ht", Some(b"hu")).count() >= MAX_TOKENS {
-        let expired: Vec<_> = list(state)?.into_iter().filter(|token| token.expires <= now).collect();
+        let expired: Vec<_> =
+            list(state)?.into_iter().filter(|token| token.expires <= now).collect();
         if expired.is_empty() {
-            return Err(
-                Rejected::new(format_args!("a cluster has at most {MAX_TOKENS} tokens: revoke one")).into()
-            );
+            return Err(Rejected::new(format_args!(
+                "a cluster has at most {MAX_TOKENS} tokens: revoke one"
+            ))
+            .into());
         }
         expired.iter().for_each(|token| state.delete(&stored_key(token.id())));
     }

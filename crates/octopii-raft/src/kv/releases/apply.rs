@@ -1,6 +1,7 @@
 //! Applies the changes of releases.
 //!
-//! Members of 0.1.2 apply the same log below cluster version 5. Until then, no ledger and no progress may reach the store.
+//! Members of 0.1.2 apply the same log below cluster version 5. Until then, no ledger and no
+//! progress may reach the store.
 
 use std::io;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::ledger::{Origin, Progress};
 use super::orders::Release;
 use super::{
-    Action, Change, Content, Follower, MAX_TEXT, Order, Record, Report, Version, check_name, follower,
-    follower_key, followers, followers_key, get, ledger, ledger_key, numbered, origin_key, record_key,
-    require,
+    Action, Change, Content, Follower, MAX_TEXT, Order, Record, Report, Version, check_name,
+    follower, follower_key, followers, followers_key, get, ledger, ledger_key, numbered,
+    origin_key, record_key, require,
 };
 use crate::kv::leases::Lease;
 use crate::kv::message::KeyRange;
@@ -35,7 +36,8 @@ const MAX_FOLLOWERS: usize = 4096;
 /// What ends with a lease.
 #[derive(PartialEq, Serialize, Deserialize)]
 enum Leased {
-    /// The unfinished version of this release that has the number of the lease. With an empty name, a pin.
+    /// The unfinished version of this release that has the number of the lease. With an empty name,
+    /// a pin.
     Version(String),
     /// The follower or the waiver with this key.
     Key(Vec<u8>),
@@ -56,7 +58,8 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             grant(state, &Leased::Version(String::new()))
         }
         Change::Renew(lease) | Change::End(lease) => {
-            let is_own = get(state, &numbered(b"hl", lease))? == Some(Leased::Version(name.to_owned()));
+            let is_own =
+                get(state, &numbered(b"hl", lease))? == Some(Leased::Version(name.to_owned()));
             require(is_own, || format!("the pin {lease} has ended: repeat the command"))?;
             match change {
                 Change::Renew(_) => Ok(Lease::require(state, lease)?.renew(state)?),
@@ -83,17 +86,26 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
         }),
         Change::Use { version, ordered, is_staged, keep } => {
             let action = if is_staged { Action::Stage } else { Action::Switch };
-            give(state, name, Order { version, ordered, action, keep, interrupts: false }, &membership)
+            give(
+                state,
+                name,
+                Order { version, ordered, action, keep, interrupts: false },
+                &membership,
+            )
         }
         Change::Order(order) => give(state, name, order, &membership),
-        Change::Cancel { ordered } => edit(state, name, |_, release| Ok(release.cancel(ordered, revision)?)),
+        Change::Cancel { ordered } => {
+            edit(state, name, |_, release| Ok(release.cancel(ordered, revision)?))
+        }
         Change::Leftovers { node, bytes } => edit(state, name, |_, release| {
             let leftovers = &mut release.ledger.leftovers;
             leftovers.insert(node, bytes);
             leftovers.retain(|node, bytes| *bytes > 0 && membership.get_node(node).is_some());
             Ok(())
         }),
-        Change::Remove(version) => edit(state, name, |state, release| remove(state, release, version)),
+        Change::Remove(version) => {
+            edit(state, name, |state, release| remove(state, release, version))
+        }
     }
 }
 
@@ -103,21 +115,35 @@ fn begin(state: &mut StateWriter<'_>, name: &str, content: Content, created: u64
         require(!is_new || count(state, b"hr") < MAX_RELEASES, || {
             format!("a cluster has at most {MAX_RELEASES} releases: remove one")
         })?;
-        require(record.versions.values().filter(|it| !it.is_committed).count() < MAX_UNFINISHED, || {
-            format!("{MAX_UNFINISHED} versions of {name} are being published: try again when one has ended")
-        })?;
-        record.versions.insert(state.revision(), Version { content, created, ..Version::default() });
+        require(
+            record.versions.values().filter(|it| !it.is_committed).count() < MAX_UNFINISHED,
+            || {
+                format!(
+                    "{MAX_UNFINISHED} versions of {name} are being published: try again when one has ended"
+                )
+            },
+        )?;
+        record
+            .versions
+            .insert(state.revision(), Version { content, created, ..Version::default() });
         grant(state, &Leased::Version(name.to_owned()))
     })
 }
 
 fn store_origin(state: &mut StateWriter<'_>, name: &str, origin: &Origin) -> Applied {
     let is_short = origin.publisher.iter().chain(&origin.note).all(|text| text.len() <= MAX_TEXT);
-    require(is_short, || format!("a note and the name of a publisher have at most {MAX_TEXT} bytes"))?;
+    require(is_short, || {
+        format!("a note and the name of a publisher have at most {MAX_TEXT} bytes")
+    })?;
     Ok(state.put(&origin_key(name, state.revision()), wire::encode(origin))?)
 }
 
-fn give(state: &mut StateWriter<'_>, name: &str, order: Order, membership: &StoredMembership) -> Applied {
+fn give(
+    state: &mut StateWriter<'_>,
+    name: &str,
+    order: Order,
+    membership: &StoredMembership,
+) -> Applied {
     edit(state, name, |state, release| {
         let followers = followers(state, name)?;
         release.order(order, &followers, membership, state.revision())?;
@@ -131,7 +157,8 @@ fn give(state: &mut StateWriter<'_>, name: &str, order: Order, membership: &Stor
 /// Records that `node` holds a version, and forgets the holders that have left or lost their data.
 fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -> Applied {
     let member = membership.get_node(&node);
-    let member = member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
+    let member =
+        member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
     let is_valid = |other, own| membership.get_node(&other).is_some_and(|it| it.incarnation == own);
     version.holders.retain(|&(other, own)| other != node && is_valid(other, own));
     if version.is_committed && version.holders.is_empty() {
@@ -144,7 +171,11 @@ fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -
 }
 
 /// Removes one version of a release, or all.
-fn remove(state: &StateView, Release { record, ledger }: &mut Release, version: Option<u64>) -> Applied {
+fn remove(
+    state: &StateView,
+    Release { record, ledger }: &mut Release,
+    version: Option<u64>,
+) -> Applied {
     require(!is_pinned(state), || "a backup copies the releases: wait for its end".to_owned())?;
     let Some(version) = version else {
         record.versions.clear();
@@ -167,7 +198,9 @@ fn remove(state: &StateView, Release { record, ledger }: &mut Release, version: 
 /// Fails for a lease of releases, because the right to write keys must not end a pin.
 pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> Applied {
     let is_free = state.get(&numbered(b"hl", lease))?.is_none();
-    Ok(require(is_free, || format!("the lease {lease} belongs to a release, and ends with its command"))?)
+    Ok(require(is_free, || {
+        format!("the lease {lease} belongs to a release, and ends with its command")
+    })?)
 }
 
 /// Removes what ends with this lease.
@@ -181,7 +214,10 @@ pub(in crate::kv) fn end_lease(state: &mut StateWriter<'_>, lease: u64) -> Appli
         },
         Leased::Version(name) if name.is_empty() => state.delete(&numbered(b"hb", lease)),
         Leased::Version(name) => edit(state, &name, |_, release| {
-            release.record.versions.retain(|number, version| *number != lease || version.is_committed);
+            release
+                .record
+                .versions
+                .retain(|number, version| *number != lease || version.is_committed);
             Ok(())
         })?,
     }
@@ -207,12 +243,17 @@ fn load(state: &StateView, name: &str) -> io::Result<Release> {
     Ok(Release { record, ledger: ledger(state, name)? })
 }
 
-fn store(state: &mut StateWriter<'_>, before: &Release, Release { mut record, ledger }: Release) -> Applied {
+fn store(
+    state: &mut StateWriter<'_>,
+    before: &Release,
+    Release { mut record, ledger }: Release,
+) -> Applied {
     let name = &before.record.name;
     record.changed = state.revision();
     state.signal();
     if has_ledgers(state) {
-        for removed in before.record.versions.keys().filter(|it| !record.versions.contains_key(it)) {
+        for removed in before.record.versions.keys().filter(|it| !record.versions.contains_key(it))
+        {
             state.delete(&origin_key(name, *removed));
         }
         if record.versions.is_empty() {
@@ -228,7 +269,8 @@ fn store(state: &mut StateWriter<'_>, before: &Release, Release { mut record, le
     Ok(state.put(&record_key(name), wire::encode(&record))?)
 }
 
-/// Stores the state of a follower. It `replaces` the entry of the process that had its directory before.
+/// Stores the state of a follower. It `replaces` the entry of the process that had its directory
+/// before.
 fn follow(
     state: &mut StateWriter<'_>,
     name: &str,
@@ -237,20 +279,32 @@ fn follow(
     replaces: Option<u64>,
 ) -> Applied {
     check_name(name).map_err(Rejected::new)?;
-    let lengths =
-        [report.label.len(), report.error.as_ref().map_or(0, String::len), 8 * report.refused.len()];
-    require(lengths.iter().all(|len| *len <= MAX_TEXT), || format!("a label has at most {MAX_TEXT} bytes"))?;
+    let lengths = [
+        report.label.len(),
+        report.error.as_ref().map_or(0, String::len),
+        8 * report.refused.len(),
+    ];
+    require(lengths.iter().all(|len| *len <= MAX_TEXT), || {
+        format!("a label has at most {MAX_TEXT} bytes")
+    })?;
     let key = follower_key(name, report.key());
     let predecessor = match replaces.filter(|id| *id != report.id) {
         Some(id) => follower(state, &follower_key(name, (report.node, id)))?,
         None => None,
     };
     let lease = match follower(state, &key)? {
-        Some(Follower { lease, .. }) => Lease::require(state, lease)?.renew(state).map(|()| lease)?,
+        Some(Follower { lease, .. }) => {
+            Lease::require(state, lease)?.renew(state).map(|()| lease)?
+        }
         None => {
-            require(predecessor.is_some() || count(state, &followers_key(name)) < MAX_FOLLOWERS, || {
-                format!("a release has at most {MAX_FOLLOWERS} followers: publish it under a second name")
-            })?;
+            require(
+                predecessor.is_some() || count(state, &followers_key(name)) < MAX_FOLLOWERS,
+                || {
+                    format!(
+                        "a release has at most {MAX_FOLLOWERS} followers: publish it under a second name"
+                    )
+                },
+            )?;
             grant(state, &Leased::Key(key.clone())).map(|()| state.revision())?
         }
     };

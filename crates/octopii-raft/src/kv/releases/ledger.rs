@@ -1,4 +1,5 @@
-//! What cluster version 5 stores about a release. The bytes of a `Record` and a `Report` are released, so this lies beside them.
+//! What cluster version 5 stores about a release. The bytes of a `Record` and a `Report` are
+//! released, so this lies beside them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +9,13 @@ use serde::{Deserialize, Serialize};
 /// The state of a release beside its record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
-    /// The latest rollout. It stays after its end, until an order sets the head or begins another one.
+    /// The latest rollout. It stays after its end, until an order sets the head or begins another
+    /// one.
     pub rollout: Option<Rollout>,
     /// The latest head for which the command of a follower has succeeded.
     pub good: Option<u64>,
-    /// Revision of the latest order, if that order ends the commands that followers run for other versions. Otherwise 0.
+    /// Revision of the latest order, if that order ends the commands that followers run for other
+    /// versions. Otherwise 0.
     pub interrupted: u64,
     /// Bytes of abandoned copies and of the remains of old versions, for each member that has some.
     pub leftovers: BTreeMap<NodeId, u64>,
@@ -35,7 +38,8 @@ pub struct Origin {
 pub enum Batch {
     /// This number, which must not be 0.
     Count(u32),
-    /// This share of the followers that run at the start, from 1 to 100. It is rounded down, but at least one.
+    /// This share of the followers that run at the start, from 1 to 100. It is rounded down, but at
+    /// least one.
     Percent(u8),
 }
 
@@ -135,7 +139,9 @@ impl Batch {
     pub fn places(self, machines: usize) -> u32 {
         let places = match self {
             Self::Count(count) => count,
-            Self::Percent(share) => u32::try_from(machines * usize::from(share) / 100).unwrap_or(u32::MAX),
+            Self::Percent(share) => {
+                u32::try_from(machines * usize::from(share) / 100).unwrap_or(u32::MAX)
+            }
         };
         places.max(1)
     }

@@ -1,8 +1,9 @@
-//! Decides which followers of a rollout switch next. Every member does that while it applies their reports, so a rollout
-//! needs neither its publisher nor a particular leader.
+//! Decides which followers of a rollout switch next. Every member does that while it applies their
+//! reports, so a rollout needs neither its publisher nor a particular leader.
 //!
-//! A batch begins only when every follower has checked the version and none runs a command. A failed check therefore halts a
-//! rollout before any machine switches, and the commands of an earlier order cannot add to those of a batch.
+//! A batch begins only when every follower has checked the version and none runs a command. A
+//! failed check therefore halts a rollout before any machine switches, and the commands of an
+//! earlier order cannot add to those of a batch.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +42,9 @@ impl Rollout {
         self.undoes_on_failure = terms.undoes_on_failure;
     }
 
-    /// Frees the places of the followers that have confirmed, and begins the next batch if that is due. A follower that has
-    /// left at this `revision` must be among the `followers`, as a stopped one.
+    /// Frees the places of the followers that have confirmed, and begins the next batch if that is
+    /// due. A follower that has left at this `revision` must be among the `followers`, as a stopped
+    /// one.
     pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) -> Verdict {
         for follower in followers {
             if self.standing_of(follower) == Standing::Switched {
@@ -59,15 +61,17 @@ impl Rollout {
         if !self.turns.is_empty() {
             return Verdict::Continues;
         }
-        let mut waiting: Vec<_> =
-            participants(followers).filter(|it| self.standing_of(it) != Standing::Switched).collect();
+        let mut waiting: Vec<_> = participants(followers)
+            .filter(|it| self.standing_of(it) != Standing::Switched)
+            .collect();
         if waiting.is_empty() {
             return Verdict::Complete;
         }
         if waiting.iter().all(|it| self.standing_of(it) == Standing::Ready) {
             // A machine with a failed command is out of service already, so its turn costs nothing.
             waiting.sort_by_key(|it| (it.report.is_announced, &it.report.label));
-            self.turns = waiting.iter().take(self.places as usize).map(|it| it.report.key()).collect();
+            self.turns =
+                waiting.iter().take(self.places as usize).map(|it| it.report.key()).collect();
         }
         Verdict::Continues
     }
@@ -86,7 +90,11 @@ impl Rollout {
     fn failure_of(&self, follower: &Follower) -> Option<String> {
         let report = &follower.report;
         if self.standing_of(follower) == Standing::Failed {
-            return Some(format!("{}: {}", report.label, report.error.as_deref().unwrap_or("it has failed")));
+            return Some(format!(
+                "{}: {}",
+                report.label,
+                report.error.as_deref().unwrap_or("it has failed")
+            ));
         }
         let has_died = report.has_stopped && self.turns.contains(&report.key());
         has_died.then(|| format!("{} has stopped during its turn", report.label))

@@ -20,13 +20,19 @@ struct Store {
 impl Store {
     fn new() -> Self {
         let members = (1..=4).map(|node| (node, 10 * node)).collect();
-        Self { state: StateView::new(Arc::new(Changes::new()), 1), members, version: version::LATEST }
+        Self {
+            state: StateView::new(Arc::new(Changes::new()), 1),
+            members,
+            version: version::LATEST,
+        }
     }
 
     fn run(&mut self, command: &[u8]) -> Result<u64, String> {
         let member = |incarnation| Member { addr: "127.0.0.1:1".parse().unwrap(), incarnation };
-        let nodes: BTreeMap<_, _> = self.members.iter().map(|(node, own)| (*node, member(*own))).collect();
-        let membership = StoredMembership::new(None, Membership::new(vec![[1, 2, 3].into()], nodes).unwrap());
+        let nodes: BTreeMap<_, _> =
+            self.members.iter().map(|(node, own)| (*node, member(*own))).collect();
+        let membership =
+            StoredMembership::new(None, Membership::new(vec![[1, 2, 3].into()], nodes).unwrap());
         let revision = self.state.revision() + 1;
         let applied = self.state.apply_among(
             &KvStore,
@@ -52,7 +58,8 @@ impl Store {
     }
 
     fn begin(&mut self, holders: &[NodeId]) -> u64 {
-        let version = self.change("site", Change::Begin { content: Content::default(), created: 0 }).unwrap();
+        let version =
+            self.change("site", Change::Begin { content: Content::default(), created: 0 }).unwrap();
         for &node in holders {
             self.change("site", Change::Hold { version, node }).unwrap();
         }
@@ -60,7 +67,10 @@ impl Store {
     }
 
     fn order(&mut self, version: u64, is_staged: bool) -> Result<u64, String> {
-        self.change("site", Change::Use { version, ordered: self.record().ordered, is_staged, keep: Some(1) })
+        self.change(
+            "site",
+            Change::Use { version, ordered: self.record().ordered, is_staged, keep: Some(1) },
+        )
     }
 
     fn put(&mut self) -> u64 {
@@ -88,7 +98,12 @@ fn a_commit_needs_a_majority_of_the_current_voters() {
 fn a_late_copy_cannot_move_the_head() {
     let mut store = Store::new();
     let (first, second) = (store.put(), store.put());
-    let undo = Change::Use { version: first, ordered: store.record().ordered, is_staged: false, keep: None };
+    let undo = Change::Use {
+        version: first,
+        ordered: store.record().ordered,
+        is_staged: false,
+        keep: None,
+    };
     store.change("site", undo.clone()).unwrap();
     store.order(second, false).unwrap();
     store.change("site", undo).unwrap_err();
@@ -119,8 +134,9 @@ fn only_unfinished_versions_and_followers_end_with_their_leases() {
     let mut store = Store::new();
     let (head, unfinished) = (store.put(), store.begin(&[1, 2]));
     let follower = store.change("site", Change::Report(Report::default())).unwrap();
-    let renewed =
-        store.change("site", Change::Report(Report { current: Some(head), ..Report::default() })).unwrap();
+    let renewed = store
+        .change("site", Change::Report(Report { current: Some(head), ..Report::default() }))
+        .unwrap();
     assert_eq!(followers(&store.state, "site").unwrap()[0].lease, follower);
     for (lease, renewed) in [(head, head), (unfinished, unfinished), (follower, renewed)] {
         store.run(&KvCommand::ExpireLease { lease, renewed }.encode()).unwrap();
@@ -158,7 +174,8 @@ fn new_voters_must_hold_the_versions_unless_they_are_given_up() {
 
 #[test]
 fn an_earlier_cluster_version_and_wrong_names_are_rejected() {
-    let (mut store, begin) = (Store::new(), Change::Begin { content: Content::default(), created: 0 });
+    let (mut store, begin) =
+        (Store::new(), Change::Begin { content: Content::default(), created: 0 });
     for name in ["", "..", "a/b", "Site", "-a", "a b", &"a".repeat(65)] {
         assert!(store.change(name, begin.clone()).unwrap_err().contains("cannot name a release"));
     }
@@ -172,7 +189,10 @@ fn versions_that_followers_serve_stay_up_to_a_limit() {
     for id in 0..20 {
         all.push(store.put());
         store
-            .change("site", Change::Report(Report { id, current: all.last().copied(), ..Report::default() }))
+            .change(
+                "site",
+                Change::Report(Report { id, current: all.last().copied(), ..Report::default() }),
+            )
             .unwrap();
     }
     assert_eq!(store.numbers(), all[20 - usize::from(store.record().keep) - 8..]);
@@ -183,7 +203,9 @@ fn first_holder_after_a_recovery_clears_the_errors() {
     let mut store = Store::new();
     let version = store.put();
     store.members.extend([(1, 98), (2, 99)]);
-    store.change("site", Change::Lack { version, node: 3, trouble: "it has no copy".into() }).unwrap();
+    store
+        .change("site", Change::Lack { version, node: 3, trouble: "it has no copy".into() })
+        .unwrap();
     store.change("site", Change::Hold { version, node: 1 }).unwrap();
     assert!(store.record().versions[&version].troubles.is_empty());
 }

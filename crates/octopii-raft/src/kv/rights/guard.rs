@@ -1,7 +1,8 @@
 //! Applies the commands for tokens and limited certificates.
 //!
-//! The node that gets a request checks its rights, which never change. This module checks the rules that depend on the state:
-//! the holder owns the leases, a token still exists, and its request is no copy.
+//! The node that gets a request checks its rights, which never change. This module checks the rules
+//! that depend on the state: the holder owns the leases, a token still exists, and its request is
+//! no copy.
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +36,9 @@ pub(in crate::kv) fn apply(
         state.notify_renewals();
     }
     let reply = match command {
-        AccessCommand::Create { token, now } => tokens::create(state, &token, now).map(|()| Vec::new())?,
+        AccessCommand::Create { token, now } => {
+            tokens::create(state, &token, now).map(|()| Vec::new())?
+        }
         AccessCommand::Revoke(id) => wire::encode(&tokens::revoke(state, id)?),
         AccessCommand::Forget { timer, until } => {
             idempotency::forget(state, timer, until).map(|()| Vec::new())?
@@ -45,7 +48,8 @@ pub(in crate::kv) fn apply(
         }
         // An older member cannot decode the command, and rejects it.
         AccessCommand::Release(_, change) if state.cluster_version < change.since() => {
-            let reason = format!("releases need cluster version {}: upgrade every member", change.since());
+            let reason =
+                format!("releases need cluster version {}: upgrade every member", change.since());
             return Err(Rejected::new(reason).into());
         }
         AccessCommand::Release(name, change) => {
@@ -73,7 +77,9 @@ fn apply_for(
             _ => Err(TokenRefusal::Revoked),
         });
     };
-    if let Some(earlier) = mark.map(|mark| idempotency::find(state, id, mark)).transpose()?.flatten() {
+    if let Some(earlier) =
+        mark.map(|mark| idempotency::find(state, id, mark)).transpose()?.flatten()
+    {
         return Ok(earlier);
     }
     let command = StoreCommand::decode(command, state.cluster_version)?;
@@ -133,7 +139,8 @@ fn apply_checked(
     Ok(Ok(reply))
 }
 
-/// Returns the reason why a holder cannot apply a command. Rejects every command that it has no rule for.
+/// Returns the reason why a holder cannot apply a command. Rejects every command that it has no
+/// rule for.
 fn check(
     state: &StateView,
     holder: Holder,
@@ -149,15 +156,22 @@ fn check(
         }
         StoreCommand::Public(KvCommand::RevokeLease(lease))
         | StoreCommand::Lock(LockCommand::Leave { lease, .. }) => {
-            check_lease(state, holder, *lease)?.filter(|refusal| *refusal != TokenRefusal::LeaseEnded)
+            check_lease(state, holder, *lease)?
+                .filter(|refusal| *refusal != TokenRefusal::LeaseEnded)
         }
         StoreCommand::Public(KvCommand::Transaction(transaction)) => {
             transaction.check_size()?;
             let holds = keys::all_hold(state, &transaction.conditions)?;
-            check_operations(state, holder, if holds { &transaction.then } else { &transaction.otherwise })?
+            check_operations(
+                state,
+                holder,
+                if holds { &transaction.then } else { &transaction.otherwise },
+            )?
         }
         StoreCommand::Public(
-            KvCommand::Put { key, .. } | KvCommand::Delete { key } | KvCommand::CompareAndSet { key, .. },
+            KvCommand::Put { key, .. }
+            | KvCommand::Delete { key }
+            | KvCommand::CompareAndSet { key, .. },
         ) if is_node => {
             has_foreign_key(state, holder, &KeyRange::key(key))?.then_some(TokenRefusal::ForeignKey)
         }
@@ -194,7 +208,11 @@ fn check_operations(
     Ok(None)
 }
 
-fn has_foreign_key(state: &StateView, holder: Holder, changed: &KeyRange) -> Result<bool, MachineError> {
+fn has_foreign_key(
+    state: &StateView,
+    holder: Holder,
+    changed: &KeyRange,
+) -> Result<bool, MachineError> {
     for (_, stored) in keys::removable(state, changed, &mut Weight::default())? {
         if let Some(lease) = stored.lease
             && owners::find(state, lease)? != Some(holder.owner)

@@ -22,13 +22,15 @@ use crate::kv::watch::subscriptions::{Delivery, Subscriptions};
 /// Time without a change or a confirmation after which the feed looks for a node with a quorum.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// That time doubles with each node that stays silent, up to this limit. An update on a slow link then arrives.
+/// That time doubles with each node that stays silent, up to this limit. An update on a slow link
+/// then arrives.
 const MAX_SILENCE: Duration = Duration::from_secs(8);
 
 /// Pause after a search that no node has answered.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Number of streams in a row that can fail without a change or a confirmation. The watches then poll.
+/// Number of streams in a row that can fail without a change or a confirmation. The watches then
+/// poll.
 const MAX_FAILURES: u32 = 3;
 
 /// Time for which the watches poll before the feed tries a stream again.
@@ -64,8 +66,10 @@ struct Shared {
 impl Feed {
     /// Creates a feed that queues up to `buffer` bytes for each watch.
     pub fn new(buffer: usize) -> Self {
-        let shared =
-            Shared { subscriptions: Mutex::new(Subscriptions::new(buffer)), has_request: Notify::new() };
+        let shared = Shared {
+            subscriptions: Mutex::new(Subscriptions::new(buffer)),
+            has_request: Notify::new(),
+        };
         Self { shared: Arc::new(shared), task: OnceLock::new() }
     }
 
@@ -80,8 +84,12 @@ impl Feed {
         from: u64,
     ) -> Option<Subscriber> {
         self.task.get_or_init(|| {
-            let task =
-                Task { source: source(), shared: Arc::clone(&self.shared), failures: 0, silence: SILENCE };
+            let task = Task {
+                source: source(),
+                shared: Arc::clone(&self.shared),
+                failures: 0,
+                silence: SILENCE,
+            };
             executor.spawn(task.run()).abort_handle()
         });
         let id = self.shared.change(|all| all.add_watch(keys, from))?;
@@ -112,7 +120,8 @@ pub struct Subscriber {
 impl Subscriber {
     /// Waits for the next item. Cancel-safe.
     ///
-    /// Each poll that finds no item raises `position` to the first revision that the watch may not have received.
+    /// Each poll that finds no item raises `position` to the first revision that the watch may not
+    /// have received.
     pub async fn next(&mut self, position: &AtomicU64) -> Delivery {
         let polling = std::future::poll_fn(|cx| {
             let mut all = self.shared.subscriptions.lock();
@@ -207,8 +216,8 @@ impl<S: Source> Task<S> {
                     return Ok(better);
                 }
             };
-            let update =
-                update.ok_or_else(|| Status::new(Code::Unavailable, "the node has ended the feed"))??;
+            let update = update
+                .ok_or_else(|| Status::new(Code::Unavailable, "the node has ended the feed"))??;
             let is_confirmed = update.is_confirmed;
             if is_confirmed || !update.events.is_empty() {
                 self.failures = 0;
@@ -226,11 +235,13 @@ impl<S: Source> Task<S> {
         }
     }
 
-    /// Lets the watches poll if streams do not work. A lasting error then reaches them through their own requests.
+    /// Lets the watches poll if streams do not work. A lasting error then reaches them through
+    /// their own requests.
     async fn after_failure(&mut self, status: &Status) {
         tracing::debug!("the stream of the watches has ended: {status}");
         self.failures += 1;
-        // A node of an earlier release lacks the method. If the rights do not cover one watch, the others must continue.
+        // A node of an earlier release lacks the method. If the rights do not cover one watch, the
+        // others must continue.
         if self.failures >= MAX_FAILURES
             || matches!(status.code, Code::Unimplemented | Code::PermissionDenied)
         {

@@ -1,7 +1,8 @@
 //! Finds the ranges that contain a key.
 //!
-//! The index is an interval tree: a search tree by the start of the ranges, in which each node also has the
-//! farthest end below it. Random priorities balance the tree (a treap). They do not affect any result.
+//! The index is an interval tree: a search tree by the start of the ranges, in which each node also
+//! has the farthest end below it. Random priorities balance the tree (a treap). They do not affect
+//! any result.
 //!
 //! The interval tree is our own, because it must hold equal ranges and open ends.
 
@@ -10,7 +11,8 @@ use std::sync::Arc;
 
 use crate::kv::message::KeyRange;
 
-/// Ranges with a value each. An operation takes logarithmic time, and a search at most that for each result.
+/// Ranges with a value each. An operation takes logarithmic time, and a search at most that for
+/// each result.
 pub(super) struct RangeIndex<T>(Tree<T>);
 
 type Tree<T> = Option<Box<Node<T>>>;
@@ -160,7 +162,8 @@ mod tests {
             let (key, mut found) = (key(rng), Vec::new());
             index.find(&key, |value| found.push(value));
             found.sort_unstable();
-            let expected = all.iter().filter(|(keys, _)| keys.contains(&key)).map(|(_, value)| *value);
+            let expected =
+                all.iter().filter(|(keys, _)| keys.contains(&key)).map(|(_, value)| *value);
             assert_eq!(found, Vec::from_iter(expected));
         }
     }

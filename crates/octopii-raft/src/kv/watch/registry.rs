@@ -1,4 +1,5 @@
-//! The subscriptions of all clients of a node. Queues each applied event for the clients that watch its key.
+//! The subscriptions of all clients of a node. Queues each applied event for the clients that watch
+//! its key.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -61,7 +62,8 @@ pub(super) struct News {
     pub(super) missed_from: Option<u64>,
 }
 
-/// Returns the share of a subscription in the limit. Long keys count more, so the limit also bounds the memory.
+/// Returns the share of a subscription in the limit. Long keys count more, so the limit also bounds
+/// the memory.
 fn weight(keys: &KeyRange) -> usize {
     1 + range_bytes(keys) / 1024
 }
@@ -96,7 +98,8 @@ impl Registry {
         state.queues.values().for_each(|queue| queue.wake.notify_one());
     }
 
-    /// Adds a subscription and returns the first revision that is queued for it. Returns `None` at the limit.
+    /// Adds a subscription and returns the first revision that is queued for it. Returns `None` at
+    /// the limit.
     pub(super) fn add(&self, session: u64, id: u64, keys: &Arc<KeyRange>) -> Option<u64> {
         let mut state = self.state.lock();
         if state.weight + weight(keys) > self.limit {
@@ -116,7 +119,8 @@ impl Registry {
         state.index.remove(keys, (session, id));
     }
 
-    /// Returns the news of a session, and the first revision after them. Returns `None` if the registry is closed.
+    /// Returns the news of a session, and the first revision after them. Returns `None` if the
+    /// registry is closed.
     pub(super) fn take(&self, session: u64) -> Option<(News, u64)> {
         let state = &mut *self.state.lock();
         let queue = state.queues.get_mut(&session).filter(|_| !state.is_closed)?;
@@ -134,9 +138,12 @@ impl Observer for Registry {
             let (key, value) = split_event(event)?;
             let mut shared = None;
             index.find(key, |(session, id)| {
-                if let Some(queue) = queues.get_mut(&session).filter(|queue| queue.news.missed_from.is_none())
+                if let Some(queue) =
+                    queues.get_mut(&session).filter(|queue| queue.news.missed_from.is_none())
                 {
-                    let event = || Arc::new(KvEvent { key: key.to_vec(), value: value.map(<[u8]>::to_vec) });
+                    let event = || {
+                        Arc::new(KvEvent { key: key.to_vec(), value: value.map(<[u8]>::to_vec) })
+                    };
                     queue.push(revision, shared.get_or_insert_with(event), id);
                     if queue.bytes > self.queue_bytes {
                         stats.overflows += 1;

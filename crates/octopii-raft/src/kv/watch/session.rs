@@ -1,7 +1,8 @@
 //! The node's side of a feed.
 //!
-//! A subscription is *live* while its events come from the queue of its session. Otherwise it is behind, and they
-//! come from the history. One *pass* through the history serves all subscriptions that are behind.
+//! A subscription is *live* while its events come from the queue of its session. Otherwise it is
+//! behind, and they come from the history. One *pass* through the history serves all subscriptions
+//! that are behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,9 @@ use crate::consensus::Consensus;
 use crate::kv::keys;
 use crate::kv::message::{KeyRange, KvChange, KvResponse};
 use crate::kv::watch::index::RangeIndex;
-use crate::kv::watch::message::{NewSubscription, Progress, Request, SelectedEvent, Update, event_bytes};
+use crate::kv::watch::message::{
+    NewSubscription, Progress, Request, SelectedEvent, Update, event_bytes,
+};
 use crate::kv::watch::registry::{Registry, WatchStats};
 
 /// Interval at which a session confirms with a quorum that its node is current.
@@ -28,11 +31,12 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(300);
 /// Maximum size of the queue of a session, unless the history is smaller.
 const QUEUE_BYTES: u64 = 1 << 20;
 
-/// A session reads this fraction of the size of its queue from the history in one step. Its live subscriptions wait
-/// meanwhile.
+/// A session reads this fraction of the size of its queue from the history in one step. Its live
+/// subscriptions wait meanwhile.
 const PAGES_PER_QUEUE: usize = 8;
 
-/// Maximum number of ids in an update from the history. Only a huge revision under overlapping ranges has more.
+/// Maximum number of ids in an update from the history. Only a huge revision under overlapping
+/// ranges has more.
 const MAX_IDS: usize = 1 << 20;
 
 /// Number of subscriptions that a task adds or removes before it lets other tasks run.
@@ -47,10 +51,12 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Begins to follow the commands that `consensus` applies. All feeds together can have `limit` subscriptions.
+    /// Begins to follow the commands that `consensus` applies. All feeds together can have `limit`
+    /// subscriptions.
     pub fn new(consensus: &Consensus, limit: usize) -> Self {
         let machine = consensus.machine();
-        let registry = Arc::new(Registry::new(limit, machine.history_bytes.min(QUEUE_BYTES) as usize));
+        let registry =
+            Arc::new(Registry::new(limit, machine.history_bytes.min(QUEUE_BYTES) as usize));
         machine.observe(Arc::clone(&registry) as Arc<dyn Observer>);
         Self { consensus: consensus.clone(), registry, started: machine.executor.now() }
     }
@@ -70,7 +76,8 @@ impl Publisher {
         self.registry.close();
     }
 
-    /// Returns the updates of a feed, until its requests end. Poll them on the executor of the node.
+    /// Returns the updates of a feed, until its requests end. Poll them on the executor of the
+    /// node.
     pub fn serve(
         &self,
         requests: BoxStream<'static, Result<Request, Status>>,
@@ -99,7 +106,8 @@ impl Publisher {
         updates.boxed()
     }
 
-    /// Waits for the next confirmation. A node that is cut off must not look like a store without changes.
+    /// Waits for the next confirmation. A node that is cut off must not look like a store without
+    /// changes.
     fn confirm(&self) -> BoxFuture<'static, ()> {
         let consensus = self.consensus.clone();
         let started = self.started;
@@ -160,7 +168,8 @@ impl Session {
     async fn next(&mut self) -> Result<Option<Update>, Status> {
         self.publisher.consensus.check_store().await?;
         loop {
-            let mut update = Update { limit: self.publisher.registry.limit as u64, ..Update::default() };
+            let mut update =
+                Update { limit: self.publisher.registry.limit as u64, ..Update::default() };
             tokio::select! {
                 biased;
                 () = &mut self.confirmation => {
@@ -179,7 +188,10 @@ impl Session {
             if *is_confirmed || events.len() + compacted.len() + refused.len() > 0 {
                 let behind = [&self.pass, &self.next_pass].into_iter().flatten();
                 let next = behind.fold(self.next_queued, |next, pass| next.min(pass.position));
-                return Ok(Some(Update { progress: Progress { last_id: self.last_id, next }, ..update }));
+                return Ok(Some(Update {
+                    progress: Progress { last_id: self.last_id, next },
+                    ..update
+                }));
             }
         }
     }
@@ -191,7 +203,10 @@ impl Session {
         }
         for (count, NewSubscription { id, keys, from }) in (1..).zip(request.add) {
             if id <= std::mem::replace(&mut self.last_id, id) {
-                return Err(Status::new(Code::InvalidArgument, "the ids of subscriptions must increase"));
+                return Err(Status::new(
+                    Code::InvalidArgument,
+                    "the ids of subscriptions must increase",
+                ));
             }
             let keys = Arc::new(keys);
             if let Some(first_queued) = self.publisher.registry.add(self.id, id, &keys) {
@@ -219,7 +234,9 @@ impl Session {
 
     /// Lets a live subscription continue in the history, at `revision` or at its own later start.
     fn fall_behind(&mut self, id: u64, revision: u64) {
-        let Some(subscription) = self.subscriptions.get_mut(&id).filter(|it| it.stage == Stage::Live) else {
+        let Some(subscription) =
+            self.subscriptions.get_mut(&id).filter(|it| it.stage == Stage::Live)
+        else {
             return;
         };
         let from = subscription.from.max(revision);
@@ -239,17 +256,23 @@ impl Session {
     }
 
     fn take_queue(&mut self, update: &mut Update) -> Result<(), Status> {
-        let closed = || Status::new(Code::Unavailable, "the node is shutting down: ask another one");
+        let closed =
+            || Status::new(Code::Unavailable, "the node is shutting down: ask another one");
         let (news, next) = self.publisher.registry.take(self.id).ok_or_else(closed)?;
         self.next_queued = next;
         for SelectedEvent { revision, event, mut ids } in news.events {
             ids.retain(|id| self.receives(*id, revision, Stage::Live));
             if !ids.is_empty() {
-                update.events.push(SelectedEvent { revision, event: Arc::unwrap_or_clone(event), ids });
+                update.events.push(SelectedEvent {
+                    revision,
+                    event: Arc::unwrap_or_clone(event),
+                    ids,
+                });
             }
         }
         if let Some(missed) = news.missed_from {
-            let affected = self.subscriptions.iter().filter(|(_, it)| it.from < next).map(|(id, _)| *id);
+            let affected =
+                self.subscriptions.iter().filter(|(_, it)| it.from < next).map(|(id, _)| *id);
             Vec::from_iter(affected).into_iter().for_each(|id| self.fall_behind(id, missed));
         }
         Ok(())
@@ -263,9 +286,12 @@ impl Session {
         if !ids.is_empty() {
             let machine = Arc::clone(self.publisher.consensus.machine());
             let bytes = 1 + self.publisher.registry.queue_bytes / PAGES_PER_QUEUE;
-            let page = machine.read(move |state| keys::changes(state, &KeyRange::prefix(""), from, bytes));
+            let page =
+                machine.read(move |state| keys::changes(state, &KeyRange::prefix(""), from, bytes));
             next = match page.await.map_err(|e| Status::new(Code::Unavailable, e.to_string()))? {
-                KvResponse::Changes { changes, next } => self.select(changes, update)?.unwrap_or(next),
+                KvResponse::Changes { changes, next } => {
+                    self.select(changes, update)?.unwrap_or(next)
+                }
                 KvResponse::Compacted { first } => self.end_before(first, update),
                 _ => unreachable!("the history has no other response"),
             };
@@ -287,13 +313,15 @@ impl Session {
 
     fn set_stage(&mut self, pass: &Pass, stage: Stage, from: u64) {
         for id in &pass.ids {
-            let subscription = self.subscriptions.get_mut(id).expect("`remove` also changes the passes");
+            let subscription =
+                self.subscriptions.get_mut(id).expect("`remove` also changes the passes");
             subscription.stage = stage;
             subscription.from = subscription.from.max(from);
         }
     }
 
-    /// Adds the events for the current pass to `update`. Returns the first revision that did not fit, if any.
+    /// Adds the events for the current pass to `update`. Returns the first revision that did not
+    /// fit, if any.
     fn select(&self, changes: Vec<KvChange>, update: &mut Update) -> Result<Option<u64>, Status> {
         let mut bytes = 0;
         let mut total_ids = 0;
@@ -308,7 +336,8 @@ impl Session {
                 });
                 total_ids += ids.len();
                 if total_ids > MAX_IDS {
-                    let reason = format!("revision {revision} affects too many watches: poll for it");
+                    let reason =
+                        format!("revision {revision} affects too many watches: poll for it");
                     return Err(Status::new(Code::ResourceExhausted, reason));
                 }
                 if !ids.is_empty() {
@@ -320,7 +349,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Ends the subscriptions of the current pass that need a revision before `first`. Returns `first`.
+    /// Ends the subscriptions of the current pass that need a revision before `first`. Returns
+    /// `first`.
     fn end_before(&mut self, first: u64, update: &mut Update) -> u64 {
         let ids = self.pass.iter().flat_map(|pass| &pass.ids).copied();
         for id in Vec::from_iter(ids.filter(|id| self.subscriptions[id].from < first)) {

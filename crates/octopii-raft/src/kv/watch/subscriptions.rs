@@ -8,7 +8,9 @@ use octopii_rpc::{Code, Status};
 
 use crate::kv::keys::KEY_LIMIT;
 use crate::kv::message::{KeyRange, KvChange, KvEvent};
-use crate::kv::watch::message::{NewSubscription, Progress, Request, Update, event_bytes, range_bytes};
+use crate::kv::watch::message::{
+    NewSubscription, Progress, Request, Update, event_bytes, range_bytes,
+};
 
 /// Size after which a request ends, in bytes.
 const REQUEST_BYTES: usize = 32 << 10;
@@ -68,7 +70,8 @@ pub(super) struct Subscriptions {
     last_sent: u64,
     /// Subscriptions that the current feed has yet to remove.
     removed: Vec<u64>,
-    /// Progress of the current feed. It applies to all subscriptions at once, so idle ones need no work.
+    /// Progress of the current feed. It applies to all subscriptions at once, so idle ones need no
+    /// work.
     progress: Progress,
     /// An earlier feed has accepted the subscriptions up to this id.
     last_accepted: u64,
@@ -140,14 +143,16 @@ impl Subscriptions {
         })
     }
 
-    /// Returns the first revision that a watch may not have received. Call it only after `poll_watch` was pending.
+    /// Returns the first revision that a watch may not have received. Call it only after
+    /// `poll_watch` was pending.
     pub(super) fn idle_position(&self, id: u64) -> u64 {
         self.position(self.watches[&id].subscription)
     }
 
     /// Returns whether [`next_request`](Self::next_request) has something to send.
     pub(super) fn has_request(&self) -> bool {
-        !self.removed.is_empty() || self.by_id.last_key_value().is_some_and(|(id, _)| *id > self.last_sent)
+        !self.removed.is_empty()
+            || self.by_id.last_key_value().is_some_and(|(id, _)| *id > self.last_sent)
     }
 
     pub(super) fn next_request(&mut self) -> Request {
@@ -176,7 +181,9 @@ impl Subscriptions {
                     changes.entry(id).or_default().push(event);
                 }
             }
-            changes.into_iter().for_each(|(id, events)| self.deliver(id, KvChange { revision, events }));
+            changes
+                .into_iter()
+                .for_each(|(id, events)| self.deliver(id, KvChange { revision, events }));
         }
         for (id, first) in update.compacted {
             self.end(id, |from| (from < first).then_some(End::Compacted { first }));
@@ -235,7 +242,8 @@ impl Subscriptions {
         self.by_id[&id].next.max(if id <= self.progress.last_id { self.progress.next } else { 0 })
     }
 
-    /// Adds a watch to a subscription that has yet to deliver all changes from the revision `from` on.
+    /// Adds a watch to a subscription that has yet to deliver all changes from the revision `from`
+    /// on.
     fn subscribe(&mut self, watch: u64, keys: Arc<KeyRange>, from: u64) {
         let position = (Arc::clone(&keys), from);
         let id = match self.by_position.range(..=&position).next_back() {
@@ -256,7 +264,11 @@ impl Subscriptions {
     }
 
     fn unsubscribe(&mut self, watch: u64, id: u64) {
-        if self.by_id.get_mut(&id).is_some_and(|it| it.watches.remove(&watch) && it.watches.is_empty()) {
+        if self
+            .by_id
+            .get_mut(&id)
+            .is_some_and(|it| it.watches.remove(&watch) && it.watches.is_empty())
+        {
             self.remove(id);
         }
     }
@@ -268,14 +280,21 @@ impl Subscriptions {
         Some(subscription)
     }
 
-    /// Sets the next revision of a subscription. If another one with its keys is there, that one takes its watches.
+    /// Sets the next revision of a subscription. If another one with its keys is there, that one
+    /// takes its watches.
     fn advance(&mut self, id: u64, next: u64) {
-        let Some(subscription) = self.by_id.get_mut(&id).filter(|it| it.next < next) else { return };
+        let Some(subscription) = self.by_id.get_mut(&id).filter(|it| it.next < next) else {
+            return;
+        };
         let keys = Arc::clone(&subscription.keys);
         if let Some(&other) = self.by_position.get(&(Arc::clone(&keys), next)) {
-            self.remove(id).into_iter().flat_map(|it| it.watches).for_each(|watch| self.assign(watch, other));
+            self.remove(id)
+                .into_iter()
+                .flat_map(|it| it.watches)
+                .for_each(|watch| self.assign(watch, other));
         } else {
-            self.by_position.remove(&(Arc::clone(&keys), std::mem::replace(&mut subscription.next, next)));
+            self.by_position
+                .remove(&(Arc::clone(&keys), std::mem::replace(&mut subscription.next, next)));
             self.by_position.insert((keys, next), id);
         }
     }
@@ -288,7 +307,9 @@ impl Subscriptions {
         let change = Arc::new(change);
         let mut too_slow = Vec::new();
         for watch_id in &subscription.watches {
-            let Some(watch) = self.watches.get_mut(watch_id).filter(|it| it.from <= change.revision) else {
+            let Some(watch) =
+                self.watches.get_mut(watch_id).filter(|it| it.from <= change.revision)
+            else {
                 continue;
             };
             watch.bytes += bytes;
@@ -306,10 +327,12 @@ impl Subscriptions {
         self.advance(id, change.revision.saturating_add(1));
     }
 
-    /// Removes a subscription. `reason` gets the next revision of each watch. After `None`, the watch subscribes again.
+    /// Removes a subscription. `reason` gets the next revision of each watch. After `None`, the
+    /// watch subscribes again.
     fn end(&mut self, id: u64, reason: impl Fn(u64) -> Option<End>) {
         let position = self.by_id.contains_key(&id).then(|| self.position(id));
-        let Some((position, Subscription { keys, watches, .. })) = position.zip(self.remove(id)) else {
+        let Some((position, Subscription { keys, watches, .. })) = position.zip(self.remove(id))
+        else {
             return;
         };
         for watch_id in watches {

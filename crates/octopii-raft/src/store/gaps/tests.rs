@@ -9,7 +9,8 @@ use super::*;
 use crate::store::state::{StateView, StateWriter};
 use crate::store::{Changes, StoreView};
 
-/// A store that never compacts. It counts the entries that searches pass, and every `stride`th one is slow.
+/// A store that never compacts. It counts the entries that searches pass, and every `stride`th one
+/// is slow.
 #[derive(Clone)]
 struct Tables {
     content: Changes,
@@ -27,7 +28,8 @@ impl StoreView for Tables {
         let all = std::iter::from_fn(move || {
             let (key, value) = content.get_next(&start).filter(|(key, _)| **key < end)?;
             start = key_after(key);
-            let (begun, is_slow) = (Instant::now(), passed.fetch_add(1, Ordering::Relaxed) % stride == 0);
+            let (begun, is_slow) =
+                (Instant::now(), passed.fetch_add(1, Ordering::Relaxed) % stride == 0);
             while is_slow && begun.elapsed() < SLOW {}
             Some((Bytes::copy_from_slice(key), value.clone()))
         });
@@ -153,8 +155,12 @@ fn searches_return_what_a_map_returns() {
             6 => node.step(),
             7..9 => {
                 let inside = model.iter().filter(|(key, _)| (&start..&end).contains(key));
-                let expected: Vec<_> = inside.map(|(k, v)| (Bytes::from(k.clone()), v.clone())).collect();
-                readers.push((node.state.for_reader().range(&start, Some(&end)), expected.into_iter()));
+                let expected: Vec<_> =
+                    inside.map(|(k, v)| (Bytes::from(k.clone()), v.clone())).collect();
+                readers.push((
+                    node.state.for_reader().range(&start, Some(&end)),
+                    expected.into_iter(),
+                ));
             }
             // A reader outlives commands and checkpoints.
             _ => readers.retain_mut(|(entries, expected)| {

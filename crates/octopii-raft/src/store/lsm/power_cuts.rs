@@ -21,7 +21,10 @@ fn changes(number: u64) -> Changes {
         let value = Bytes::from(number.to_le_bytes().repeat(1 << random.random_range(0..12)));
         (key, random.random_bool(0.8).then_some(value))
     };
-    (0..100).map(change).chain([(HEADER_KEY.into(), Some(number.to_le_bytes().to_vec().into()))]).collect()
+    (0..100)
+        .map(change)
+        .chain([(HEADER_KEY.into(), Some(number.to_le_bytes().to_vec().into()))])
+        .collect()
 }
 
 /// Writes until the store fails. Some writes are followed by a replacement with the same content.
@@ -50,7 +53,8 @@ impl Model {
     /// Opens the store, which must contain exactly the writes up to `acknowledged` or a later one.
     fn recover(&mut self, image: &Image, acknowledged: u64) -> LsmStore {
         let store = LsmStore::open(&image.dir(), 1 << 20).unwrap();
-        let number = store.view().get(HEADER_KEY).unwrap().map_or(0, |mut header| header.get_u64_le());
+        let number =
+            store.view().get(HEADER_KEY).unwrap().map_or(0, |mut header| header.get_u64_le());
         assert!(number >= acknowledged, "the store has {number} of {acknowledged} writes");
         self.content.extend((self.number + 1..=number).flat_map(changes));
         self.number = number;

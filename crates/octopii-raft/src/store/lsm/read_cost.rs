@@ -1,6 +1,7 @@
 //! Counts the bytes that lookups and the collector read.
 //!
-//! The cache has a shard of a fixed size here. A machine with 64 cores has such shards with the default settings.
+//! The cache has a shard of a fixed size here. A machine with 64 cores has such shards with the
+//! default settings.
 
 use std::io::Read;
 use std::num::NonZero;
@@ -18,7 +19,8 @@ const KEYS: u32 = 30_000;
 const BLOCK: u64 = 4500;
 
 fn open(dir: &Path) -> LsmStore {
-    let shards = (4 * std::thread::available_parallelism().map_or(1, NonZero::get)).next_power_of_two();
+    let shards =
+        (4 * std::thread::available_parallelism().map_or(1, NonZero::get)).next_power_of_two();
     LsmStore::open(dir, SHARD * shards.min(256) as u64).unwrap()
 }
 
@@ -52,8 +54,9 @@ fn count_io(field: &str, work: impl FnOnce()) -> u64 {
 fn assert_cheap_lookups(store: &LsmStore) {
     let view = store.view();
     let [existing, new] = [0, 1].map(|odd| {
-        let look_up =
-            |n: u32| assert_eq!(view.get(&key(2 * (n * 7919 % KEYS) + odd)).unwrap().is_some(), odd == 0);
+        let look_up = |n: u32| {
+            assert_eq!(view.get(&key(2 * (n * 7919 % KEYS) + odd)).unwrap().is_some(), odd == 0)
+        };
         bytes_read_by(|| (0..1000).for_each(look_up)) / 1000
     });
     assert!(
@@ -80,7 +83,9 @@ fn lookups_are_cheap_after_a_write_a_compaction_and_a_restart() {
 fn lookups_are_cheap_after_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
-    store.stage(Box::new(entries().map(|(key, value)| Ok((Bytes::from_owner(key), value))))).unwrap();
+    store
+        .stage(Box::new(entries().map(|(key, value)| Ok((Bytes::from_owner(key), value)))))
+        .unwrap();
     store.commit_staged("header".into()).unwrap();
     assert_cheap_lookups(&store);
     // In level 0, the next compaction would write all of it again.
@@ -123,10 +128,14 @@ fn overwrite_reads_only_its_value_and_leaves_it_out_of_the_cache() {
     drop(store);
     let store = open(dir.path());
     let view = store.view();
-    let read = bytes_read_by(|| (0..20).for_each(|n| assert_eq!(view.get_once(&key(n)).unwrap(), value)));
+    let read =
+        bytes_read_by(|| (0..20).for_each(|n| assert_eq!(view.get_once(&key(n)).unwrap(), value)));
     assert!(read < 20 * 2200 + 3 * BLOCK, "{read} bytes");
     let before = store.database.cache_size();
-    assert_eq!((view.get_once(&key(0)).unwrap(), store.database.cache_size()), (value.clone(), before));
+    assert_eq!(
+        (view.get_once(&key(0)).unwrap(), store.database.cache_size()),
+        (value.clone(), before)
+    );
     assert_eq!(view.get(&key(0)).unwrap(), value);
     assert!(store.database.cache_size() > before);
 }
@@ -138,7 +147,8 @@ fn scan_of_keys_reads_no_long_values() {
     let value = Some(Bytes::from(vec![7; 100_000]));
     store.apply(&(0..20).map(|n| (key(n), value.clone())).collect()).unwrap();
     let view = store.view();
-    let read = bytes_read_by(|| assert_eq!(view.keys(key(0), key(20)).filter(Result::is_ok).count(), 20));
+    let read =
+        bytes_read_by(|| assert_eq!(view.keys(key(0), key(20)).filter(Result::is_ok).count(), 20));
     assert!(read < 3 * BLOCK, "{read} bytes");
 }
 
@@ -156,7 +166,8 @@ fn snapshot_reads_many_values_at_once_and_leaves_them_out_of_the_cache() {
         store.apply(&entries.map(|(key, value)| (Key::new(&key), Some(value))).collect()).unwrap();
     }
     let content = StateView::new(store.view(), 1).content();
-    let reads = count_io("syscr: ", || assert!(content.map(Result::unwrap).eq((0..8000).map(entry))));
+    let reads =
+        count_io("syscr: ", || assert!(content.map(Result::unwrap).eq((0..8000).map(entry))));
     let cached = store.database.cache_size();
     assert!(reads < 1500 && cached < 1 << 20, "{reads} reads, and {cached} bytes in the cache");
 }
@@ -179,16 +190,21 @@ fn collector_reads_each_file_once() {
     let value = Bytes::from(vec![7; 300]);
     // Each file has keys from the whole range.
     for part in 0..8 {
-        store.apply(&(0..1000).map(|n| (key(8 * n + part), Some(value.clone()))).collect()).unwrap();
+        store
+            .apply(&(0..1000).map(|n| (key(8 * n + part), Some(value.clone()))).collect())
+            .unwrap();
     }
     store.compactor.join().unwrap();
     store.keyspace.tree.major_compact(64 << 20, SeqNo::MAX).unwrap();
-    let files = [TABLES_FOLDER, BLOBS_FOLDER].map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
+    let files = [TABLES_FOLDER, BLOBS_FOLDER]
+        .map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
     let size: u64 = files.into_iter().flat_map(Result::unwrap).map(|file| file.metadata.len).sum();
     let tables = table_bytes(&store.keyspace.tree);
     let read = bytes_read_by(|| store.collect_garbage(u64::MAX, 0, 0).unwrap());
     // The new table is read too, for its heads.
     let size = size + table_bytes(&store.keyspace.tree) - tables;
     assert!(size / 2 < read && read < size + size / 20, "{read} bytes for a store of {size}");
-    assert!(store.view().range(key(0), key(8000)).map(|entry| entry.unwrap().1).eq(vec![value; 8000]));
+    assert!(
+        store.view().range(key(0), key(8000)).map(|entry| entry.unwrap().1).eq(vec![value; 8000])
+    );
 }

@@ -33,7 +33,8 @@ fn one_entry(key: &'static str) -> Entries<'static> {
     Box::new(once(Ok((key.into(), Bytes::new()))))
 }
 
-/// Makes 160 writes. Each adds a key that stays, and overwrites `hot` others. Returns the sizes of the blob files.
+/// Makes 160 writes. Each adds a key that stays, and overwrites `hot` others. Returns the sizes of
+/// the blob files.
 fn churn(hot: usize, key_len: usize, value_len: usize) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, mut model) = (open(dir.path()), BTreeMap::new());
@@ -65,12 +66,14 @@ fn churn(hot: usize, key_len: usize, value_len: usize) -> Vec<u64> {
 #[test]
 fn overwritten_values_free_their_space() {
     for (key_len, value_len) in [(10, 10_000), (9000, 1000)] {
-        let (written, used) = (160 * 60 * 10_000, churn(59, key_len, value_len).iter().sum::<u64>());
+        let (written, used) =
+            (160 * 60 * 10_000, churn(59, key_len, value_len).iter().sum::<u64>());
         assert!(used < written / 3, "{used} of {written} bytes, with keys of {key_len}");
     }
 }
 
-/// Without a full compaction, the deletions and the moved values would stay one level above the old entries.
+/// Without a full compaction, the deletions and the moved values would stay one level above the old
+/// entries.
 #[test]
 fn deleted_values_in_lower_levels_free_their_space() {
     for (count, value_len, restarts) in
@@ -80,7 +83,8 @@ fn deleted_values_in_lower_levels_free_their_space() {
         let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; value_len]));
         let key = |n: u32| Key::from((n | 1 << 24).to_be_bytes());
         let write_to_level = |store: &LsmStore, level, keys: std::ops::Range<u32>| {
-            ingest(&store.database, &store.keyspace, keys.map(|n| Ok((key(n), Some(&value[..]))))).unwrap();
+            ingest(&store.database, &store.keyspace, keys.map(|n| Ok((key(n), Some(&value[..])))))
+                .unwrap();
             store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
         };
         write_to_level(&store, 6, 0..count);
@@ -102,10 +106,14 @@ fn deleted_values_in_lower_levels_free_their_space() {
             store.compactor.join().unwrap();
             changes = Changes::unit(key(0), Some(value.clone()));
         }
-        let folders =
-            [TABLES_FOLDER, BLOBS_FOLDER].map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
-        let used: u64 = folders.into_iter().flat_map(Result::unwrap).map(|file| file.metadata.len).sum();
-        assert!(used < u64::from(count) * value_len as u64 / 2, "{used} bytes with values of {value_len}");
+        let folders = [TABLES_FOLDER, BLOBS_FOLDER]
+            .map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
+        let used: u64 =
+            folders.into_iter().flat_map(Result::unwrap).map(|file| file.metadata.len).sum();
+        assert!(
+            used < u64::from(count) * value_len as u64 / 2,
+            "{used} bytes with values of {value_len}"
+        );
         assert!(
             content(&store)
                 .into_iter()
@@ -158,8 +166,12 @@ fn full_compaction_waits_for_an_old_view() {
     let old = store.view();
     // A regular compaction does not reach these values.
     for (level, keys) in [(6, 1..250), (5, 250..251)] {
-        ingest(&store.database, &store.keyspace, keys.map(|n| Ok((Key::from([1, n]), Some(&value[..])))))
-            .unwrap();
+        ingest(
+            &store.database,
+            &store.keyspace,
+            keys.map(|n| Ok((Key::from([1, n]), Some(&value[..])))),
+        )
+        .unwrap();
         store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
     }
     write(&mut store, 251..252, Some(&value));
@@ -202,7 +214,10 @@ fn damaged_value_is_neither_moved_nor_returned() {
     store.apply(&(1..4).map(|n| (Key::from([n]), value.clone())).collect()).unwrap();
     let file = File::options().write(true).open(store.keyspace.path().join("blobs/0")).unwrap();
     file.write_all_at(&[8], 500).unwrap();
-    assert_eq!(store.collect_garbage(u64::MAX, 0, 0).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    assert_eq!(
+        store.collect_garbage(u64::MAX, 0, 0).unwrap_err().kind(),
+        io::ErrorKind::InvalidData
+    );
     assert_eq!(store.collector.emptied_bytes(&store.keyspace.tree), 0);
     assert_eq!(store.view().get_once(&[1]).unwrap(), value);
     assert_eq!(store.view().get_once(&[2]).unwrap_err().kind(), io::ErrorKind::InvalidData);
@@ -219,9 +234,14 @@ fn scan_reports_a_damaged_misplaced_or_missing_value() {
     for damage in damages {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(dir.path());
-        store.apply(&(1..100).map(|n| (Key::from([n]), Some(Bytes::from(vec![n; 300])))).collect()).unwrap();
-        let file =
-            File::options().read(true).write(true).open(store.keyspace.path().join("blobs/0")).unwrap();
+        store
+            .apply(&(1..100).map(|n| (Key::from([n]), Some(Bytes::from(vec![n; 300])))).collect())
+            .unwrap();
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(store.keyspace.path().join("blobs/0"))
+            .unwrap();
         let mut bytes = vec![0; 99 * RECORD];
         file.read_exact_at(&mut bytes, 0).unwrap();
         damage(&mut bytes);
@@ -296,7 +316,9 @@ fn discarded_files_are_closed() {
     let blobs = store.spare().unwrap().path().join("blobs").canonicalize().unwrap();
     let is_open = || {
         let mut files = std::fs::read_dir("/proc/self/fd").unwrap();
-        files.any(|file| file.unwrap().path().read_link().is_ok_and(|path| path.parent() == Some(&blobs)))
+        files.any(|file| {
+            file.unwrap().path().read_link().is_ok_and(|path| path.parent() == Some(&blobs))
+        })
     };
     assert!(is_open());
     store.discard_staged().unwrap();

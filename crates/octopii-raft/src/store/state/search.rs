@@ -29,14 +29,17 @@ impl Values {
         }
     }
 
-    /// Like [`scan`](Self::scan), but reads a range of one key at once, which is far cheaper than a search.
+    /// Like [`scan`](Self::scan), but reads a range of one key at once, which is far cheaper than a
+    /// search.
     fn read(self, stored: &dyn StoreView, start: Key, end: Key) -> Entries<'static> {
         let value = match self {
             _ if end != key_after(&start) => return self.scan(stored, start, end),
             Self::Included | Self::Once => stored.get(&start),
             Self::Omitted => stored.head(&start).map(|head| head.map(|_| Bytes::new())),
         };
-        Box::new(value.map(|value| Some((Bytes::from_owner(start), value?))).transpose().into_iter())
+        Box::new(
+            value.map(|value| Some((Bytes::from_owner(start), value?))).transpose().into_iter(),
+        )
     }
 }
 
@@ -47,7 +50,12 @@ impl StateView {
             return Box::new(empty());
         }
         let stored = values.scan(&*self.stored, start.clone(), end.clone());
-        merge(self.recent.clone(), &start, end.clone(), merge(self.writing.clone(), &start, end, stored))
+        merge(
+            self.recent.clone(),
+            &start,
+            end.clone(),
+            merge(self.writing.clone(), &start, end, stored),
+        )
     }
 
     /// Like [`scan`](Self::scan), but skips the gaps, and reports new ones.
@@ -57,21 +65,25 @@ impl StateView {
         let recent = self.recent.clone();
         let writing = self.writing.clone();
         let reports = self.reports.clone();
-        // A merge reads ahead in the store, so only the store can tell which stretch was slow there.
+        // A merge reads ahead in the store, so only the store can tell which stretch was slow
+        // there.
         let with_changes = move |(start, end): (Key, Key), stored| {
             let stored = reports.observe(start.clone(), end.clone(), stored);
             merge(recent.clone(), &start, end.clone(), merge(writing.clone(), &start, end, stored))
         };
         let first = with_changes(first.clone(), values.scan(&*self.stored, first.0, first.1));
-        // A long read must not keep the view. If the view ends, the search continues with this scan, through all gaps.
-        let mut plain = parts.peek().map(|(start, _)| values.scan(&*self.stored, start.clone(), end.clone()));
+        // A long read must not keep the view. If the view ends, the search continues with this
+        // scan, through all gaps.
+        let mut plain =
+            parts.peek().map(|(start, _)| values.scan(&*self.stored, start.clone(), end.clone()));
         let view = Arc::downgrade(&self.stored);
         let last = end.clone();
         let rest = parts.map_while(move |(start, end)| {
             let Some(view) = view.upgrade().filter(|_| plain.is_some()) else {
                 let from = start.clone();
-                let rest =
-                    plain.take()?.filter(move |entry| !matches!(entry, Ok((key, _)) if key[..] < from[..]));
+                let rest = plain
+                    .take()?
+                    .filter(move |entry| !matches!(entry, Ok((key, _)) if key[..] < from[..]));
                 return Some(with_changes((start, last.clone()), Box::new(rest)));
             };
             Some(with_changes((start.clone(), end.clone()), values.read(&*view, start, end)))
@@ -85,7 +97,8 @@ impl StateView {
         self.clone()
     }
 
-    /// Turns the reports into gaps. It must not run during a command, because its removals can still be undone.
+    /// Turns the reports into gaps. It must not run during a command, because its removals can
+    /// still be undone.
     pub(super) fn learn_gaps(&mut self) {
         for (start, end) in self.reports.take() {
             for (start, mut end) in self.gaps.outside(start, end) {
@@ -93,7 +106,8 @@ impl StateView {
                 let exists = |key: &&Key| matches!(self.unsaved(key), Some(Some(_)));
                 let mut keys = Vec::new();
                 for changes in [&self.recent, &self.writing] {
-                    let set = changes.range::<_, Key>(&start..&end).filter(|(_, value)| value.is_some());
+                    let set =
+                        changes.range::<_, Key>(&start..&end).filter(|(_, value)| value.is_some());
                     keys.extend(set.map(|(key, _)| key).filter(exists).take(MAX_PIECES).cloned());
                 }
                 keys.sort_unstable();

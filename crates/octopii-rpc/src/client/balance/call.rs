@@ -17,7 +17,8 @@ use crate::client::attempt::Attempt;
 use crate::client::retry;
 use crate::status::{Advice, Code, Status};
 
-/// Longest wait for a server that is down, if no other one understands a call. Its prober finds a restart within this time.
+/// Longest wait for a server that is down, if no other one understands a call. Its prober finds a
+/// restart within this time.
 const RESTART: Duration = Duration::from_secs(2);
 
 /// The server for one attempt.
@@ -49,7 +50,8 @@ impl ServerSet {
             runs: 0,
             rounds: 0,
         };
-        let outcome = prepared.within(client.endpoint.executor(), method, pin!(call.run(send))).await;
+        let outcome =
+            prepared.within(client.endpoint.executor(), method, pin!(call.run(send))).await;
         outcome.map_err(|status| match call.is_waiting {
             true => Status {
                 message: format!("{} ({})", status.message, pool.describe_outage(&self.origin)),
@@ -64,7 +66,8 @@ struct BalancedCall<'a> {
     attempt: Attempt<'a>,
     pool: &'a Arc<Pool>,
     demand: Demand,
-    /// A failure of this round that can pass. It outweighs the lasting one of another server, such as an unknown method.
+    /// A failure of this round that can pass. It outweighs the lasting one of another server, such
+    /// as an unknown method.
     transient: Option<Status>,
     /// Whether the call waits for any server to come up.
     is_waiting: bool,
@@ -90,8 +93,11 @@ impl BalancedCall<'_> {
             None => Box::pin(self.wait_for_server()).await?,
         };
         loop {
-            let sending =
-                pin!(send(Choice { addr: lease.addr(), is_first, confirms_streams: lease.confirms_streams }));
+            let sending = pin!(send(Choice {
+                addr: lease.addr(),
+                is_first,
+                confirms_streams: lease.confirms_streams
+            }));
             let outcome = self.unless_down(&lease.member, sending).await;
             lease.answer(outcome.as_ref().err());
             let status = match outcome {
@@ -106,7 +112,8 @@ impl BalancedCall<'_> {
             }
             tracing::debug!(server = %lease.addr(), method = self.attempt.method, "the call moves on: {status}");
             if status.is_declined() && status.advice == Advice::Elsewhere {
-                // A layer can say the same about a single call, so only a probe shows whether the server drains.
+                // A layer can say the same about a single call, so only a probe shows whether the
+                // server drains.
                 lease.member.suspected.notify_one();
             }
             if is_transient(&status) {
@@ -170,11 +177,16 @@ impl BalancedCall<'_> {
         match member.health() {
             Health::Up => None,
             _ if prepared.progress.is_surely_unsent() => Some(
-                Status::new(Code::Unavailable, format!("the server at {} takes no calls", member.addr))
-                    .declined(),
+                Status::new(
+                    Code::Unavailable,
+                    format!("the server at {} takes no calls", member.addr),
+                )
+                .declined(),
             ),
             Health::Dead => Some(member.lost_call()),
-            Health::Silent if self.has_run_left() && self.pool.has(Health::Up) => Some(member.lost_call()),
+            Health::Silent if self.has_run_left() && self.pool.has(Health::Up) => {
+                Some(member.lost_call())
+            }
             _ => None,
         }
     }
@@ -193,11 +205,12 @@ impl BalancedCall<'_> {
             return false;
         }
         self.runs += 1;
-        // The budget protects servers from an overload. The calls of a lost server only move their load.
+        // The budget protects servers from an overload. The calls of a lost server only move their
+        // load.
         let client = self.attempt.client;
         let connection = client.endpoint.cached_connection(&member.addr.into());
-        let is_lost =
-            member.health() != Health::Up || connection.is_none_or(|connection| connection.is_closed());
+        let is_lost = member.health() != Health::Up
+            || connection.is_none_or(|connection| connection.is_closed());
         is_lost || client.shared.budget.take(client.endpoint.executor().now())
     }
 
@@ -207,7 +220,9 @@ impl BalancedCall<'_> {
         let executor = client.endpoint.executor();
         let policy = &client.shared.options.retry;
         let status = self.transient.take().unwrap_or(status);
-        if status.is_declined() && matches!(status.code, Code::InvalidArgument | Code::Unimplemented) {
+        if status.is_declined()
+            && matches!(status.code, Code::InvalidArgument | Code::Unimplemented)
+        {
             return self.wait_for_newer(status).await;
         }
         self.tried.clear();
@@ -219,17 +234,24 @@ impl BalancedCall<'_> {
         let pause = retry::wait(policy, &status, self.rounds);
         let is_overload = status.code == Code::ResourceExhausted && !prepared.options.idempotent;
         let has_round_left = self.rounds < policy.max_attempts || !self.pool.has(Health::Up);
-        if !is_transient(&status) || is_overload || !has_round_left || pause >= prepared.left(executor) {
+        if !is_transient(&status)
+            || is_overload
+            || !has_round_left
+            || pause >= prepared.left(executor)
+        {
             return Err(status);
         }
         executor.sleep(pause).await;
         self.wait_for_server().await
     }
 
-    /// During an upgrade, the only server that knows a method or a field can be the one that restarts.
+    /// During an upgrade, the only server that knows a method or a field can be the one that
+    /// restarts.
     async fn wait_for_newer(&mut self, misfit: Status) -> Result<Lease, Status> {
         let executor = self.attempt.client.endpoint.executor();
-        let Some(absent) = self.pool.any_other(executor.now(), &self.tried) else { return Err(misfit) };
+        let Some(absent) = self.pool.any_other(executor.now(), &self.tried) else {
+            return Err(misfit);
+        };
         let patience = RESTART.min(self.attempt.prepared.left(executor) / 2);
         tokio::select! { biased;
             lease = self.wait_for_server() => return lease,
@@ -237,7 +259,10 @@ impl BalancedCall<'_> {
         }
         self.is_waiting = false;
         Err(Status {
-            message: format!("{} (the server at {absent} is down, and was not asked)", misfit.message),
+            message: format!(
+                "{} (the server at {absent} is down, and was not asked)",
+                misfit.message
+            ),
             ..misfit
         })
     }

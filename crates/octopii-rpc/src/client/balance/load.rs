@@ -1,8 +1,9 @@
 //! The cost of one more call at a server.
 //!
-//! The number of calls in flight alone gives one call in twenty to a server that is ten times as slow as two others, and so
-//! leaves the 99th percentile as it was. Latency alone sends a single caller to one server for ever. So latency counts only
-//! if it is clearly worse than the best, and then squared.
+//! The number of calls in flight alone gives one call in twenty to a server that is ten times as
+//! slow as two others, and so leaves the 99th percentile as it was. Latency alone sends a single
+//! caller to one server for ever. So latency counts only if it is clearly worse than the best, and
+//! then squared.
 
 /// Differences of latency below this are noise, in seconds.
 const NOISE: f32 = 0.000_2;
@@ -12,8 +13,9 @@ const MAX_LATENCY: f32 = 3600.0;
 
 /// The latency of one method at one server, in seconds.
 ///
-/// A server counts as slow if even its shortest calls take longer than the usual ones of another server. Jobs of very different
-/// lengths therefore make no server look slow, and one good trial lets a server return.
+/// A server counts as slow if even its shortest calls take longer than the usual ones of another
+/// server. Jobs of very different lengths therefore make no server look slow, and one good trial
+/// lets a server return.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Latency {
     /// Falls at once, and rises slowly.
@@ -63,7 +65,8 @@ pub(super) fn cheapest(loads: &[Load]) -> Option<usize> {
     let usual = |latency: Latency| latency.mean.max(latency.shortest);
     let best = loads.iter().filter_map(|load| load.latency).map(usual).fold(MAX_LATENCY, f32::min);
     let cost = |load: &Load| {
-        let slowness = load.latency.map(|latency| latency.shortest / best).filter(|slowness| *slowness > 2.0);
+        let slowness =
+            load.latency.map(|latency| latency.shortest / best).filter(|slowness| *slowness > 2.0);
         (load.in_flight + 1) as f32 * slowness.unwrap_or(1.0).powi(2)
     };
     loads
@@ -93,15 +96,24 @@ mod tests {
 
     #[test]
     fn single_calls_neither_attract_nor_repel() {
-        assert_eq!(cheapest(&[load(2, &[1.0, 1.0, 1.0, 0.001]), load(1, &[1.0, 1.0, 1.0, 500.0])]), Some(1));
+        assert_eq!(
+            cheapest(&[load(2, &[1.0, 1.0, 1.0, 0.001]), load(1, &[1.0, 1.0, 1.0, 500.0])]),
+            Some(1)
+        );
     }
 
     #[test]
     fn a_failing_server_is_avoided_until_a_trial_succeeds() {
         let mut failing = Latency::default();
         (0..30).for_each(|_| failing.record_failure());
-        assert_eq!(cheapest(&[Load { in_flight: 0, latency: Some(failing) }, load(9, &[1.0])]), Some(1));
+        assert_eq!(
+            cheapest(&[Load { in_flight: 0, latency: Some(failing) }, load(9, &[1.0])]),
+            Some(1)
+        );
         failing.record(1.0);
-        assert_eq!(cheapest(&[Load { in_flight: 0, latency: Some(failing) }, load(9, &[1.0])]), Some(0));
+        assert_eq!(
+            cheapest(&[Load { in_flight: 0, latency: Some(failing) }, load(9, &[1.0])]),
+            Some(0)
+        );
     }
 }

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use super::load::{Latency, Load};
 use crate::status::{Code, Status};
 
-/// A slow server gets a trial after this time without a call, or after this number of calls to the others.
+/// A slow server gets a trial after this time without a call, or after this number of calls to the
+/// others.
 const TRIAL_TIME: Duration = Duration::from_secs(1);
 const TRIAL_CALLS: u64 = 512;
 /// Number of methods beyond which their latencies are forgotten.
@@ -74,11 +75,9 @@ pub(super) enum Demand {
 impl Demand {
     pub(super) fn of_call(method: &str) -> Self {
         // FNV-1a. A collision only mixes two latencies.
-        Self::Call(
-            method.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-                (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-            }),
-        )
+        Self::Call(method.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        }))
     }
 }
 
@@ -125,8 +124,9 @@ impl Member {
         let Demand::Call(method) = demand else {
             return Some(Load { in_flight: record.streams, latency: None });
         };
-        let is_recent =
-            |latest: Turn| turn.number - latest.number < TRIAL_CALLS && turn.at - latest.at < TRIAL_TIME;
+        let is_recent = |latest: Turn| {
+            turn.number - latest.number < TRIAL_CALLS && turn.at - latest.at < TRIAL_TIME
+        };
         let history = record.methods.get(&method).filter(|history| is_recent(history.latest));
         Some(Load {
             in_flight: record.calls,
@@ -200,12 +200,16 @@ impl Lease {
             Some(status) if status.is_declined() => {}
             // An ordinary answer, but its time is not that of the work.
             Some(status)
-                if matches!(status.code, Code::NotFound | Code::AlreadyExists | Code::InvalidArgument) => {}
+                if matches!(
+                    status.code,
+                    Code::NotFound | Code::AlreadyExists | Code::InvalidArgument
+                ) => {}
             Some(_) => latency.record_failure(),
         }
     }
 
-    /// Waits until the server of a call is dead. A call to a single address has no lease, and waits for ever.
+    /// Waits until the server of a call is dead. A call to a single address has no lease, and waits
+    /// for ever.
     pub(in crate::client) async fn lost(lease: Option<&Self>) -> Status {
         let Some(Self { member, .. }) = lease else { return std::future::pending().await };
         while let changed = member.changed.notified()

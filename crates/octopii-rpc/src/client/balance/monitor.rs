@@ -1,4 +1,5 @@
-//! The task that keeps the members of a pool in step with its list, for as long as the pool gets calls.
+//! The task that keeps the members of a pool in step with its list, for as long as the pool gets
+//! calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -54,7 +55,8 @@ struct Monitor {
 impl Monitor {
     async fn run(mut self) {
         let pool = Arc::clone(&self.pool);
-        self.probers.spawn_on(get_ready(Arc::clone(&pool)), self.client.endpoint.executor().handle());
+        self.probers
+            .spawn_on(get_ready(Arc::clone(&pool)), self.client.endpoint.executor().handle());
         let mut list = pool.list.clone();
         let mut turns = 0;
         let mut used_at = Instant::now();
@@ -72,7 +74,8 @@ impl Monitor {
                 () = changed => {}
             }
             let mut state = pool.state.lock();
-            if state.turns != turns || self.members.values().any(|(member, _)| !member.is_unused()) {
+            if state.turns != turns || self.members.values().any(|(member, _)| !member.is_unused())
+            {
                 turns = state.turns;
                 used_at = Instant::now();
             } else if used_at.elapsed() >= REST_AFTER {
@@ -86,7 +89,8 @@ impl Monitor {
         }
     }
 
-    /// Updates the members, and waits until the next look-up is due. A slow name does not delay the others.
+    /// Updates the members, and waits until the next look-up is due. A slow name does not delay the
+    /// others.
     async fn follow(&mut self, addresses: &[Address]) {
         self.found.retain(|name, _| addresses.contains(name));
         self.update_members(addresses);
@@ -114,13 +118,16 @@ impl Monitor {
 
     fn update_members(&mut self, addresses: &[Address]) {
         let named = self.found.values().flatten().copied();
-        let listed =
-            BTreeSet::from_iter(addresses.iter().filter_map(Address::ip).chain(named).take(MAX_SERVERS));
+        let listed = BTreeSet::from_iter(
+            addresses.iter().filter_map(Address::ip).chain(named).take(MAX_SERVERS),
+        );
         let members = listed.iter().map(|addr| self.member(*addr)).collect();
         self.pool.set_members(members);
-        // A killed server leaves the list at once, and its calls still need the verdict of its prober.
-        for (_, (_, prober)) in
-            self.members.extract_if(.., |addr, (member, _)| !listed.contains(addr) && member.is_unused())
+        // A killed server leaves the list at once, and its calls still need the verdict of its
+        // prober.
+        for (_, (_, prober)) in self
+            .members
+            .extract_if(.., |addr, (member, _)| !listed.contains(addr) && member.is_unused())
         {
             prober.abort();
         }
@@ -135,7 +142,11 @@ impl Monitor {
                 pool: Arc::clone(&self.pool),
                 member: Arc::clone(&member),
             };
-            (member, self.probers.spawn_on(Box::pin(prober.run()), self.client.endpoint.executor().handle()))
+            (
+                member,
+                self.probers
+                    .spawn_on(Box::pin(prober.run()), self.client.endpoint.executor().handle()),
+            )
         });
         Arc::clone(member)
     }

@@ -34,7 +34,8 @@ pub(super) struct State {
     latest_to_leave: Option<(SocketAddr, Instant)>,
     /// `None` while the pool rests.
     pub(super) monitor: Option<AbortHandle>,
-    /// Whether the first probes have ended. Before that, a burst of calls would all go to the first server that answers.
+    /// Whether the first probes have ended. Before that, a burst of calls would all go to the first
+    /// server that answers.
     pub(super) is_ready: bool,
     /// The error of the latest look-up of a name.
     pub(super) unresolved: Option<Status>,
@@ -88,13 +89,19 @@ impl Pool {
     pub(super) fn any_other(&self, now: Instant, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let state = self.state.lock();
         let left = state.latest_to_leave.filter(|(_, at)| now - *at < RECENT).map(|(addr, _)| addr);
-        state.members.iter().map(|member| member.addr).chain(left).find(|addr| !tried.contains(addr))
+        state
+            .members
+            .iter()
+            .map(|member| member.addr)
+            .chain(left)
+            .find(|addr| !tried.contains(addr))
     }
 
     pub(super) fn set_members(&self, members: Vec<Arc<Member>>) {
         let mut state = self.state.lock();
         let listed = BTreeSet::from_iter(members.iter().map(|member| member.addr));
-        if let Some(left) = state.members.iter().map(|member| member.addr).find(|addr| !listed.contains(addr))
+        if let Some(left) =
+            state.members.iter().map(|member| member.addr).find(|addr| !listed.contains(addr))
         {
             state.latest_to_leave = Some((left, Instant::now()));
         }
@@ -117,12 +124,16 @@ impl Pool {
 
     /// Returns an error if every server has one that no retry can cure.
     pub(super) fn lasting_error(&self) -> Option<Status> {
-        let is_lasting = |cause: &Status| !cause.code.is_retryable() || cause.advice == Advice::Never;
+        let is_lasting =
+            |cause: &Status| !cause.code.is_retryable() || cause.advice == Advice::Never;
         let state = self.state.lock();
         if state.members.is_empty() {
             return state.unresolved.clone().filter(is_lasting);
         }
-        let causes = state.members.iter().map(|member| member.record.lock().cause.clone().filter(is_lasting));
+        let causes = state
+            .members
+            .iter()
+            .map(|member| member.record.lock().cause.clone().filter(is_lasting));
         causes.reduce(Option::and)?
     }
 
@@ -138,8 +149,13 @@ impl Pool {
             )
         };
         let unresolved = state.unresolved.iter().map(|cause| cause.message.clone());
-        let causes = Vec::from_iter(state.members.iter().take(COMPARED).map(describe).chain(unresolved));
-        if causes.is_empty() { format!("{origin} has no address of a server") } else { causes.join("; ") }
+        let causes =
+            Vec::from_iter(state.members.iter().take(COMPARED).map(describe).chain(unresolved));
+        if causes.is_empty() {
+            format!("{origin} has no address of a server")
+        } else {
+            causes.join("; ")
+        }
     }
 
     pub(super) fn stop_monitor(&self) {

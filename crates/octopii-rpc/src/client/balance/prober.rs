@@ -1,4 +1,5 @@
-//! Finds out whether one server takes calls. A server that answers its calls, or has none, gets no probes.
+//! Finds out whether one server takes calls. A server that answers its calls, or has none, gets no
+//! probes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,11 @@ use crate::wire::PROBE;
 
 /// Pause before the next probe or dial of a server that is not up.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// Time without an answer to any call, after which the server gets a probe. It grows while the same long calls wait.
+/// Time without an answer to any call, after which the server gets a probe. It grows while the same
+/// long calls wait.
 const STALL: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_secs(1));
-/// Time without the answer to a probe, after which the server counts as silent. Four round trips are added.
+/// Time without the answer to a probe, after which the server counts as silent. Four round trips
+/// are added.
 const SILENCE: Duration = Duration::from_millis(500);
 /// Time in which a live server disproves the report of a closed port. Four round trips are added.
 const REBUTTAL: Duration = Duration::from_millis(100);
@@ -87,7 +90,8 @@ impl Prober {
         }
     }
 
-    /// Dials a server that was down in short intervals. An ordinary dial soon pauses for seconds, and would miss its restart.
+    /// Dials a server that was down in short intervals. An ordinary dial soon pauses for seconds,
+    /// and would miss its restart.
     async fn knock(&self) -> Connection {
         let endpoint = &self.client.endpoint;
         if self.member.health() == Health::Unknown {
@@ -101,7 +105,8 @@ impl Prober {
             knocks = knocks.saturating_add(1);
             next = Instant::now() + RETRY.jittered(knocks);
             // The ordinary dial reports the errors.
-            if let Ok(Ok(connection)) = timeout_at(next, endpoint.reconnect(self.member.addr)).await {
+            if let Ok(Ok(connection)) = timeout_at(next, endpoint.reconnect(self.member.addr)).await
+            {
                 return connection;
             }
         }
@@ -112,9 +117,15 @@ impl Prober {
         let round_trips = 4 * connection.stats().rtt;
         let patience = SILENCE + round_trips;
         let now = Instant::now();
-        let prepared = &PreparedCall::new(now, now + patience, patience.into(), Progress::on_connection());
-        let probe =
-            Attempt { client: &self.client, method: PROBE, request: &Bytes::new(), prepared, types: None };
+        let prepared =
+            &PreparedCall::new(now, now + patience, patience.into(), Progress::on_connection());
+        let probe = Attempt {
+            client: &self.client,
+            method: PROBE,
+            request: &Bytes::new(),
+            prepared,
+            types: None,
+        };
         let answer = tokio::select! {
             biased;
             answer = probe.exchange(connection) => answer,
@@ -134,7 +145,8 @@ impl Prober {
         }
     }
 
-    /// Waits for a closed port, after which nothing arrives for `rebuttal`. The report alone can come from a firewall or a forger.
+    /// Waits for a closed port, after which nothing arrives for `rebuttal`. The report alone can
+    /// come from a firewall or a forger.
     async fn died(&self, connection: &Connection, rebuttal: Duration) {
         loop {
             connection.doubted().await;
@@ -142,7 +154,8 @@ impl Prober {
             let received = connection.stats().bytes_received;
             sleep(rebuttal).await;
             // A connection that another one has replaced is in doubt too.
-            let is_current = self.current_connection().is_some_and(|current| current.id() == connection.id());
+            let is_current =
+                self.current_connection().is_some_and(|current| current.id() == connection.id());
             if is_current && connection.stats().bytes_received == received {
                 return;
             }
@@ -159,7 +172,8 @@ impl Prober {
         }
     }
 
-    /// Waits until calls are in flight, and none has ended for a while. `stalls` counts how often that has happened in a row.
+    /// Waits until calls are in flight, and none has ended for a while. `stalls` counts how often
+    /// that has happened in a row.
     async fn stalled(&self, stalls: &mut u32) {
         let progress = || {
             let record = self.member.record.lock();

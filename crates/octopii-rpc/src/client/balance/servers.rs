@@ -14,24 +14,32 @@ use super::pool::Pool;
 use crate::client::{Client, ClientShared};
 use crate::status::{Code, Status};
 
-/// Servers of one service, of which each call takes the best. Typed clients and calls accept it in place of an address.
+/// Servers of one service, of which each call takes the best. Typed clients and calls accept it in
+/// place of an address.
 ///
 /// Create it once. Its clones share what the calls have learned about the servers.
 ///
-/// - **The choice.** A call goes to the server with the fewest calls of this client. A server that takes more than twice as long
-///   as another one gets far fewer, and so does one whose handlers keep failing.
-/// - **Outages.** Calls avoid a server that drains, has a closed port, or has not answered for half a second. It gets calls again
-///   when it answers a probe. While no server is available, a call waits, and fails with [`Code::Unavailable`] at its deadline.
-/// - **Repetitions.** Any call moves to another server if it was not sent, or was refused before its handler. A layer keeps a
-///   call from moving with a code that is not retryable, with details, or with [`Advice::After`](crate::Advice::After). An
-///   [idempotent](crate::CallOptions::idempotent) call also moves after an unknown outcome, and after a retryable error of a
-///   handler, as far as the [`RetryPolicy`](crate::RetryPolicy) allows. Other calls at a server that dies fail with [`Code::Unknown`].
-/// - **Streams** open when a server has taken them, and then stay there. A server before 0.1.3 does not confirm that, so its
-///   refusal is the first response. So is that of a layer that waits before it refuses.
+/// - **The choice.** A call goes to the server with the fewest calls of this client. A server that
+///   takes more than twice as long as another one gets far fewer, and so does one whose handlers
+///   keep failing.
+/// - **Outages.** Calls avoid a server that drains, has a closed port, or has not answered for half
+///   a second. It gets calls again when it answers a probe. While no server is available, a call
+///   waits, and fails with [`Code::Unavailable`] at its deadline.
+/// - **Repetitions.** Any call moves to another server if it was not sent, or was refused before
+///   its handler. A layer keeps a call from moving with a code that is not retryable, with details,
+///   or with [`Advice::After`](crate::Advice::After). An
+///   [idempotent](crate::CallOptions::idempotent) call also moves after an unknown outcome, and
+///   after a retryable error of a handler, as far as the [`RetryPolicy`](crate::RetryPolicy)
+///   allows. Other calls at a server that dies fail with [`Code::Unknown`].
+/// - **Streams** open when a server has taken them, and then stay there. A server before 0.1.3 does
+///   not confirm that, so its refusal is the first response. So is that of a layer that waits
+///   before it refuses.
 ///
-/// A client connects to at most 1,024 of the servers. It stops probing them when it has made no call for 10 s.
+/// A client connects to at most 1,024 of the servers. It stops probing them when it has made no
+/// call for 10 s.
 ///
-/// An address converts into a `Servers` without any of this: the calls to a host name keep to one of its servers, until that drains.
+/// An address converts into a `Servers` without any of this: the calls to a host name keep to one
+/// of its servers, until that drains.
 #[derive(Debug, Clone)]
 pub struct Servers(pub(in crate::client) Target);
 
@@ -54,25 +62,29 @@ impl<R: Registry> Registry for &R {
 }
 
 impl Servers {
-    /// Takes a fixed list of addresses, such as `["a:4700", "b:4700"]`. Each address of a host name is a server, up to 64. Names
-    /// are looked up again every 2 s.
+    /// Takes a fixed list of addresses, such as `["a:4700", "b:4700"]`. Each address of a host name
+    /// is a server, up to 64. Names are looked up again every 2 s.
     ///
-    /// If the list is empty or has a text that is no address, each call fails with [`Code::InvalidArgument`].
+    /// If the list is empty or has a text that is no address, each call fails with
+    /// [`Code::InvalidArgument`].
     pub fn new(addresses: impl IntoIterator<Item = impl TryInto<Address, Error: Display>>) -> Self {
         let parsed: Result<Vec<_>, _> = addresses.into_iter().map(TryInto::try_into).collect();
         let list = match parsed {
-            Ok(list) if list.is_empty() => Err("the list of servers is empty: name at least one".to_owned()),
+            Ok(list) if list.is_empty() => {
+                Err("the list of servers is empty: name at least one".to_owned())
+            }
             Ok(list) => Ok(watch::channel(list).1),
             Err(error) => Err(error.to_string()),
         };
         ServerSet::servers(list, "the list".to_owned())
     }
 
-    /// Follows the keys with a prefix in the store, which is `node.kv()` or `client.kv()`. Each value is the address of a server,
-    /// as `octopii kv hold` writes it. Other values are logged and skipped.
+    /// Follows the keys with a prefix in the store, which is `node.kv()` or `client.kv()`. Each
+    /// value is the address of a server, as `octopii kv hold` writes it. Other values are logged
+    /// and skipped.
     ///
-    /// Fails if the first list cannot be read. While the store is down later, the last list stays. Like a watch, the result keeps
-    /// its node or client running. Cancel-safe.
+    /// Fails if the first list cannot be read. While the store is down later, the last list stays.
+    /// Like a watch, the result keeps its node or client running. Cancel-safe.
     pub fn from_prefix<R: Registry, P: AsRef<[u8]>>(
         store: R,
         prefix: P,
@@ -104,7 +116,8 @@ pub(in crate::client) struct ServerSet {
     /// The addresses, or the mistake in them.
     list: Result<watch::Receiver<Vec<Address>>, String>,
     pub(super) origin: String,
-    /// A pool for each client, because clients differ in their connections and rights. Usually there is one, which needs no lock.
+    /// A pool for each client, because clients differ in their connections and rights. Usually
+    /// there is one, which needs no lock.
     first_pool: OnceLock<OwnedPool>,
     pools: Mutex<Vec<OwnedPool>>,
 }
@@ -120,7 +133,8 @@ impl ServerSet {
     }
 
     pub(super) fn pool(&self, client: &Client) -> Result<Cow<'_, Arc<Pool>>, Status> {
-        let list = self.list.as_ref().map_err(|mistake| Status::new(Code::InvalidArgument, mistake))?;
+        let list =
+            self.list.as_ref().map_err(|mistake| Status::new(Code::InvalidArgument, mistake))?;
         let new = || (Arc::downgrade(&client.shared), Arc::new(Pool::new(list.clone())));
         let is_own = |(owner, _): &OwnedPool| owner.as_ptr() == Arc::as_ptr(&client.shared);
         let first = self.first_pool.get_or_init(new);
@@ -139,14 +153,20 @@ impl ServerSet {
 
 impl Drop for ServerSet {
     fn drop(&mut self) {
-        self.pools.get_mut().iter().chain(self.first_pool.get()).for_each(|(_, pool)| pool.stop_monitor());
+        self.pools
+            .get_mut()
+            .iter()
+            .chain(self.first_pool.get())
+            .for_each(|(_, pool)| pool.stop_monitor());
     }
 }
 
 impl fmt::Debug for ServerSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.list {
-            Ok(list) => f.debug_list().entries(list.borrow().iter().map(Address::to_string)).finish(),
+            Ok(list) => {
+                f.debug_list().entries(list.borrow().iter().map(Address::to_string)).finish()
+            }
             Err(mistake) => f.write_str(mistake),
         }
     }

@@ -1,8 +1,10 @@
-//! The deserializer of the format. It recurses only through visitors, so a wrapper can limit its depth.
+//! The deserializer of the format. It recurses only through visitors, so a wrapper can limit its
+//! depth.
 
 use serde::de::value::BorrowedStrDeserializer;
 use serde::de::{
-    self, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, Unexpected, VariantAccess, Visitor,
+    self, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, Unexpected,
+    VariantAccess, Visitor,
 };
 
 use super::token::{self, Error, Reader, Token};
@@ -51,9 +53,16 @@ impl<'de> Decoder<'de> {
             _ => (None, false),
         };
         let mut parts = Parts { decoder: self, kind, expected, ended: false, may_end: !exact };
-        let value =
-            if kind == Kind::List { visitor.visit_seq(&mut parts) } else { visitor.visit_map(&mut parts) }?;
-        if parts.is_at_end() { Ok(value) } else { Err(Error::new("the value has more parts than its type")) }
+        let value = if kind == Kind::List {
+            visitor.visit_seq(&mut parts)
+        } else {
+            visitor.visit_map(&mut parts)
+        }?;
+        if parts.is_at_end() {
+            Ok(value)
+        } else {
+            Err(Error::new("the value has more parts than its type"))
+        }
     }
 
     fn next<V: Visitor<'de>>(&mut self, expected: Expected, visitor: V) -> Result<V::Value, Error> {
@@ -217,7 +226,11 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor.visit_some(self)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: Name, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: Name,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         // `RawValue` asks for a newtype, but serializes as a struct.
         if name.starts_with("$serde_json::") {
             return self.deserialize_any(visitor);
@@ -315,11 +328,16 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
     #[inline]
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Error> {
         match self.is_at_end() {
             false => seed.deserialize(&mut *self.decoder).map(Some),
             true if self.may_end => Ok(None),
-            true => Err(Error::new("a tuple lacks a field: give names to fields that can be missing")),
+            true => {
+                Err(Error::new("a tuple lacks a field: give names to fields that can be missing"))
+            }
         }
     }
 }
@@ -327,7 +345,10 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
 impl<'de> MapAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Error> {
         if self.is_at_end() {
             return Ok(None);
         }
@@ -387,7 +408,11 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         self.decoder.next(Expected::Tuple, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [Name], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.decoder.deserialize_struct("the variant", fields, visitor)
     }
 }

@@ -1,8 +1,8 @@
 //! Finds data that one encoded value has and another lacks.
 //!
-//! One pass over each value computes a hash of every container. The hashes ignore the order of elements and
-//! entries. Those of the second value also ignore entries that the first one has nowhere at that place. The
-//! comparison then descends only into containers with different hashes.
+//! One pass over each value computes a hash of every container. The hashes ignore the order of
+//! elements and entries. Those of the second value also ignore entries that the first one has
+//! nowhere at that place. The comparison then descends only into containers with different hashes.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,7 +26,9 @@ pub(crate) fn find_loss(
     let (before, root) = Document::read(before, needs_empty_fields, &mut record, level)?;
     let (after, other) =
         Document::read(after, needs_empty_fields, &mut |place| places.contains(&place), level)?;
-    let Some(steps) = Comparison { before, after }.loss(root, other, level)? else { return Ok(None) };
+    let Some(steps) = Comparison { before, after }.loss(root, other, level)? else {
+        return Ok(None);
+    };
     let steps: Vec<_> = steps.into_iter().rev().collect();
     Ok(Some(if steps.is_empty() { "the value".to_owned() } else { steps.join(".") }))
 }
@@ -46,7 +48,8 @@ struct Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// Returns a value without parts, inside `somes` options. The options matter only around an empty value.
+    /// Returns a value without parts, inside `somes` options. The options matter only around an
+    /// empty value.
     fn scalar(token: Token<'a>, somes: usize) -> Self {
         let hash = match token {
             Token::Unsigned(number) => hash((0u8, number)),
@@ -113,7 +116,8 @@ impl<'a> Document<'a> {
         counts: &mut Counts<'_>,
         level: Level<'_>,
     ) -> Result<(Self, Value<'a>), Error> {
-        let mut document = Self { reader: Reader::new(bytes), containers: Vec::new(), needs_empty_fields };
+        let mut document =
+            Self { reader: Reader::new(bytes), containers: Vec::new(), needs_empty_fields };
         let root = document.index(0, counts, level)?;
         match document.reader.left() {
             0 => Ok((document, root)),
@@ -155,7 +159,12 @@ impl<'a> Document<'a> {
     }
 
     /// Reads a value for the first time. `place` is a hash of the keys that lead to it.
-    fn index(&mut self, place: u64, counts: &mut Counts<'_>, level: Level<'_>) -> Result<Value<'a>, Error> {
+    fn index(
+        &mut self,
+        place: u64,
+        counts: &mut Counts<'_>,
+        level: Level<'_>,
+    ) -> Result<Value<'a>, Error> {
         let (mut value, is_container) = self.start()?;
         if !is_container {
             return Ok(value);
@@ -189,7 +198,8 @@ impl<'a> Document<'a> {
     fn value(&mut self) -> Result<Value<'a>, Error> {
         let (mut value, is_container) = self.start()?;
         if is_container {
-            let container = self.containers[self.containers.partition_point(|other| other.at < value.at)];
+            let container =
+                self.containers[self.containers.partition_point(|other| other.at < value.at)];
             self.reader.at = container.end;
             value.hash = container.hash;
         }
@@ -200,7 +210,11 @@ impl<'a> Document<'a> {
         self.reader.at = container.at;
         let mut parts = Vec::new();
         while !self.ends(container) {
-            let key = if container.token == Token::Map { Some(self.value()?) } else { self.name(container)? };
+            let key = if container.token == Token::Map {
+                Some(self.value()?)
+            } else {
+                self.name(container)?
+            };
             parts.push((key, self.value()?));
         }
         Ok(parts)
@@ -216,7 +230,12 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    fn loss(&mut self, before: Value<'a>, after: Value<'a>, level: Level<'_>) -> Result<Loss, Error> {
+    fn loss(
+        &mut self,
+        before: Value<'a>,
+        after: Value<'a>,
+        level: Level<'_>,
+    ) -> Result<Loss, Error> {
         if before.hash == after.hash {
             return Ok(None);
         }
@@ -229,7 +248,12 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    fn entries(&mut self, before: Value<'a>, after: Value<'a>, level: Level<'_>) -> Result<Loss, Error> {
+    fn entries(
+        &mut self,
+        before: Value<'a>,
+        after: Value<'a>,
+        level: Level<'_>,
+    ) -> Result<Loss, Error> {
         // A key can occur several times. Each entry has one partner, so no part is compared twice.
         let mut others = HashMap::<_, Vec<_>>::new();
         for (key, part) in self.after.parts(after)?.into_iter().rev() {
@@ -249,7 +273,12 @@ impl<'a> Comparison<'a> {
     }
 
     /// Compares two lists in their order, and then as sets.
-    fn elements(&mut self, before: Value<'a>, after: Value<'a>, level: Level<'_>) -> Result<Loss, Error> {
+    fn elements(
+        &mut self,
+        before: Value<'a>,
+        after: Value<'a>,
+        level: Level<'_>,
+    ) -> Result<Loss, Error> {
         let parts = self.before.parts(before)?;
         let others = self.after.parts(after)?;
         let mut in_order = None;

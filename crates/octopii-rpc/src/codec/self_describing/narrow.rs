@@ -6,7 +6,8 @@ use crate::codec::limits::Level;
 use crate::codec::position::{At, Kind, Parts, Types};
 use crate::codec::type_info::TypeInfo;
 
-/// Returns the value without the fields that the type lacks, and the first of its variants that the type lacks.
+/// Returns the value without the fields that the type lacks, and the first of its variants that the
+/// type lacks.
 pub(crate) fn narrow(
     bytes: &[u8],
     types: &[TypeInfo],
@@ -15,7 +16,8 @@ pub(crate) fn narrow(
 ) -> Result<(Vec<u8>, Option<String>), Error> {
     let reader = Reader::new(bytes);
     let types = Types(types);
-    let mut narrowing = Narrowing { bytes, reader, types, encoder: Encoder::default(), new_variant: None };
+    let mut narrowing =
+        Narrowing { bytes, reader, types, encoder: Encoder::default(), new_variant: None };
     narrowing.value(Some(At::Type(root)), level)?;
     Ok((narrowing.encoder.out, narrowing.new_variant.map(str::to_owned)))
 }
@@ -30,7 +32,8 @@ struct Narrowing<'a> {
 }
 
 impl<'a> Narrowing<'a> {
-    /// Reads a value, and writes it if it has a position in the type. At an unknown position, it stays as it is.
+    /// Reads a value, and writes it if it has a position in the type. At an unknown position, it
+    /// stays as it is.
     fn value(&mut self, at: Option<At<'a>>, level: Level<'_>) -> Result<(), Error> {
         let start = self.reader.at;
         let is_kept = at.is_some();
@@ -76,7 +79,8 @@ impl<'a> Narrowing<'a> {
                     let name = self.reader.name()?;
                     let mut part = other;
                     if let Kind::Parts(Parts::Fields(fields)) = kind {
-                        let field = fields.iter().find(|field| field.names().any(|known| known == name));
+                        let field =
+                            fields.iter().find(|field| field.names().any(|known| known == name));
                         part = field.map(|field| At::Type(field.type_index));
                     }
                     if part.is_some() {

@@ -123,9 +123,9 @@ impl<'a> Reader<'a> {
 
     fn tagged(&mut self, tag: u8) -> Result<Token<'a>, Error> {
         Ok(match tag {
-            UNSIGNED => {
-                Token::Unsigned(self.number::<u128>()?.checked_add(SMALL.into()).ok_or_else(too_large)?)
-            }
+            UNSIGNED => Token::Unsigned(
+                self.number::<u128>()?.checked_add(SMALL.into()).ok_or_else(too_large)?,
+            ),
             NEGATIVE => Token::Negative(!self.number::<i128>()?),
             F32 => Token::F32(f32::from_le_bytes(self.array()?)),
             F64 => Token::F64(f64::from_le_bytes(self.array()?)),
@@ -142,14 +142,20 @@ impl<'a> Reader<'a> {
             STRUCT => Token::Struct,
             UNIT_VARIANT => Token::Text(self.name()?),
             VARIANT => Token::Variant(self.name()?),
-            _ => return Err(Error::new(format_args!("unknown tag {tag:#04x} at byte {}", self.at - 1))),
+            _ => {
+                return Err(Error::new(format_args!(
+                    "unknown tag {tag:#04x} at byte {}",
+                    self.at - 1
+                )));
+            }
         })
     }
 
     /// Reads the name of a field or variant.
     pub(super) fn name(&mut self) -> Result<&'a str, Error> {
         if !self.skip(NEW_NAME) {
-            let known = self.number::<usize>()?.checked_sub(FIRST_NAME).and_then(|n| self.names.get(n));
+            let known =
+                self.number::<usize>()?.checked_sub(FIRST_NAME).and_then(|n| self.names.get(n));
             return known.copied().ok_or_else(|| Error::new("a number refers to no name"));
         }
         let name = self.text()?;
@@ -214,5 +220,7 @@ fn too_large() -> Error {
 }
 
 pub(super) fn too_many_names() -> Error {
-    Error::new(format_args!("a value has at most {MAX_NAMES} names, of at most {MAX_NAME} bytes each"))
+    Error::new(format_args!(
+        "a value has at most {MAX_NAMES} names, of at most {MAX_NAME} bytes each"
+    ))
 }

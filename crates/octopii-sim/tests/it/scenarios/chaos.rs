@@ -1,9 +1,9 @@
-//! The key-value store under crashes, power cuts, partitions, slow and full disks, replaced members and a wiped
-//! first node. Reports of closed ports are often false or lost.
+//! The key-value store under crashes, power cuts, partitions, slow and full disks, replaced members
+//! and a wiped first node. Reports of closed ports are often false or lost.
 //!
-//! Each node runs clients with transactions, reads, leases and a watch. `model` compares every reply with the
-//! committed log. `linearizability` checks one key without any knowledge of the log. At the end, `verdict` checks
-//! what the cluster says about itself.
+//! Each node runs clients with transactions, reads, leases and a watch. `model` compares every
+//! reply with the committed log. `linearizability` checks one key without any knowledge of the log.
+//! At the end, `verdict` checks what the cluster says about itself.
 
 mod history;
 mod linearizability;
@@ -39,7 +39,8 @@ struct World {
     nodes: [Node; HOSTS.len()],
     /// Positions of a member and of its successor, until the change is done.
     replacement: Cell<Option<(usize, usize)>>,
-    /// Identity of the first node after the loss of its disk. With a new key, it cannot reset old connections.
+    /// Identity of the first node after the loss of its disk. With a new key, it cannot reset old
+    /// connections.
     wiped_identity: OnceCell<Identity>,
     wiped_state: Cell<wiped::State>,
     is_ending: Cell<bool>,
@@ -72,14 +73,18 @@ fn run_with(seed: u64, faults: usize) -> Trace {
             let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
             scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
         }
-        let (mut rng, mut members, mut spares) = (scenario.rng("faults"), [0, 1, 2], 3..HOSTS.len());
+        let (mut rng, mut members, mut spares) =
+            (scenario.rng("faults"), [0, 1, 2], 3..HOSTS.len());
         for _ in 0..faults {
             let goal = world.history.lock().unwrap().acknowledged + 10 + rng.below(30);
-            let works =
-                || world.history.lock().unwrap().acknowledged >= goal && world.replacement.get().is_none();
+            let works = || {
+                world.history.lock().unwrap().acknowledged >= goal
+                    && world.replacement.get().is_none()
+            };
             scenario.run_until(PATIENCE, works).expect("the cluster works after a fault");
-            let leads =
-                |at: &usize| world.nodes[*at].consensus.borrow().as_ref().is_some_and(Consensus::is_leader);
+            let leads = |at: &usize| {
+                world.nodes[*at].consensus.borrow().as_ref().is_some_and(Consensus::is_leader)
+            };
             let leader = members.into_iter().find(leads).filter(|_| rng.one_in(2));
             let victim = leader.unwrap_or(members[rng.below(3) as usize]);
             if rng.one_in(5)
@@ -91,9 +96,10 @@ fn run_with(seed: u64, faults: usize) -> Trace {
                     world.replacement.set(Some((std::mem::replace(&mut members[0], spare), spare)));
                     continue;
                 }
-                world
-                    .replacement
-                    .set(Some((std::mem::replace(&mut members[rng.below(3) as usize], spare), spare)));
+                world.replacement.set(Some((
+                    std::mem::replace(&mut members[rng.below(3) as usize], spare),
+                    spare,
+                )));
                 scenario.run_for(Duration::from_millis(rng.below(400)));
             }
             inject_fault(scenario, &world, victim, &mut rng);
@@ -159,7 +165,8 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
 
 async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome {
     let node = &world.nodes[identity.node_id() as usize - 1];
-    // Checkpoints, snapshots in several segments and compacted watches are frequent with these limits.
+    // Checkpoints, snapshots in several segments and compacted watches are frequent with these
+    // limits.
     let config = RaftConfig {
         snapshot_every: 15,
         keep_bytes: 20_000,
@@ -173,7 +180,9 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
     let store = RecordingStore { machine: machine.clone(), history: Arc::clone(&world.history) };
     let store = AnyStateMachine::on_disk(store);
     let consensus =
-        match member::start(&machine, &identity, config, store, Arc::clone(&node.has_slow_disk)).await {
+        match member::start(&machine, &identity, config, store, Arc::clone(&node.has_slow_disk))
+            .await
+        {
             Err(_) if node.has_full_disk.get() => std::future::pending().await,
             started => started?,
         };
@@ -193,7 +202,8 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
     }
 }
 
-/// Carries out errands, and replacements while this node leads. Fails if consensus stops without a full disk.
+/// Carries out errands, and replacements while this node leads. Fails if consensus stops without a
+/// full disk.
 async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> Outcome {
     loop {
         sleep(Duration::from_millis(100)).await;
@@ -207,7 +217,10 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
             return Err(format!("{} has stopped: {reason}", machine.name()).into());
         }
         if let Some((old, new)) = world.replacement.get().filter(|_| consensus.is_leader())
-            && consensus.add_learner(new as u64 + 1, machine.lookup(HOSTS[new], member::PORT)).await.is_ok()
+            && consensus
+                .add_learner(new as u64 + 1, machine.lookup(HOSTS[new], member::PORT))
+                .await
+                .is_ok()
             && consensus.replace(old as u64 + 1, new as u64 + 1).await.is_ok()
         {
             world.replacement.update(|pending| pending.filter(|pending| *pending != (old, new)));

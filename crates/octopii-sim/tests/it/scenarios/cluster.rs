@@ -1,7 +1,7 @@
 //! Power cuts of three nodes with real QUIC, log and consensus, one by one and all at once.
 //!
-//! Afterwards every node must return all writes that were acknowledged to a client, and all nodes must have
-//! the same content.
+//! Afterwards every node must return all writes that were acknowledged to a client, and all nodes
+//! must have the same content.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -58,8 +58,8 @@ pub(super) fn run(seed: u64) -> Trace {
         boot(scenario, &[&leader]);
         progress(scenario, &world, 20);
 
-        // Cut the power of all nodes at once, right after an acknowledged write. Only the content of the
-        // disks survives.
+        // Cut the power of all nodes at once, right after an acknowledged write. Only the content
+        // of the disks survives.
         for _ in 0..3 {
             progress(scenario, &world, 1 + rng.below(10) as usize);
             for name in NODES {

@@ -22,7 +22,9 @@ pub(super) fn run(seed: u64) -> Trace {
         let progress = Arc::clone(&done);
         scenario.host("client", move |machine| call(machine, two.clone(), Arc::clone(&progress)));
 
-        scenario.run_until(Duration::from_secs(60), || done.load(Ordering::SeqCst) == ROUNDS).unwrap();
+        scenario
+            .run_until(Duration::from_secs(60), || done.load(Ordering::SeqCst) == ROUNDS)
+            .unwrap();
         // The connection breaks when the other side reboots. The pool must dial again.
         done.store(0, Ordering::SeqCst);
         scenario.crash("server");
@@ -30,12 +32,17 @@ pub(super) fn run(seed: u64) -> Trace {
         scenario.boot("server");
         scenario.kill("client");
         scenario.boot("client");
-        scenario.run_until(Duration::from_secs(60), || done.load(Ordering::SeqCst) == ROUNDS).unwrap();
+        scenario
+            .run_until(Duration::from_secs(60), || done.load(Ordering::SeqCst) == ROUNDS)
+            .unwrap();
         scenario.trace().clone()
     })
 }
 
-async fn bind(machine: &Machine, identity: &Identity) -> Result<Endpoint, Box<dyn std::error::Error>> {
+async fn bind(
+    machine: &Machine,
+    identity: &Identity,
+) -> Result<Endpoint, Box<dyn std::error::Error>> {
     let options = EndpointOptions {
         socket: Some(machine.bind(PORT).await?),
         rng_seed: Some(machine.rng_seed("quic")),

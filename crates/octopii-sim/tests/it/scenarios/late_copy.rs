@@ -1,5 +1,6 @@
-//! A follower is cut off while it forwards a put. The client succeeds through the leader, and a newer put follows. The
-//! follower returns after so many other clients that the members have evicted the session.
+//! A follower is cut off while it forwards a put. The client succeeds through the leader, and a
+//! newer put follows. The follower returns after so many other clients that the members have
+//! evicted the session.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use octopii_raft::{
-    AnyStateMachine, Consensus, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, Proposer, RaftConfig,
+    AnyStateMachine, Consensus, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, Proposer,
+    RaftConfig,
 };
 use octopii_transport::ClusterAuthority;
 
@@ -48,7 +50,9 @@ fn finish<T>(scenario: &mut Scenario, result: &RefCell<Option<T>>) -> T {
 
 /// Returns the put of a client that names no position, like those of 0.1.1.
 fn put(client: u128, key: &str, value: &str) -> Bytes {
-    Proposer::new(client).open().numbered(KvCommand::Put { key: key.into(), value: value.into() }.encode())
+    Proposer::new(client)
+        .open()
+        .numbered(KvCommand::Put { key: key.into(), value: value.into() }.encode())
 }
 
 /// The follower gets the put after it has been cut off for the time `silence`.
@@ -61,14 +65,20 @@ fn run(silence: Duration) {
                 let (identity, world) = (identity.clone(), Rc::clone(&world));
                 async move {
                     let config = RaftConfig { request_timeout: PATIENCE, ..RaftConfig::default() };
-                    let store = AnyStateMachine::in_memory(octopii_raft::testing::InMemory::new(KvStore));
-                    let node = member::start(&machine, &identity, config, store, Default::default()).await?;
+                    let store =
+                        AnyStateMachine::in_memory(octopii_raft::testing::InMemory::new(KvStore));
+                    let node =
+                        member::start(&machine, &identity, config, store, Default::default())
+                            .await?;
                     node.bootstrap(member::members(&machine)).await?;
                     while node.upgrade().await.is_err() {}
                     world.nodes.borrow_mut().insert(name, node);
                     loop {
                         let work = world.work.borrow_mut().remove(name);
-                        work.unwrap_or_else(|| Box::pin(tokio::time::sleep(Duration::from_millis(1)))).await;
+                        work.unwrap_or_else(|| {
+                            Box::pin(tokio::time::sleep(Duration::from_millis(1)))
+                        })
+                        .await;
                     }
                 }
             });
@@ -78,19 +88,22 @@ fn run(silence: Duration) {
         let [leader, other, follower] = [0, 1, 2].map(|step| NODES[(at + step) % 3]);
         [leader, other].into_iter().for_each(|name| scenario.partition(follower, name));
         scenario.run_for(silence);
-        let late = world.start(follower, async |node| node.propose_numbered(put(1, "key", "old")).await);
+        let late =
+            world.start(follower, async |node| node.propose_numbered(put(1, "key", "old")).await);
         scenario.run_for(Duration::from_millis(5));
         let writing = world.start(leader, async |node| {
             node.propose_numbered(put(1, "key", "old")).await?;
             node.propose_numbered(put(2, "key", "new")).await?;
-            try_join_all((3..4100).map(|client| node.propose_numbered(put(client, "other", "")))).await
+            try_join_all((3..4100).map(|client| node.propose_numbered(put(client, "other", ""))))
+                .await
         });
         finish(scenario, &writing).unwrap();
 
         [leader, other].into_iter().for_each(|name| scenario.repair(follower, name));
         let late = finish(scenario, &late);
-        let reading =
-            world.start(leader, async |node| node.query(&KvQuery::Get { key: "key".into() }.encode()).await);
+        let reading = world.start(leader, async |node| {
+            node.query(&KvQuery::Get { key: "key".into() }.encode()).await
+        });
         let value = KvResponse::decode(&finish(scenario, &reading).unwrap()).unwrap();
         assert_eq!(value, KvResponse::Value(Some("new".into())));
         assert!(

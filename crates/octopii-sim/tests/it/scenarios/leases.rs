@@ -1,6 +1,7 @@
 //! Renewals and the queue of a lock, while the leader is cut off or crashes.
 //!
-//! Whole nodes run the public API. Each seed has one fault, so that thousands of seeds take minutes.
+//! Whole nodes run the public API. Each seed has one fault, so that thousands of seeds take
+//! minutes.
 
 mod record;
 
@@ -33,23 +34,32 @@ struct World {
 
 pub(super) fn run(seed: u64) -> Trace {
     let packet_faults = super::bad_network(seed);
-    Scenario::run(seed, Options { packet_faults, kept_events: 200, ..Options::default() }, |scenario| {
-        let (world, authority) = (Rc::new(World::default()), ClusterAuthority::generate().unwrap());
-        for (name, id) in NODES.into_iter().zip(1..) {
-            let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
-            scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
-        }
-        let mut rng = scenario.rng("faults");
-        let goal = 2 + rng.below(6) as usize;
-        let has_renewed = || world.record.lock().unwrap().promises.len() >= goal;
-        scenario.run_until(PATIENCE, has_renewed).expect("renewals work");
-        inject_fault(scenario, &world, &mut rng);
-        world.is_ending.set(true);
-        let ended = || world.has_ended.iter().all(Cell::get) && world.record.lock().unwrap().is_empty();
-        scenario.run_until(PATIENCE, ended).expect("every waiter is served, and every lease ends");
-        world.record.lock().unwrap().check();
-        scenario.trace().clone()
-    })
+    Scenario::run(
+        seed,
+        Options { packet_faults, kept_events: 200, ..Options::default() },
+        |scenario| {
+            let (world, authority) =
+                (Rc::new(World::default()), ClusterAuthority::generate().unwrap());
+            for (name, id) in NODES.into_iter().zip(1..) {
+                let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
+                scenario
+                    .host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
+            }
+            let mut rng = scenario.rng("faults");
+            let goal = 2 + rng.below(6) as usize;
+            let has_renewed = || world.record.lock().unwrap().promises.len() >= goal;
+            scenario.run_until(PATIENCE, has_renewed).expect("renewals work");
+            inject_fault(scenario, &world, &mut rng);
+            world.is_ending.set(true);
+            let ended =
+                || world.has_ended.iter().all(Cell::get) && world.record.lock().unwrap().is_empty();
+            scenario
+                .run_until(PATIENCE, ended)
+                .expect("every waiter is served, and every lease ends");
+            world.record.lock().unwrap().check();
+            scenario.trace().clone()
+        },
+    )
 }
 
 /// Causes a fault. Some last until another leader has ended the leases of the victim.
@@ -82,19 +92,29 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
     let at = identity.node_id() as usize - 1;
     let mut config = Config {
         identity: IdentitySource::Identity(identity),
-        members: member::members(&machine).into_iter().map(|(id, addr)| (id, addr.into())).collect(),
+        members: member::members(&machine)
+            .into_iter()
+            .map(|(id, addr)| (id, addr.into()))
+            .collect(),
         ..Config::new("/node")
     };
     let raft = &mut config.raft;
-    [raft.heartbeat_interval, raft.election_timeout_min, raft.election_timeout_max, raft.request_timeout] =
-        [40, 50, 90, 300].map(Duration::from_millis);
+    [
+        raft.heartbeat_interval,
+        raft.election_timeout_min,
+        raft.election_timeout_max,
+        raft.request_timeout,
+    ] = [40, 50, 90, 300].map(Duration::from_millis);
     let mut settings = Settings::default();
     settings.wal.segment_size = Some(64 << 10);
     let node = OctopiiNode::builder(config)
         .settings(settings)
         .vfs(machine.vfs())
         .socket(machine.bind(member::PORT).await?, machine.rng_seed("quic"))
-        .disk_state_machine(RecordingStore { machine: machine.clone(), record: Arc::clone(&world.record) })
+        .disk_state_machine(RecordingStore {
+            machine: machine.clone(),
+            record: Arc::clone(&world.record),
+        })
         .start(&OctopiiRuntime::from_executor(machine.executor()))
         .await?;
     world.nodes[at].replace(Some(node.clone()));
@@ -102,8 +122,13 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
     while node.upgrade().await.is_err() {
         sleep(Duration::from_millis(10)).await;
     }
-    let client = |name| Client { machine: &machine, kv: node.kv(), world: &world, rng: machine.rng(name) };
-    tokio::join!(client("holder").renew_leases(), client("first").compete(), client("second").compete());
+    let client =
+        |name| Client { machine: &machine, kv: node.kv(), world: &world, rng: machine.rng(name) };
+    tokio::join!(
+        client("holder").renew_leases(),
+        client("first").compete(),
+        client("second").compete()
+    );
     world.has_ended[at].set(true);
     std::future::pending().await
 }
@@ -120,7 +145,14 @@ impl Client<'_> {
     async fn renew_leases(mut self) {
         while self.pause(20).await {
             let Ok(lease) = self.kv.grant_lease(TTL).await else { continue };
-            if self.kv.transaction().put_leased(format!("lease/{lease}"), "", lease).commit().await.is_err() {
+            if self
+                .kv
+                .transaction()
+                .put_leased(format!("lease/{lease}"), "", lease)
+                .commit()
+                .await
+                .is_err()
+            {
                 continue;
             }
             while self.pause(30).await {
@@ -140,14 +172,17 @@ impl Client<'_> {
         while self.pause(150).await {
             let wait = Duration::from_millis(self.rng.below(150));
             let lock = match self.rng.below(10) {
-                0 => timeout(wait, self.kv.lock_with_ttl(LOCK, TTL)).await.ok().and_then(Result::ok),
+                0 => {
+                    timeout(wait, self.kv.lock_with_ttl(LOCK, TTL)).await.ok().and_then(Result::ok)
+                }
                 1 => self.kv.try_lock(LOCK, TTL, wait).await.ok().flatten(),
                 2 => {
                     self.compete_without_renewal(wait).await;
                     None
                 }
                 3 => {
-                    let keys = KeyRange::prefix(if self.rng.one_in(2) { "locks/" } else { "lock-queue/" });
+                    let keys =
+                        KeyRange::prefix(if self.rng.one_in(2) { "locks/" } else { "lock-queue/" });
                     // The record shows whether this has happened.
                     let _ = self.kv.transaction().delete_range(keys).commit().await;
                     None
@@ -160,14 +195,16 @@ impl Client<'_> {
         }
     }
 
-    /// Dies as a waiter or as a holder. Sometimes takes the lock like a client of an earlier release.
+    /// Dies as a waiter or as a holder. Sometimes takes the lock like a client of an earlier
+    /// release.
     async fn compete_without_renewal(&mut self, wait: Duration) {
         let Ok(lease) = self.kv.grant_lease(TTL / 2).await else { return };
         let token = if self.rng.one_in(2) {
             self.kv.lock_by_lease(LOCK, lease, wait).await.ok().flatten()
         } else {
             let key = format!("locks/{LOCK}");
-            let claim = self.kv.transaction().when_absent(&key).put_leased(&key, "", lease).commit().await;
+            let claim =
+                self.kv.transaction().when_absent(&key).put_leased(&key, "", lease).commit().await;
             claim.ok().filter(|claim| claim.succeeded).map(|claim| claim.revision)
         };
         self.record(|record| record.holders.extend(token.map(|token| (token, Duration::ZERO))));
@@ -175,7 +212,9 @@ impl Client<'_> {
 
     async fn hold(&mut self, lock: Lock) {
         self.pause(30).await;
-        let until = Some(lock.remaining()).filter(|left| !left.is_zero()).map(|left| world::elapsed() + left);
+        let until = Some(lock.remaining())
+            .filter(|left| !left.is_zero())
+            .map(|left| world::elapsed() + left);
         self.record(|record| record.holders.push((lock.token(), until.unwrap_or_default())));
         if !self.rng.one_in(8) {
             // After an error, the lease expires.

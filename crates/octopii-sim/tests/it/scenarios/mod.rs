@@ -29,7 +29,8 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
     }
 }
 
-/// Returns a network that loses and repeats datagrams. Depending on the seed, it also loses and invents reports of closed ports.
+/// Returns a network that loses and repeats datagrams. Depending on the seed, it also loses and
+/// invents reports of closed ports.
 fn bad_network(seed: u64) -> PacketFaults {
     let mut rng = Rng::labelled(seed, "reports");
     let [lost_reports, false_reports] =

@@ -1,7 +1,7 @@
 //! Releases under kills, power cuts, partitions, damaged files and a replaced member.
 //!
-//! Two publishers put, stage, use and undo versions, and three followers switch between them. `model.rs` says what must hold.
-//! `OCTOPII_LOG=debug` shows more of a failing seed.
+//! Two publishers put, stage, use and undo versions, and three followers switch between them.
+//! `model.rs` says what must hold. `OCTOPII_LOG=debug` shows more of a failing seed.
 
 mod fleet;
 mod hotfix;
@@ -58,23 +58,28 @@ struct Run<'a> {
     rng: Rng,
     /// The machines that are in service.
     hosts: Vec<&'static str>,
-    /// The only member that loses files or its disk. A second one could take the last copy of a version with it.
+    /// The only member that loses files or its disk. A second one could take the last copy of a
+    /// version with it.
     unlucky: &'static str,
     replaced: Option<&'static str>,
 }
 
 pub(super) fn run(seed: u64) -> Trace {
     let (packet_faults, step) = (super::bad_network(seed), Duration::from_millis(10));
-    Scenario::run(seed, Options { packet_faults, step, kept_events: 0, ..Options::default() }, |scenario| {
-        let _log = log();
-        let mut run = Run::start(scenario);
-        run.succeed();
-        for _ in 0..FAULTS {
-            run.inject_fault();
-        }
-        run.conclude();
-        scenario.trace().clone()
-    })
+    Scenario::run(
+        seed,
+        Options { packet_faults, step, kept_events: 0, ..Options::default() },
+        |scenario| {
+            let _log = log();
+            let mut run = Run::start(scenario);
+            run.succeed();
+            for _ in 0..FAULTS {
+                run.inject_fault();
+            }
+            run.conclude();
+            scenario.trace().clone()
+        },
+    )
 }
 
 /// Prints the orders, faults and warnings, which a failed seed shows.
@@ -91,17 +96,20 @@ impl<'a> Run<'a> {
         let (mut rng, authority) = (scenario.rng("faults"), ClusterAuthority::generate().unwrap());
         let (world, unlucky) = (Rc::new(World::default()), rng.pick(&NODES));
         // Large files take most of the time of a seed.
-        let large = rng.one_in(25).then(|| ("large".into(), tree::random_file(&mut rng, tree::LARGE)));
+        let large =
+            rng.one_in(25).then(|| ("large".into(), tree::random_file(&mut rng, tree::LARGE)));
         world.model.lock().builds.push(tree::build(0, large.into_iter().collect(), &mut rng));
-        let mut run = Self { scenario, world, authority, rng, hosts: Vec::new(), unlucky, replaced: None };
+        let mut run =
+            Self { scenario, world, authority, rng, hosts: Vec::new(), unlucky, replaced: None };
         for (name, id) in NODES.into_iter().zip(1..) {
             run.add(name, run.authority.issue(id).unwrap(), |machine, identity, world| {
                 node(machine, identity, world, None)
             });
         }
         let rights = [Rights::default().with_follow(NAME), Rights::default().with_publish(NAME)];
-        let [follows, publishes] =
-            [0, 1].map(|at| run.authority.issue_with(10 + at as u64, PeerRole::Client, &rights[at]).unwrap());
+        let [follows, publishes] = [0, 1].map(|at| {
+            run.authority.issue_with(10 + at as u64, PeerRole::Client, &rights[at]).unwrap()
+        });
         for name in FOLLOWERS {
             run.add(name, follows.clone(), |machine, identity, world| {
                 machines::follower(machine, identity, Arc::clone(&world.model))
@@ -121,7 +129,8 @@ impl<'a> Run<'a> {
         software: impl Fn(Machine, Identity, Rc<World>) -> F + 'static,
     ) {
         let world = Rc::clone(&self.world);
-        self.scenario.host(name, move |machine| software(machine, identity.clone(), Rc::clone(&world)));
+        self.scenario
+            .host(name, move |machine| software(machine, identity.clone(), Rc::clone(&world)));
         // A sync of the whole file system would hide a missing one of a single file.
         if !self.rng.one_in(3) {
             self.scenario.disk(name).distrust_file_system_sync();
@@ -195,7 +204,8 @@ impl<'a> Run<'a> {
         }
         let [delay, duration] = [700, 1800].map(|most| self.rng.below(most));
         self.run_for(delay);
-        let (hosts, victim, kind) = (self.hosts.clone(), self.rng.pick(&self.hosts), self.rng.below(8));
+        let (hosts, victim, kind) =
+            (self.hosts.clone(), self.rng.pick(&self.hosts), self.rng.below(8));
         let others = || hosts.iter().filter(|other| **other != victim);
         tracing::info!("fault {kind} for {victim}");
         match kind {
@@ -239,7 +249,8 @@ impl<'a> Run<'a> {
         if NODES[at] == self.unlucky {
             self.erase(self.unlucky);
         }
-        let software = move |machine, identity, world| node(machine, identity, world, Some(at as u64 + 1));
+        let software =
+            move |machine, identity, world| node(machine, identity, world, Some(at as u64 + 1));
         self.add(SPARE, self.authority.issue(4).unwrap(), software);
     }
 
@@ -261,15 +272,24 @@ impl<'a> Run<'a> {
         self.run_until("every member holds every version", |world| world.head.get().is_some());
         self.run_until("every follower reaches the head", |world| {
             let model = world.model.lock();
-            world.head.get().is_some_and(|head| FOLLOWERS.iter().all(|name| model.has_reached(name, head)))
+            world
+                .head
+                .get()
+                .is_some_and(|head| FOLLOWERS.iter().all(|name| model.has_reached(name, head)))
         });
         self.world.model.lock().check_orders(self.world.head.get().unwrap()).unwrap();
         tracing::info!("{} orders have succeeded", self.world.succeeded.get());
     }
 }
 
-async fn node(machine: Machine, identity: Identity, world: Rc<World>, replaces: Option<u64>) -> Outcome {
-    // Heartbeats are most of the work of an idle cluster. A new member often begins with a snapshot.
+async fn node(
+    machine: Machine,
+    identity: Identity,
+    world: Rc<World>,
+    replaces: Option<u64>,
+) -> Outcome {
+    // Heartbeats are most of the work of an idle cluster. A new member often begins with a
+    // snapshot.
     let raft = RaftConfig {
         heartbeat_interval: Duration::from_millis(300),
         election_timeout_min: Duration::from_millis(400),
@@ -280,7 +300,9 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>, replaces: 
     };
     let node = machines::start_node(&machine, identity, machine.bind(PORT).await?, raft).await?;
     while replaces.is_some() && !world.has_joined.get() {
-        match Box::pin(node.join_cluster(&machines::addresses(&machine)[..NODES.len()], replaces)).await {
+        match Box::pin(node.join_cluster(&machines::addresses(&machine)[..NODES.len()], replaces))
+            .await
+        {
             Ok(is_voter) => world.has_joined.set(is_voter),
             Err(error) => tracing::info!("{SPARE} cannot join yet: {error}"),
         }

@@ -1,6 +1,8 @@
-//! Pushes and fetches of random files and directories, while the source changes and the machines fail.
+//! Pushes and fetches of random files and directories, while the source changes and the machines
+//! fail.
 //!
-//! Each seed runs one disturbed transfer, and then undisturbed ones. `properties.rs` says what must hold.
+//! Each seed runs one disturbed transfer, and then undisturbed ones. `properties.rs` says what must
+//! hold.
 
 mod case;
 mod disk;
@@ -59,7 +61,8 @@ fn run_case(seed: u64, detours: Option<Detours>, fault: Option<Fault>) -> Trace 
     })
 }
 
-/// All streams switch to bulk connections, in both directions, and most of these break. That is no excuse for any failure.
+/// All streams switch to bulk connections, in both directions, and most of these break. That is no
+/// excuse for any failure.
 #[derive(Debug, Clone)]
 struct Detours {
     from: u64,
@@ -70,7 +73,10 @@ impl Detours {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::labelled(seed, "detours");
         let most = rng.pick(&[100, 5_000, 1 << 20]);
-        Self { from: 100 + rng.below(300), link: MemoryLink::breaking_after(rng.below(most) as usize) }
+        Self {
+            from: 100 + rng.below(300),
+            link: MemoryLink::breaking_after(rng.below(most) as usize),
+        }
     }
 }
 
@@ -103,12 +109,13 @@ impl Machines {
         case.faults.extend(fault);
         let (case, trace) = (Arc::new(case), scenario.trace().clone());
         let mut rng = scenario.rng("disks");
-        let [source_disk, disk] = [(SOURCE, &case.source), (COPY, &case.older)].map(|(root, tree)| {
-            let disk = Disk::new(rng.next(), rng.one_in(2));
-            disk.direct().create_dir(Path::new(root).parent().unwrap()).unwrap();
-            disk.direct().put_tree(root.as_ref(), tree);
-            disk
-        });
+        let [source_disk, disk] =
+            [(SOURCE, &case.source), (COPY, &case.older)].map(|(root, tree)| {
+                let disk = Disk::new(rng.next(), rng.one_in(2));
+                disk.direct().create_dir(Path::new(root).parent().unwrap()).unwrap();
+                disk.direct().put_tree(root.as_ref(), tree);
+                disk
+            });
         disk.direct().put_tree(SNAPSHOT.as_ref(), &case.snapshot);
         let snapshot = disk.direct().tree(SNAPSHOT.as_ref());
         trace.record("test", format_args!("{:?} {:?}", case.options, case.faults), &[]);
@@ -151,29 +158,39 @@ impl Machines {
             !matches!(it, Fault::LinkCount(_) | Fault::RepeatedName(_) | Fault::MissedName(..))
         }) {
             match &outcome {
-                Ok(outcome) if !has_changed && !outcome.is_complete => return Err("failed: an entry".into()),
+                Ok(outcome) if !has_changed && !outcome.is_complete => {
+                    return Err("failed: an entry".into());
+                }
                 Ok(_) => live_files_arrive(case, &self.source.history.lock(), &copy)?,
-                // `strict` stops at an entry that has vanished, and a single file can change while it is read.
-                Err(_) if has_changed && (case.options.strict || !case.source[Path::new("")].is_dir()) => {}
+                // `strict` stops at an entry that has vanished, and a single file can change while
+                // it is read.
+                Err(_)
+                    if has_changed
+                        && (case.options.strict || !case.source[Path::new("")].is_dir()) => {}
                 Err(error) => return Err(format!("failed: {error}")),
             }
         }
         if case.faults.is_empty() && !has_changed {
             equal_files_are_shared(case, &self.snapshot, &copy)?;
         }
-        // The sender cannot tell a directory that seems removed from one that is. Only `strict` fails then.
-        let has_vanished = has_fault(|it| matches!(it, Fault::SeemsRemoved(_))) && !case.options.strict;
+        // The sender cannot tell a directory that seems removed from one that is. Only `strict`
+        // fails then.
+        let has_vanished =
+            has_fault(|it| matches!(it, Fault::SeemsRemoved(_))) && !case.options.strict;
         let copied_links = outcome.as_ref().map(|it| it.copied_links.clone()).unwrap_or_default();
-        let is_done =
-            !has_changed && outcome.is_ok_and(|it| it.is_complete || it.is_success && !has_vanished);
+        let is_done = !has_changed
+            && outcome.is_ok_and(|it| it.is_complete || it.is_success && !has_vanished);
         let source = self.source_disk.direct().tree(SOURCE.as_ref());
         if is_done {
             // If the disk refuses to remove a hidden entry, the next transfer must remove it.
             let failed_at = self.copy.failed_at.lock().take();
-            copy.retain(|path, _| !(is_hidden(path) && failed_at == Some(Path::new(COPY).join(path))));
+            copy.retain(|path, _| {
+                !(is_hidden(path) && failed_at == Some(Path::new(COPY).join(path)))
+            });
             // If it refuses a hard link, the next transfer must replace the copy.
             for path in copied_links.iter().filter(|_| failed_at.is_some()) {
-                let (first, _) = source.iter().find(|(_, it)| it.inode == source[path].inode).unwrap();
+                let (first, _) =
+                    source.iter().find(|(_, it)| it.inode == source[path].inode).unwrap();
                 let inode = copy[first].inode;
                 copy.get_mut(path).unwrap().inode = inode;
             }
@@ -182,9 +199,13 @@ impl Machines {
         self.boot(false, async |nodes| {
             if !is_done || !copied_links.is_empty() {
                 match self.transfer(nodes).await? {
-                    Ok(Outcome { is_complete: true, .. }) => is_equal(case, &source, &self.inspect()?)?,
+                    Ok(Outcome { is_complete: true, .. }) => {
+                        is_equal(case, &source, &self.inspect()?)?
+                    }
                     other => {
-                        return Err(format!("not repaired: an undisturbed transfer ends with {other:?}"));
+                        return Err(format!(
+                            "not repaired: an undisturbed transfer ends with {other:?}"
+                        ));
                     }
                 }
             }
@@ -192,7 +213,9 @@ impl Machines {
                 Ok(Outcome { is_complete: true, was_in_sync: true, .. }) => {
                     is_equal(case, &source, &self.inspect()?)
                 }
-                other => Err(format!("sent again: the transfer to an equal copy ends with {other:?}")),
+                other => {
+                    Err(format!("sent again: the transfer to an equal copy ends with {other:?}"))
+                }
             }
         })
     }
@@ -201,15 +224,20 @@ impl Machines {
     fn inspect(&self) -> Result<Tree, String> {
         self.copy.verdict.lock().clone()?;
         snapshot_is_intact(&self.snapshot, &self.copy.disk.direct().tree(SNAPSHOT.as_ref()))?;
-        let (copy, history) = (self.copy.disk.direct().tree(COPY.as_ref()), self.source.history.lock());
-        copy.iter().try_for_each(|(path, found)| name_is_whole(&self.case, &history, path, found))?;
+        let (copy, history) =
+            (self.copy.disk.direct().tree(COPY.as_ref()), self.source.history.lock());
+        copy.iter()
+            .try_for_each(|(path, found)| name_is_whole(&self.case, &history, path, found))?;
         nothing_is_lost(&self.case, &history, &copy).map(|()| copy)
     }
 
     /// Starts the node of the source and that of the copy, runs `work`, and kills both.
     fn boot<T>(&self, is_disturbed: bool, work: impl AsyncFnOnce(&[OctopiiNode; 2]) -> T) -> T {
-        let tokio =
-            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let tokio = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap();
         let executor = Executor::simulated(tokio.handle().clone());
         let runtime = OctopiiRuntime::from_executor(executor.clone());
         let outage = self.case.faults.iter().find_map(|fault| match fault {
@@ -227,12 +255,14 @@ impl Machines {
             OctopiiNode::builder(config).vfs(vfs).socket(Arc::new(socket), [node as u8; 32])
         };
         let trees = TreeInbox::new("/copy").existing(Existing::Replace).delete(true).links(true);
-        let sender = builder(0, first, self.source.clone()).share_path(SharedPath::new(SOURCE).archive());
+        let sender =
+            builder(0, first, self.source.clone()).share_path(SharedPath::new(SOURCE).archive());
         let receiver = builder(1, second, self.copy.clone())
             .receive("copy", InboxPolicy::new("/copy").existing(Existing::Replace).privileged(true))
             .receive_trees("copy", trees.privileged(true));
         tokio.block_on(async {
-            let nodes = [sender.start(&runtime).await.unwrap(), receiver.start(&runtime).await.unwrap()];
+            let nodes =
+                [sender.start(&runtime).await.unwrap(), receiver.start(&runtime).await.unwrap()];
             if let Some(detours) = &self.detours {
                 for node in &nodes {
                     node.set_bulk_route(BulkRoute::Memory(detours.link.clone()));
@@ -245,7 +275,10 @@ impl Machines {
         })
     }
 
-    async fn disturbed_transfer(&self, nodes: &[OctopiiNode; 2]) -> Result<Result<Outcome, String>, String> {
+    async fn disturbed_transfer(
+        &self,
+        nodes: &[OctopiiNode; 2],
+    ) -> Result<Result<Outcome, String>, String> {
         let (sim, power) = (&self.copy.disk.sim, self.copy.disk.sim.power());
         for fault in &self.case.faults {
             match *fault {
@@ -304,11 +337,14 @@ impl Machines {
         // Returns the report of a directory, and whether the receiver had all bytes of a file.
         let transfer = async {
             if options.fetch {
-                let fetch = receiver.fetch(sender.local_addr(), "tree", "/copy/").existing(Existing::Replace);
+                let fetch = receiver
+                    .fetch(sender.local_addr(), "tree", "/copy/")
+                    .existing(Existing::Replace);
                 let fetched = with_options!(fetch.force()).await.map_err(|e| e.to_string())?;
                 Ok((fetched.tree, fetched.resumed == fetched.bytes))
             } else {
-                let push = sender.transfer(Path::new(SOURCE), receiver.local_addr()).purpose("copy");
+                let push =
+                    sender.transfer(Path::new(SOURCE), receiver.local_addr()).purpose("copy");
                 let receipt = with_options!(if is_tree { push.links() } else { push }).await;
                 receipt.map(|it| (it.tree, it.sent_bytes == 0)).map_err(|e| e.to_string())
             }
@@ -316,8 +352,9 @@ impl Machines {
         let ended = timeout(Duration::from_secs(3600), Box::pin(transfer)).await;
         let ended: Result<(Option<Box<TreeReport>>, bool), String> =
             ended.map_err(|_| "hangs: no end in an hour")?;
-        let shown =
-            ended.as_ref().map(|(tree, _)| tree.as_ref().map(|it| (it.stored, it.removed, &it.failures)));
+        let shown = ended
+            .as_ref()
+            .map(|(tree, _)| tree.as_ref().map(|it| (it.stored, it.removed, &it.failures)));
         self.copy.trace.record("test", format_args!("stored, removed and failed: {shown:?}"), &[]);
         Ok(ended.map(|(tree, had_all)| match tree {
             Some(tree) => Outcome {

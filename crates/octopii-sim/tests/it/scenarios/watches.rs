@@ -32,25 +32,36 @@ struct World {
 
 pub(super) fn run(seed: u64) -> Trace {
     let packet_faults = super::bad_network(seed);
-    Scenario::run(seed, Options { packet_faults, kept_events: 200, ..Options::default() }, |scenario| {
-        let (world, authority) = (Rc::new(World::default()), ClusterAuthority::generate().unwrap());
-        let mut rng = scenario.rng("faults");
-        let raft = raft_config(&mut rng);
-        for (name, id) in NODES.into_iter().zip(1..) {
-            let (identity, raft, world) = (authority.issue(id).unwrap(), raft.clone(), Rc::clone(&world));
+    Scenario::run(
+        seed,
+        Options { packet_faults, kept_events: 200, ..Options::default() },
+        |scenario| {
+            let (world, authority) =
+                (Rc::new(World::default()), ClusterAuthority::generate().unwrap());
+            let mut rng = scenario.rng("faults");
+            let raft = raft_config(&mut rng);
+            for (name, id) in NODES.into_iter().zip(1..) {
+                let (identity, raft, world) =
+                    (authority.issue(id).unwrap(), raft.clone(), Rc::clone(&world));
+                scenario.host(name, move |machine| {
+                    node(machine, identity.clone(), raft.clone(), Rc::clone(&world))
+                });
+            }
+            let (identity, shared) =
+                (authority.issue_as(9, PeerRole::Client).unwrap(), Rc::clone(&world));
             scenario
-                .host(name, move |machine| node(machine, identity.clone(), raft.clone(), Rc::clone(&world)));
-        }
-        let (identity, shared) = (authority.issue_as(9, PeerRole::Client).unwrap(), Rc::clone(&world));
-        scenario.host(CLIENT, move |machine| client(machine, identity.clone(), Rc::clone(&shared)));
-        wait_for_progress(scenario, &world, 2);
-        for _ in 0..FAULTS {
-            inject_fault(scenario, &world, &mut rng);
-        }
-        world.is_ending.set(true);
-        scenario.run_until(PATIENCE, || world.ended.get() == NODES.len() + 1).expect("all workloads end");
-        scenario.trace().clone()
-    })
+                .host(CLIENT, move |machine| client(machine, identity.clone(), Rc::clone(&shared)));
+            wait_for_progress(scenario, &world, 2);
+            for _ in 0..FAULTS {
+                inject_fault(scenario, &world, &mut rng);
+            }
+            world.is_ending.set(true);
+            scenario
+                .run_until(PATIENCE, || world.ended.get() == NODES.len() + 1)
+                .expect("all workloads end");
+            scenario.trace().clone()
+        },
+    )
 }
 
 /// Elections are quick. Snapshots, full queues of watches and compacted watches are frequent.
@@ -88,7 +99,9 @@ fn inject_fault(scenario: &mut Scenario, world: &World, rng: &mut Rng) {
         1 => scenario.partition(victim, CLIENT),
         2 => others().for_each(|other| scenario.partition(victim, other)),
         // The node still answers the client.
-        _ => others().filter(|other| *other != CLIENT).for_each(|other| scenario.partition(victim, other)),
+        _ => others()
+            .filter(|other| *other != CLIENT)
+            .for_each(|other| scenario.partition(victim, other)),
     }
     if rng.one_in(2) {
         scenario.run_for(Duration::from_millis(rng.below(400)));
@@ -115,7 +128,10 @@ async fn node(machine: Machine, identity: Identity, raft: RaftConfig, world: Rc<
     let at = identity.node_id() as usize - 1;
     let config = Config {
         bind: machine.lookup(machine.name(), PORT),
-        members: member::members(&machine).into_iter().map(|(id, addr)| (id, addr.into())).collect(),
+        members: member::members(&machine)
+            .into_iter()
+            .map(|(id, addr)| (id, addr.into()))
+            .collect(),
         identity: IdentitySource::Identity(identity),
         raft,
         ..Config::new("/data")

@@ -51,8 +51,8 @@ impl Machine {
         turmoil::lookup(self.name.as_str())
     }
 
-    /// Returns the address of `port` on the machine called `name`. Must be called from the software of a
-    /// machine.
+    /// Returns the address of `port` on the machine called `name`. Must be called from the software
+    /// of a machine.
     pub(crate) fn lookup(&self, name: &str, port: u16) -> SocketAddr {
         SocketAddr::new(turmoil::lookup(name), port)
     }
@@ -61,13 +61,15 @@ impl Machine {
     pub(crate) async fn bind(&self, port: u16) -> io::Result<Arc<dyn DatagramSocket>> {
         let (power, trace, rng) = (self.power.clone(), self.trace.clone(), self.rng("network"));
         let faults = (self.packet_faults, Arc::clone(&self.closed_ports));
-        let socket = Arc::new(SimSocket::bind(self.ip(), port, power, &self.name, trace, faults, rng).await?);
+        let socket = Arc::new(
+            SimSocket::bind(self.ip(), port, power, &self.name, trace, faults, rng).await?,
+        );
         self.ports.add(&socket);
         Ok(socket)
     }
 
-    /// Returns an executor that runs all tasks and blocking work on the simulation's thread. Must be called
-    /// from the machine's own software.
+    /// Returns an executor that runs all tasks and blocking work on the simulation's thread. Must
+    /// be called from the machine's own software.
     pub(crate) fn executor(&self) -> Executor {
         Executor::simulated(tokio::runtime::Handle::current())
     }

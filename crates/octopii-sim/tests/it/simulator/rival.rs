@@ -1,4 +1,5 @@
-//! A TCP flow with CUBIC (RFC 9438) that competes for a link. Its packets only take time and room there.
+//! A TCP flow with CUBIC (RFC 9438) that competes for a link. Its packets only take time and room
+//! there.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +12,8 @@ const PACKET: u64 = 1_400;
 const C: f64 = 0.4;
 const BETA: f64 = 0.7;
 
-/// Sends without end. `depart` returns the time at which a packet leaves the link, or `None` for a full queue.
+/// Sends without end. `depart` returns the time at which a packet leaves the link, or `None` for a
+/// full queue.
 pub(crate) async fn compete(round_trip: Duration, depart: impl Fn(u64) -> Option<Instant>) {
     // For each packet: when it was sent, when its fate is known, and whether it arrives.
     let mut in_flight: VecDeque<(Instant, Instant, bool)> = VecDeque::new();
@@ -27,7 +29,8 @@ pub(crate) async fn compete(round_trip: Duration, depart: impl Fn(u64) -> Option
                 Some((at, _)) if sent < at => {}
                 _ if !arrives => {
                     let is_falling = reduced.is_some_and(|(_, before)| window < before);
-                    reduced = Some((now, if is_falling { window * (1.0 + BETA) / 2.0 } else { window }));
+                    reduced =
+                        Some((now, if is_falling { window * (1.0 + BETA) / 2.0 } else { window }));
                     window = (window * BETA).max(2.0);
                     reno = window;
                 }
@@ -37,7 +40,8 @@ pub(crate) async fn compete(round_trip: Duration, depart: impl Fn(u64) -> Option
                 }
                 None => window += 1.0,
                 Some((at, before)) => {
-                    let since_plateau = (now - at).as_secs_f64() - (before * (1.0 - BETA) / C).cbrt();
+                    let since_plateau =
+                        (now - at).as_secs_f64() - (before * (1.0 - BETA) / C).cbrt();
                     let target = (before + C * since_plateau.powi(3)).clamp(window, 1.5 * window);
                     reno += 3.0 * (1.0 - BETA) / (1.0 + BETA) / window;
                     window = (window + (target - window) / window).max(reno);

@@ -22,13 +22,15 @@ pub(crate) type Outcome = Result<(), Box<dyn Error>>;
 pub(crate) struct Options {
     /// Shortest delay of a datagram, in whole milliseconds. Default 1 ms.
     pub(crate) min_latency: Duration,
-    /// Longest delay of a datagram, in whole milliseconds. Most datagrams take much less. Default 10 ms.
+    /// Longest delay of a datagram, in whole milliseconds. Most datagrams take much less. Default
+    /// 10 ms.
     pub(crate) max_latency: Duration,
     /// Loss and duplication of datagrams. Default none.
     pub(crate) packet_faults: PacketFaults,
     /// Number of events that the trace keeps as text. Default 2,000. The digest covers all events.
     pub(crate) kept_events: usize,
-    /// Length of a step. Datagrams leave only between steps. Default 1 ms; longer ones make idle time cheaper.
+    /// Length of a step. Datagrams leave only between steps. Default 1 ms; longer ones make idle
+    /// time cheaper.
     pub(crate) step: Duration,
 }
 
@@ -70,7 +72,8 @@ struct Boots {
     count: u64,
     /// Power state of the current boot, or of the last one.
     power: Power,
-    /// Whether turmoil still runs the software. After a power cut it runs until the end of the step.
+    /// Whether turmoil still runs the software. After a power cut it runs until the end of the
+    /// step.
     running: bool,
 }
 
@@ -89,8 +92,8 @@ impl fmt::Display for TimedOut {
 impl Error for TimedOut {}
 
 impl Scenario {
-    /// Creates a scenario and runs `body` with it on a new thread, so that earlier use of thread-local
-    /// generators has no influence.
+    /// Creates a scenario and runs `body` with it on a new thread, so that earlier use of
+    /// thread-local generators has no influence.
     ///
     /// The same seed gives the same run if the process runs nothing else at the same time (see the
     /// documentation of the crate).
@@ -109,8 +112,10 @@ impl Scenario {
             let _report = ReportOnPanic { seed, trace: scenario.trace.clone() };
             body(&mut scenario)
         };
-        let thread =
-            std::thread::Builder::new().name(format!("seed {seed}")).stack_size(16 << 20).spawn(simulation);
+        let thread = std::thread::Builder::new()
+            .name(format!("seed {seed}"))
+            .stack_size(16 << 20)
+            .spawn(simulation);
         match thread.expect("the machine can start a thread").join() {
             Ok(result) => result,
             Err(panic) => std::panic::resume_unwind(panic),
@@ -185,8 +190,8 @@ impl Scenario {
             async move {
                 let _ports = CloseOnDrop(ports);
                 match running.await {
-                    // The software failed because its disk lost power. `Scenario::step` takes the machine
-                    // down after this step.
+                    // The software failed because its disk lost power. `Scenario::step` takes the
+                    // machine down after this step.
                     Err(_) if !power.is_on() => std::future::pending().await,
                     ended => ended,
                 }
@@ -203,10 +208,11 @@ impl Scenario {
         &self.hosts.get(name).unwrap_or_else(|| panic!("no machine is called {name}")).disk
     }
 
-    /// Cuts the power of a machine. Its unsynced data is kept or lost as described for [`SimDisk`]. The
-    /// machine stays down until [`Scenario::boot`].
+    /// Cuts the power of a machine. Its unsynced data is kept or lost as described for [`SimDisk`].
+    /// The machine stays down until [`Scenario::boot`].
     pub(crate) fn crash(&mut self, name: &str) {
-        // First the disk: nothing that the tasks do while they are dropped may reach the disk or the network.
+        // First the disk: nothing that the tasks do while they are dropped may reach the disk or
+        // the network.
         self.disk(name).crash();
         self.take_down(name);
     }
@@ -223,8 +229,8 @@ impl Scenario {
         boots.running && boots.power.is_on()
     }
 
-    /// Kills the software of a machine without losing its written data. The machine stays down until
-    /// [`Scenario::boot`], and reports its closed ports to the senders of datagrams.
+    /// Kills the software of a machine without losing its written data. The machine stays down
+    /// until [`Scenario::boot`], and reports its closed ports to the senders of datagrams.
     pub(crate) fn kill(&mut self, name: &str) {
         self.disk(name).kill();
         self.closed_ports().killed.insert(self.sim.lookup(name));
@@ -260,7 +266,8 @@ impl Scenario {
         self.closed_ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Repairs the network between two machines: ends a partition, and the rejections in both directions.
+    /// Repairs the network between two machines: ends a partition, and the rejections in both
+    /// directions.
     pub(crate) fn repair(&mut self, a: &str, b: &str) {
         let (one, other) = (self.sim.lookup(a), self.sim.lookup(b));
         self.closed_ports().rejected.retain(|path| ![(one, other), (other, one)].contains(path));
@@ -293,8 +300,12 @@ impl Scenario {
             let boots = host.boots.borrow();
             boots.running && !boots.power.is_on()
         };
-        let dead: Vec<String> =
-            self.hosts.iter().filter(|(_, host)| lost_power(host)).map(|(name, _)| name.clone()).collect();
+        let dead: Vec<String> = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| lost_power(host))
+            .map(|(name, _)| name.clone())
+            .collect();
         dead.iter().for_each(|name| self.take_down(name));
     }
 
@@ -334,8 +345,8 @@ impl Scenario {
     }
 }
 
-/// Closes the sockets of a boot. It is dropped with the machine's software, since turmoil can unbind the
-/// ports only then.
+/// Closes the sockets of a boot. It is dropped with the machine's software, since turmoil can
+/// unbind the ports only then.
 struct CloseOnDrop(BootSockets);
 
 impl Drop for CloseOnDrop {
@@ -356,8 +367,8 @@ impl Boots {
 
 impl Drop for Scenario {
     fn drop(&mut self) {
-        // Cut the power before the simulation drops its tasks: their sockets cannot send outside a running
-        // simulation.
+        // Cut the power before the simulation drops its tasks: their sockets cannot send outside a
+        // running simulation.
         self.hosts.values().for_each(|host| host.disk.kill());
     }
 }

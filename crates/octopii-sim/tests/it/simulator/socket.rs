@@ -26,7 +26,8 @@ pub(crate) struct PacketFaults {
     pub(crate) uplink: Option<Uplink>,
     /// Share of datagrams to a closed port that cause no report, 0.0 to 1.0. Default 0.
     pub(crate) lost_reports: f64,
-    /// Share of datagrams to an open port that cause a report of a closed one, 0.0 to 1.0. Default 0.
+    /// Share of datagrams to an open port that cause a report of a closed one, 0.0 to 1.0.
+    /// Default 0.
     pub(crate) false_reports: f64,
 }
 
@@ -49,8 +50,8 @@ type Report = Box<dyn Fn(SocketAddr) + Send + Sync>;
 
 /// A UDP socket of a simulated machine.
 ///
-/// It sends nothing after the machine's power was cut. Peers thus receive no close message from the tasks
-/// that are dropped afterwards.
+/// It sends nothing after the machine's power was cut. Peers thus receive no close message from the
+/// tasks that are dropped afterwards.
 pub(crate) struct SimSocket {
     open: Mutex<Option<Open>>,
     addr: SocketAddr,
@@ -66,13 +67,13 @@ pub(crate) struct SimSocket {
 
 struct Open {
     socket: Arc<UdpSocket>,
-    /// Future that waits for the next datagram. It is kept between polls, because dropping it drops the
-    /// registered waker.
+    /// Future that waits for the next datagram. It is kept between polls, because dropping it drops
+    /// the registered waker.
     readable: Option<Readable>,
 }
 
-/// All sockets of one boot. They are closed at its end even if something still holds one, so that the next
-/// boot can bind the same ports.
+/// All sockets of one boot. They are closed at its end even if something still holds one, so that
+/// the next boot can bind the same ports.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootSockets {
     sockets: Arc<Mutex<Vec<Weak<SimSocket>>>>,
@@ -84,7 +85,8 @@ impl BootSockets {
     }
 
     pub(crate) fn close(&self) {
-        let sockets = std::mem::take(&mut *self.sockets.lock().unwrap_or_else(PoisonError::into_inner));
+        let sockets =
+            std::mem::take(&mut *self.sockets.lock().unwrap_or_else(PoisonError::into_inner));
         sockets.iter().filter_map(Weak::upgrade).for_each(|socket| socket.close());
     }
 }
@@ -92,7 +94,8 @@ impl BootSockets {
 type Readable = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 
 impl SimSocket {
-    /// Binds `port` on the simulated machine that is running now. `ip` must be the address of that machine.
+    /// Binds `port` on the simulated machine that is running now. `ip` must be the address of that
+    /// machine.
     ///
     /// # Panics
     ///
@@ -109,7 +112,8 @@ impl SimSocket {
         let socket = UdpSocket::bind((IpAddr::V4(Ipv4Addr::UNSPECIFIED), port)).await?;
         let addr = SocketAddr::new(ip, socket.local_addr()?.port());
         let socket = Arc::new(socket);
-        let departures = packet_faults.uplink.map(|uplink| Departures::start(uplink, &socket, &power));
+        let departures =
+            packet_faults.uplink.map(|uplink| Departures::start(uplink, &socket, &power));
         let open = Mutex::new(Some(Open { socket, readable: None }));
         let (host, rng) = (host.to_owned(), Mutex::new(rng));
         Ok(Self {
@@ -141,13 +145,15 @@ impl SimSocket {
             return departures.push(payload, to);
         }
         if let Some(open) = self.open().as_ref() {
-            // An error means that no machine has this address. UDP does not report this to the sender either.
+            // An error means that no machine has this address. UDP does not report this to the
+            // sender either.
             let _ = open.socket.try_send_to(payload, to);
         }
         true
     }
 
-    /// Reports a closed port at `to`, rightly or wrongly. Returns whether a firewall rejects the datagram.
+    /// Reports a closed port at `to`, rightly or wrongly. Returns whether a firewall rejects the
+    /// datagram.
     fn check_port(&self, to: SocketAddr) -> bool {
         let closed = self.closed_ports.lock().unwrap_or_else(PoisonError::into_inner);
         let is_rejected = closed.rejected.contains(&(self.addr.ip(), to.ip()));
@@ -155,7 +161,8 @@ impl SimSocket {
             true => 1.0 - self.packet_faults.lost_reports,
             false => self.packet_faults.false_reports,
         };
-        if let Some(report) = self.report.get().filter(|_| share > 0.0 && self.rng().chance(share)) {
+        if let Some(report) = self.report.get().filter(|_| share > 0.0 && self.rng().chance(share))
+        {
             report(to);
         }
         is_rejected
@@ -198,15 +205,19 @@ impl DatagramSocket for SimSocket {
         assert!(self.report.set(report).is_ok(), "a socket serves one endpoint");
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         let mut open = self.open();
         let Some(Open { socket, readable }) = open.as_mut() else {
             return Poll::Pending;
         };
         loop {
             if let Some(wait) = readable.as_mut() {
-                // The future holds the lock of the socket's queue. Poll it to completion before reading from
-                // the queue.
+                // The future holds the lock of the socket's queue. Poll it to completion before
+                // reading from the queue.
                 let result = ready!(wait.as_mut().poll(cx));
                 *readable = None;
                 result?;

@@ -27,8 +27,8 @@ impl fmt::Display for Event {
     }
 }
 
-/// A shared record of events. It computes a SHA-256 over all events with their payloads, and keeps the text
-/// of the last ones.
+/// A shared record of events. It computes a SHA-256 over all events with their payloads, and keeps
+/// the text of the last ones.
 #[derive(Debug, Clone)]
 pub(crate) struct Trace {
     inner: Arc<Mutex<Inner>>,
@@ -43,19 +43,25 @@ struct Inner {
 }
 
 impl Trace {
-    /// Creates an empty trace that keeps the text of the last `keep` events. The digest covers all events.
+    /// Creates an empty trace that keeps the text of the last `keep` events. The digest covers all
+    /// events.
     pub(crate) fn new(keep: usize) -> Self {
         let inner = Inner { hasher: Sha256::new(), count: 0, kept: VecDeque::new(), keep };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Records the event `description` on the machine `host` at the current time. The digest includes `payload`.
+    /// Records the event `description` on the machine `host` at the current time. The digest
+    /// includes `payload`.
     pub(crate) fn record(&self, host: &str, description: fmt::Arguments<'_>, payload: &[u8]) {
-        let event =
-            Event { at: world::elapsed(), host: host.to_owned(), description: description.to_string() };
+        let event = Event {
+            at: world::elapsed(),
+            host: host.to_owned(),
+            description: description.to_string(),
+        };
         let mut inner = self.lock();
         // Lengths first, so that two different sequences of events never produce the same input.
-        let lengths = [event.at.as_nanos() as u64, event.host.len() as u64, event.description.len() as u64];
+        let lengths =
+            [event.at.as_nanos() as u64, event.host.len() as u64, event.description.len() as u64];
         for number in lengths.into_iter().chain([payload.len() as u64]) {
             inner.hasher.update(number.to_le_bytes());
         }
@@ -77,7 +83,9 @@ impl Trace {
     /// Creates an empty disk that records every change in this trace, under the name `host`.
     pub(crate) fn disk(&self, host: &str, seed: u64) -> SimDisk {
         let (trace, host) = (self.clone(), host.to_owned());
-        SimDisk::observed(seed, move |description, payload| trace.record(&host, description, payload))
+        SimDisk::observed(seed, move |description, payload| {
+            trace.record(&host, description, payload)
+        })
     }
 
     /// Returns the number of recorded events.
@@ -95,10 +103,14 @@ impl Trace {
         self.lock().kept.iter().map(|(event, _)| event.clone()).collect()
     }
 
-    /// Returns the last events as lines, each preceded by the digest up to that event. Two runs diverge at
-    /// the first line that differs.
+    /// Returns the last events as lines, each preceded by the digest up to that event. Two runs
+    /// diverge at the first line that differs.
     pub(crate) fn lines(&self) -> Vec<String> {
-        self.lock().kept.iter().map(|(event, mark)| format!("{} {event}", HEXLOWER.encode(mark))).collect()
+        self.lock()
+            .kept
+            .iter()
+            .map(|(event, mark)| format!("{} {event}", HEXLOWER.encode(mark)))
+            .collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

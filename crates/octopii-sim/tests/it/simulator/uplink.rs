@@ -22,8 +22,8 @@ pub(crate) struct Uplink {
 }
 
 impl Uplink {
-    /// Returns the time at which `bytes` leave the link, or `None` if the queue has no room for them. `free` is
-    /// the time at which the link has sent all waiting datagrams.
+    /// Returns the time at which `bytes` leave the link, or `None` if the queue has no room for
+    /// them. `free` is the time at which the link has sent all waiting datagrams.
     fn depart(&self, free: &Mutex<Instant>, bytes: u64) -> Option<Instant> {
         let takes = |bytes: u64| Duration::from_secs_f64(bytes as f64 / self.rate as f64);
         let now = Instant::now();
@@ -59,7 +59,10 @@ impl Departures {
         let free = Arc::new(Mutex::new(Instant::now()));
         if let Some(round_trip) = uplink.rival {
             let free = Arc::clone(&free);
-            #[expect(clippy::disallowed_methods, reason = "the link belongs to the simulated machine")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the link belongs to the simulated machine"
+            )]
             tokio::spawn(async move {
                 sleep(Duration::from_secs(1)).await;
                 rival::compete(round_trip, |bytes| uplink.depart(&free, bytes)).await;

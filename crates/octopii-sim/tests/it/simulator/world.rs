@@ -1,8 +1,8 @@
 //! Simulated clock and randomness of the current thread.
 //!
-//! A test binary overrides the operating system's functions and calls this module from them. On a thread that
-//! has not called [`enter`], the functions here return nothing, and the overrides call the real system.
-//! Simulations thus do not disturb other tests in the same process.
+//! A test binary overrides the operating system's functions and calls this module from them. On a
+//! thread that has not called [`enter`], the functions here return nothing, and the overrides call
+//! the real system. Simulations thus do not disturb other tests in the same process.
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use super::Rng;
 
-/// Wall-clock time at the start of a simulation: 2030-01-01T00:00:00Z, as time since the Unix epoch.
+/// Wall-clock time at the start of a simulation: 2030-01-01T00:00:00Z, as time since the Unix
+/// epoch.
 pub(crate) const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 
 struct World {
@@ -35,9 +36,11 @@ impl Drop for Guard {
     }
 }
 
-/// Starts a simulated world on this thread, with random numbers from `seed` and the clock at [`EPOCH`].
+/// Starts a simulated world on this thread, with random numbers from `seed` and the clock at
+/// [`EPOCH`].
 ///
-/// Call this on a new thread: thread-local generators and hash keys that already have a seed keep it.
+/// Call this on a new thread: thread-local generators and hash keys that already have a seed keep
+/// it.
 ///
 /// # Panics
 ///
@@ -46,7 +49,10 @@ pub(crate) fn enter(seed: u64) -> Guard {
     WORLD.with(|world| {
         let mut world = world.borrow_mut();
         assert!(world.is_none(), "this thread already runs a simulation");
-        *world = Some(World { random: Rng::labelled(seed, "operating system"), elapsed: Duration::ZERO });
+        *world = Some(World {
+            random: Rng::labelled(seed, "operating system"),
+            elapsed: Duration::ZERO,
+        });
     });
     Guard { _not_send: PhantomData }
 }
@@ -77,8 +83,8 @@ pub(crate) fn wall_clock() -> Option<Duration> {
         .flatten()
 }
 
-/// Fills `out` with random bytes of the simulation and returns `true`. Outside a simulation, leaves `out`
-/// unchanged and returns `false`.
+/// Fills `out` with random bytes of the simulation and returns `true`. Outside a simulation, leaves
+/// `out` unchanged and returns `false`.
 pub(crate) fn fill_random(out: &mut [u8]) -> bool {
     WORLD
         .try_with(|world| match world.try_borrow_mut().ok()?.as_mut() {

@@ -1,9 +1,9 @@
 //! Sends files that several peers need only once.
 //!
-//! Each peer has a separate manifest and requests files separately. The group collects the requests until it is
-//! known which peers need a file. It then relays the file from peer to peer: large files as separate chunks, small
-//! files in chunks of packs. If only one peer needs a file, or if relaying fails, the sender of that peer sends the
-//! file directly.
+//! Each peer has a separate manifest and requests files separately. The group collects the requests
+//! until it is known which peers need a file. It then relays the file from peer to peer: large
+//! files as separate chunks, small files in chunks of packs. If only one peer needs a file, or if
+//! relaying fails, the sender of that peer sends the file directly.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,9 +25,11 @@ use crate::sender::block_source::SendSource;
 use crate::shared::Shared;
 use crate::{Progress, TransferId};
 
-/// Maximum time to wait until it is known which peers need a requested file. A shorter idle timeout also limits it.
+/// Maximum time to wait until it is known which peers need a requested file. A shorter idle timeout
+/// also limits it.
 ///
-/// The time counts only while no chunk is in transfer. On a slow network, chunks can delay the requests of a peer.
+/// The time counts only while no chunk is in transfer. On a slow network, chunks can delay the
+/// requests of a peer.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// After this time without a request, the group sends the requested files, even if they are few.
@@ -114,7 +116,9 @@ impl Group {
                 self.plan.start(peer);
                 self.attempts.insert(peer, attempt);
             }
-            GroupEvent::Requested { files, below } => self.plan.request(peer, files, below, Instant::now()),
+            GroupEvent::Requested { files, below } => {
+                self.plan.request(peer, files, below, Instant::now())
+            }
         }
     }
 
@@ -123,10 +127,14 @@ impl Group {
         for (peer, _) in self.attempts.extract_if(.., |_, attempt| attempt.deliveries.is_closed()) {
             self.plan.stop(peer);
         }
-        let patience =
-            self.attempts.values().map(|attempt| attempt.plan.idle_timeout).fold(MAX_WAIT, Duration::min);
+        let patience = self
+            .attempts
+            .values()
+            .map(|attempt| attempt.plan.idle_timeout)
+            .fold(MAX_WAIT, Duration::min);
         let overdue = Instant::now().checked_sub(patience);
-        let overdue = overdue.filter(|overdue| self.chunks.is_empty() && self.idle_since <= *overdue);
+        let overdue =
+            overdue.filter(|overdue| self.chunks.is_empty() && self.idle_since <= *overdue);
         // With a rate limit, only one transfer runs at a time.
         let is_limited = self.attempts.values().any(|attempt| attempt.plan.rate_limit.is_some());
         let free = if is_limited { 1 } else { PACKS_AT_ONCE }.saturating_sub(self.chunks.len());
@@ -141,11 +149,13 @@ impl Group {
         for file in large {
             let peers = self.attempts_for(std::slice::from_ref(&file));
             let peers = peers.into_iter().map(|(_, attempt)| attempt).collect();
-            self.large.spawn_on(relay_large(Arc::clone(&self.shared), self.id, file, peers), &handle);
+            self.large
+                .spawn_on(relay_large(Arc::clone(&self.shared), self.id, file, peers), &handle);
         }
         for files in chunks {
             let peers = self.attempts_for(&files);
-            self.chunks.spawn_on(packs::relay(Arc::clone(&self.shared), self.id, files, peers), &handle);
+            self.chunks
+                .spawn_on(packs::relay(Arc::clone(&self.shared), self.id, files, peers), &handle);
         }
     }
 
@@ -158,7 +168,12 @@ impl Group {
 }
 
 /// Relays a large file, and delivers the result to each peer.
-async fn relay_large(shared: Arc<Shared>, tree: TransferId, file: SharedFile, peers: Vec<GroupAttempt>) {
+async fn relay_large(
+    shared: Arc<Shared>,
+    tree: TransferId,
+    file: SharedFile,
+    peers: Vec<GroupAttempt>,
+) {
     let SharedFile { file, .. } = file;
     let Some(first) = peers.first() else { return };
     tracing::debug!(path = %file.path.display(), peers = peers.len(), "a large file is relayed");
@@ -166,12 +181,16 @@ async fn relay_large(shared: Arc<Shared>, tree: TransferId, file: SharedFile, pe
     let watching: Vec<_> = peers.iter().map(|peer| (peer.addr, Arc::clone(&peer.large))).collect();
     let entry = file.entry;
     let progress = move |now: Progress| {
-        watching.iter().filter(|(addr, _)| *addr == now.peer).for_each(|(_, large)| large.note(entry, &now));
+        watching
+            .iter()
+            .filter(|(addr, _)| *addr == now.peer)
+            .for_each(|(_, large)| large.note(entry, &now));
     };
     // After a failure, each peer gets the file directly, with its own retries.
     let plans: Vec<_> = peers.iter().map(|peer| &*peer.plan).collect();
     let mut plan = chunk_plan(LARGE, chunk_meta(tree, file.entry), &plans);
-    plan.set_compress(peers.iter().filter_map(|peer| peer.compress).min()).on_progress(Arc::new(progress));
+    plan.set_compress(peers.iter().filter_map(|peer| peer.compress).min())
+        .on_progress(Arc::new(progress));
     let (tx, mut outcomes) = mpsc::channel(peers.len());
     let sending = chain(shared, source, peers.iter().map(|peer| peer.addr).collect(), plan, tx);
     let delivering = async {

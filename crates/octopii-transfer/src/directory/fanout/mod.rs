@@ -18,8 +18,8 @@ use super::sender::source_dir::SourceDir;
 use crate::shared::Shared;
 use crate::{TransferError, TransferId, TransferPlan, TreeReport};
 
-/// Maximum number of peers that receive the directory at the same time. Each can take the memory of a
-/// separate transfer.
+/// Maximum number of peers that receive the directory at the same time. Each can take the memory of
+/// a separate transfer.
 const AT_ONCE: usize = 32;
 
 /// Sends a directory to all peers, with a separate plan for each. Returns one result per peer,
@@ -40,9 +40,10 @@ pub(crate) async fn send_to_all(
     let several = peers.len() > 1;
     for (peer, (addr, mut plan)) in peers.into_iter().enumerate() {
         let place = Arc::clone(&places).try_acquire_owned().ok();
-        // A peer gets a separate transfer if its address is repeated, if the caller has chosen its id or node,
-        // or if it is the only one.
-        let joins = several && plan.id.is_none() && plan.node_id.is_none() && !known.contains(&addr);
+        // A peer gets a separate transfer if its address is repeated, if the caller has chosen its
+        // id or node, or if it is the only one.
+        let joins =
+            several && plan.id.is_none() && plan.node_id.is_none() && !known.contains(&addr);
         known.push(addr);
         if joins {
             plan.id = Some(id);

@@ -22,8 +22,8 @@ use crate::sender::block_source::SendSource;
 use crate::shared::Shared;
 use crate::{ChunkSource, TransferId};
 
-/// Minimum time for the other peers after the first one has a result. They get at least as long as the first
-/// one took.
+/// Minimum time for the other peers after the first one has a result. They get at least as long as
+/// the first one took.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Consecutive pack messages. In each of them, the entries are numbered from 0.
@@ -42,15 +42,16 @@ struct Part {
     files: Range<usize>,
 }
 
-/// Packs the files, relays the chunk, and delivers the result to each peer. Returns the peers that delayed the
-/// others.
+/// Packs the files, relays the chunk, and delivers the result to each peer. Returns the peers that
+/// delayed the others.
 pub(super) async fn relay(
     shared: Arc<Shared>,
     tree: TransferId,
     files: Vec<SharedFile>,
     peers: Vec<(usize, GroupAttempt)>,
 ) -> Vec<usize> {
-    // Compress only if all peers accept it. An automatic level depends on the link, so the chain selects it.
+    // Compress only if all peers accept it. An automatic level depends on the link, so the chain
+    // selects it.
     let compress = peers.iter().map(|(_, attempt)| attempt.compress).min().flatten();
     let fixed = compress.filter(|level| *level != AUTOMATIC);
     let Some(source) = peers.first().map(|(_, attempt)| Arc::clone(&attempt.source)) else {
@@ -59,7 +60,12 @@ pub(super) async fn relay(
     let Chunk { bytes, parts, files, changed } =
         shared.executor.blocking(move || pack_all(&source.root, files, fixed)).await;
     let number: u64 = rand::random();
-    tracing::debug!(files = files.len(), bytes = bytes.len(), peers = peers.len(), "packs are relayed");
+    tracing::debug!(
+        files = files.len(),
+        bytes = bytes.len(),
+        peers = peers.len(),
+        "packs are relayed"
+    );
     let plans: Vec<_> = peers.iter().map(|(_, attempt)| &*attempt.plan).collect();
     let mut plan = chunk_plan(PACKS, chunk_meta(tree, number), &plans);
     plan.set_resume(false).set_compress(compress.filter(|_| fixed.is_none()));
@@ -109,8 +115,8 @@ pub(super) async fn relay(
     for (peer, attempt) in peers.iter().filter(|_| !changed.is_empty()) {
         let _ = attempt.deliveries.send(direct(&changed, *peer, 0));
     }
-    // Wait until the peers have unpacked this chunk, because they would refuse the next one. A slow disk
-    // delays it only until `until`.
+    // Wait until the peers have unpacked this chunk, because they would refuse the next one. A slow
+    // disk delays it only until `until`.
     drop(queued_guard);
     if let Some(until) = until {
         let _ = timeout_at(until, all_queued.recv()).await;
@@ -141,7 +147,11 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
         let pack = pack::pack(root, &together, &buffers, compressor.as_mut());
         let begin = files.len();
         for (at, file) in rest.by_ref().take(together.len()).enumerate() {
-            if pack.changed.binary_search(&at).is_ok() { changed.push(file) } else { files.push(file) }
+            if pack.changed.binary_search(&at).is_ok() {
+                changed.push(file)
+            } else {
+                files.push(file)
+            }
         }
         parts.push(Part { offset: bytes.len() as u64, files: begin..files.len() });
         bytes.extend_from_slice(&pack.message);
@@ -150,7 +160,12 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
 }
 
 /// Returns the unpack messages for a peer, and the number of files that it has requested.
-fn unpack_messages(peer: usize, chunk: u64, files: &[SharedFile], parts: &[Part]) -> (Vec<Bytes>, usize) {
+fn unpack_messages(
+    peer: usize,
+    chunk: u64,
+    files: &[SharedFile],
+    parts: &[Part],
+) -> (Vec<Bytes>, usize) {
     let mut messages = Vec::new();
     let mut count = 0;
     for (at, Part { offset, files: range }) in parts.iter().enumerate() {

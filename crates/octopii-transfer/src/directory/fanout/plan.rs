@@ -1,7 +1,8 @@
-//! Selects the files that several peers receive together. Contains decisions only: no clock and no network.
+//! Selects the files that several peers receive together. Contains decisions only: no clock and no
+//! network.
 //!
-//! A file waits until all peers have requested the entries below it. A peer that delays the others gets its files
-//! directly from then on.
+//! A file waits until all peers have requested the entries below it. A peer that delays the others
+//! gets its files directly from then on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,8 @@ use tokio::time::Instant;
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::sender::pack::{FileRequest, RECORD_COST};
 
-/// Maximum total size of the files in a chunk, in bytes. The last file can exceed it. Several chunks are in memory
-/// at the same time.
+/// Maximum total size of the files in a chunk, in bytes. The last file can exceed it. Several
+/// chunks are in memory at the same time.
 const MAX_CHUNK: u64 = 16 << 20;
 /// Maximum number of files in a chunk. So many empty files are just worth a chunk.
 const MAX_FILES: usize = 8 << 10;
@@ -84,11 +85,19 @@ impl GroupPlan {
     }
 
     /// Adds requests. The peer has requested all files below the entry `below` that it needs.
-    pub(super) fn request(&mut self, peer: usize, files: Vec<FileRequest>, below: u64, now: Instant) {
+    pub(super) fn request(
+        &mut self,
+        peer: usize,
+        files: Vec<FileRequest>,
+        below: u64,
+        now: Instant,
+    ) {
         self.peers.entry(peer).or_default().requested_below = below;
         for file in files {
-            let request =
-                self.requests.entry(file).or_insert_with(|| Request { since: now, by: BTreeSet::new() });
+            let request = self
+                .requests
+                .entry(file)
+                .or_insert_with(|| Request { since: now, by: BTreeSet::new() });
             request.by.insert(peer);
         }
     }
@@ -107,15 +116,21 @@ impl GroupPlan {
 
     /// Removes and returns the files that need not wait any longer, with at most `free` chunks.
     ///
-    /// Files that were requested before `overdue` no longer wait for the requests of other peers. If `is_quiet`,
-    /// no requests have come for a while, and small chunks do not wait either.
-    pub(super) fn take_ready(&mut self, overdue: Option<Instant>, is_quiet: bool, free: usize) -> ReadyFiles {
+    /// Files that were requested before `overdue` no longer wait for the requests of other peers.
+    /// If `is_quiet`, no requests have come for a while, and small chunks do not wait either.
+    pub(super) fn take_ready(
+        &mut self,
+        overdue: Option<Instant>,
+        is_quiet: bool,
+        free: usize,
+    ) -> ReadyFiles {
         let overdue = self.requests.iter().filter(|(_, request)| Some(request.since) <= overdue);
         if let Some(entry) = overdue.map(|(file, _)| file.entry).max() {
             let late = self.peers.values_mut().filter(|peer| peer.requested_below <= entry);
             late.for_each(|peer| peer.is_slow = true);
         }
-        let mut sharing: BTreeMap<_, _> = self.peers.iter().filter(|(_, peer)| !peer.is_slow).collect();
+        let mut sharing: BTreeMap<_, _> =
+            self.peers.iter().filter(|(_, peer)| !peer.is_slow).collect();
         if sharing.len() < 2 {
             sharing.clear();
         }
@@ -130,7 +145,8 @@ impl GroupPlan {
             });
             !by.is_empty()
         });
-        let known_below = sharing.values().map(|peer| peer.requested_below).min().unwrap_or(u64::MAX);
+        let known_below =
+            sharing.values().map(|peer| peer.requested_below).min().unwrap_or(u64::MAX);
         let is_ready = |file: &FileRequest, request: &mut Request| {
             !is_small(file.size) && (file.entry < known_below || request.by.len() == sharing.len())
         };
@@ -176,11 +192,13 @@ impl ReadyFiles {
         self.direct.entry(peer).or_default().push(file.clone());
     }
 
-    /// Adds small files, in a chunk or directly. A peer that needs less than half of a chunk gets its files
-    /// directly.
+    /// Adds small files, in a chunk or directly. A peer that needs less than half of a chunk gets
+    /// its files directly.
     fn divide(&mut self, files: Vec<SharedFile>) {
-        let mut peers: BTreeSet<usize> = files.iter().flat_map(|file| file.by.iter().copied()).collect();
-        let is_shared = |file: &SharedFile, peers: &BTreeSet<usize>| file.by.intersection(peers).count() > 1;
+        let mut peers: BTreeSet<usize> =
+            files.iter().flat_map(|file| file.by.iter().copied()).collect();
+        let is_shared =
+            |file: &SharedFile, peers: &BTreeSet<usize>| file.by.intersection(peers).count() > 1;
         loop {
             let mut total = 0;
             let mut needs = peers.iter().map(|peer| (*peer, 0)).collect::<BTreeMap<_, _>>();
@@ -252,7 +270,8 @@ mod tests {
         let shared = ready.large.iter().chain(ready.chunks.iter().flatten());
         let shared = shared.map(|shared| (shared.file.entry, shared.by.iter().copied().collect()));
         let direct = ready.direct.iter();
-        let direct = direct.map(|(peer, files)| (*peer, files.iter().map(|file| file.entry).collect()));
+        let direct =
+            direct.map(|(peer, files)| (*peer, files.iter().map(|file| file.entry).collect()));
         (shared.collect(), direct.collect())
     }
 
@@ -290,8 +309,9 @@ mod tests {
     #[test]
     fn files_wait_for_missing_requests() {
         let (mut plan, now) = (GroupPlan::default(), Instant::now());
-        let entries =
-            |ready: ReadyFiles| list(&ready).0.into_iter().map(|(entry, _)| entry).collect::<Vec<_>>();
+        let entries = |ready: ReadyFiles| {
+            list(&ready).0.into_iter().map(|(entry, _)| entry).collect::<Vec<_>>()
+        };
         plan.start(1);
         plan.start(2);
         plan.request(1, (0..8).map(file).collect(), 8, now);
@@ -319,7 +339,10 @@ mod tests {
         plan.request(1, vec![large.clone()], 6, now);
         plan.request(2, vec![large.clone()], 6, now);
         assert_eq!(list(&plan.take_ready(None, true, 1)), (Vec::new(), Vec::new()));
-        assert_eq!(list(&plan.take_ready(Some(now), false, 1)), (vec![(5, vec![1, 2])], Vec::new()));
+        assert_eq!(
+            list(&plan.take_ready(Some(now), false, 1)),
+            (vec![(5, vec![1, 2])], Vec::new())
+        );
         plan.request(3, vec![large], 6, now);
         assert_eq!(list(&plan.take_ready(Some(now), false, 1)), (Vec::new(), vec![(3, vec![5])]));
         // The last remaining peer does not wait.

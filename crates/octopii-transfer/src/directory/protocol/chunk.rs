@@ -20,8 +20,8 @@ pub(crate) const PACKS_AT_ONCE: usize = 2;
 /// Maximum size of a chunk of packs, in bytes.
 pub(crate) const MAX_PACKS: u64 = 32 << 20;
 
-/// Returns the meta of the offer for a chunk. `which` is the entry of a large file, or the number of a chunk
-/// of packs.
+/// Returns the meta of the offer for a chunk. `which` is the entry of a large file, or the number
+/// of a chunk of packs.
 pub(crate) fn chunk_meta(tree: TransferId, which: u64) -> Bytes {
     [&tree.0.to_le_bytes()[..], &which.to_le_bytes()].concat().into()
 }

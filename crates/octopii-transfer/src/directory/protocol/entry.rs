@@ -19,7 +19,8 @@ pub(super) const MAX_FIRST_PATH: usize = MAX_DIRECTORY_PATH + 1 + MAX_NAME;
 
 /// Flag of an entry in an extended page: an inode follows.
 const FLAG_INODE: u8 = 1;
-/// Flag with a meaning for each kind of entry: the digest of a file follows, `is_incomplete` or `is_direct`.
+/// Flag with a meaning for each kind of entry: the digest of a file follows, `is_incomplete` or
+/// `is_direct`.
 const FLAG_OF_KIND: u8 = 2;
 
 /// Encoding of the entries in a page.
@@ -47,7 +48,8 @@ pub(crate) enum Entry {
     ///
     /// The receiver ignores an optional directory that it does not have.
     Directory { name: Vec<u8>, is_optional: bool },
-    /// Start of a directory, in the order of rsync. The first entry is then the root, with an empty name.
+    /// Start of a directory, in the order of rsync. The first entry is then the root, with an empty
+    /// name.
     Begin { name: Vec<u8>, inode: Inode },
     /// End of the current directory. The last entry of a manifest is the end of the root.
     End {
@@ -74,8 +76,8 @@ pub(crate) enum Entry {
     },
     /// A pipe, a socket or a device.
     Special { name: Vec<u8>, kind: SpecialFile, inode: Inode },
-    /// A directory that the sender has not read, because it has not changed. The receiver keeps it with its
-    /// content.
+    /// A directory that the sender has not read, because it has not changed. The receiver keeps it
+    /// with its content.
     Kept { name: Vec<u8> },
     /// An entry that the sender omits.
     LeftOut { name: Vec<u8>, why: FailureReason },
@@ -85,7 +87,9 @@ impl Entry {
     /// Returns whether only an archive transfer has such an entry.
     pub(crate) fn is_archived(&self) -> bool {
         match self {
-            Self::File { inode, .. } | Self::End { inode, .. } | Self::Link { inode, .. } => inode.is_some(),
+            Self::File { inode, .. } | Self::End { inode, .. } | Self::Link { inode, .. } => {
+                inode.is_some()
+            }
             Self::HardLink { .. } | Self::Special { .. } | Self::Begin { .. } => true,
             Self::Directory { .. } | Self::Kept { .. } | Self::LeftOut { .. } => false,
         }
@@ -98,7 +102,10 @@ impl Entry {
                 inode.as_ref().map_or(0, Inode::cost)
             }
             Self::Special { inode, .. } | Self::Begin { inode, .. } => inode.cost(),
-            Self::Directory { .. } | Self::HardLink { .. } | Self::Kept { .. } | Self::LeftOut { .. } => 0,
+            Self::Directory { .. }
+            | Self::HardLink { .. }
+            | Self::Kept { .. }
+            | Self::LeftOut { .. } => 0,
         }
     }
 }
@@ -207,7 +214,9 @@ impl Reader<'_> {
                 };
                 Entry::Special { name, kind, inode: self.inode()? }
             }
-            10 if format == Format::Extended => Entry::Begin { name: self.name()?, inode: self.inode()? },
+            10 if format == Format::Extended => {
+                Entry::Begin { name: self.name()?, inode: self.inode()? }
+            }
             _ => return Err(Malformed("unknown kind of entry")),
         })
     }

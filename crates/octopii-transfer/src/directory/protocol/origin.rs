@@ -32,8 +32,8 @@ impl Origin {
         *self != Self::default()
     }
 
-    /// Returns whether both come from one machine. Containers and cloned machines can share id and host name, so
-    /// the state directory or the directory itself must be the same too.
+    /// Returns whether both come from one machine. Containers and cloned machines can share id and
+    /// host name, so the state directory or the directory itself must be the same too.
     pub(crate) fn is_same_machine(&self, other: &Self) -> bool {
         let unknown = Mark::default();
         let is_same_installation = self.installation == other.installation
@@ -47,7 +47,12 @@ impl Origin {
     }
 
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        Ok(Self { host: r.array()?, installation: r.array()?, directory: r.array()?, path: r.array()? })
+        Ok(Self {
+            host: r.array()?,
+            installation: r.array()?,
+            directory: r.array()?,
+            path: r.array()?,
+        })
     }
 }
 

@@ -20,7 +20,11 @@ pub(crate) struct Packed {
 }
 
 /// Appends a record to the body of a pack.
-pub(crate) fn put_packed(out: &mut Vec<u8>, entry: u64, content: Result<(Digest, &[u8]), &EntryError>) {
+pub(crate) fn put_packed(
+    out: &mut Vec<u8>,
+    entry: u64,
+    content: Result<(Digest, &[u8]), &EntryError>,
+) {
     match content {
         Ok((digest, bytes)) => put(out, &[&entry, &0_u8, &digest, &(bytes.len() as u32), &bytes]),
         Err(why) => put(out, &[&entry, &1_u8, why]),
@@ -33,7 +37,10 @@ pub(crate) fn begin_pack() -> Vec<u8> {
 }
 
 /// Completes a pack with `count` records that was started with [`begin_pack`].
-pub(crate) fn finish_pack(mut whole: impl AsMut<[u8]> + AsRef<[u8]> + Send + 'static, count: usize) -> Bytes {
+pub(crate) fn finish_pack(
+    mut whole: impl AsMut<[u8]> + AsRef<[u8]> + Send + 'static,
+    count: usize,
+) -> Bytes {
     let pack = whole.as_mut();
     let len = (pack.len() - HEADER_LEN) as u32;
     pack[1..HEADER_LEN].copy_from_slice(&len.to_le_bytes());

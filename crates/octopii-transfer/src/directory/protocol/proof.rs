@@ -1,7 +1,7 @@
 //! Messages that keep a receiver from removing what the source has.
 //!
-//! A greeting tells both sides that the other is newer than 0.1.1. Older receivers take it for a comment, whereas a
-//! new flag would cost a refused offer in each transfer.
+//! A greeting tells both sides that the other is newer than 0.1.1. Older receivers take it for a
+//! comment, whereas a new flag would cost a refused offer in each transfer.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -18,13 +18,14 @@ pub(crate) const MAX_MARKS: usize = 400;
 /// Start of an exclude message that is a greeting. For earlier receivers, it is a comment.
 const SOURCE: &str = "#octopii:source ";
 
-/// First message of a sender since version 0.1.2, which the receiver answers with [`welcome`]. Each side thus learns
-/// that the other one knows the messages of that version.
+/// First message of a sender since version 0.1.2, which the receiver answers with [`welcome`]. Each
+/// side thus learns that the other one knows the messages of that version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Greeting {
     /// Whether the receiver names the entries of which it changes only the metadata.
     pub(crate) reports_corrections: bool,
-    /// Whether the sender knows the verdict `Similar`, and states what it excludes also without removal.
+    /// Whether the sender knows the verdict `Similar`, and states what it excludes also without
+    /// removal.
     pub(crate) sends_digests: bool,
     /// Marks of the source, and then of directories that hold it or another source.
     pub(crate) marks: Vec<u64>,
@@ -32,9 +33,12 @@ pub(crate) struct Greeting {
     pub(crate) whole: Vec<u64>,
 }
 
-pub(crate) fn greeting(Greeting { reports_corrections, sends_digests, marks, whole }: &Greeting) -> Bytes {
+pub(crate) fn greeting(
+    Greeting { reports_corrections, sends_digests, marks, whole }: &Greeting,
+) -> Bytes {
     let numbers = [marks.len() as u64].into_iter().chain(marks.iter().chain(whole).copied());
-    let numbers: String = numbers.flat_map(|number| [" ".to_owned(), format!("{number:x}")]).collect();
+    let numbers: String =
+        numbers.flat_map(|number| [" ".to_owned(), format!("{number:x}")]).collect();
     let flags = flags(&[(*reports_corrections, 1), (*sends_digests, 2)]);
     encode(Tag::Exclude, &[&format!("{SOURCE}{flags:x}{numbers}").as_bytes()])
 }
@@ -61,7 +65,8 @@ pub(crate) fn decode_welcome(body: &[u8]) -> Result<u64, Malformed> {
     decode(body, |r| r.u64())
 }
 
-/// Encodes as many of the paths as fit into one message, and returns their number too. Paths are relative to the root.
+/// Encodes as many of the paths as fit into one message, and returns their number too. Paths are
+/// relative to the root.
 pub(crate) fn unlisted(paths: impl Iterator<Item = PathBuf>) -> (Bytes, usize) {
     let mut paths = paths.take(RECORDS);
     let mut count = 0;
@@ -77,9 +82,14 @@ pub(crate) fn unlisted(paths: impl Iterator<Item = PathBuf>) -> (Bytes, usize) {
 }
 
 pub(crate) fn decode_unlisted(body: &[u8]) -> Result<Vec<PathBuf>, Malformed> {
-    let paths = body.strip_suffix(&[0]).ok_or(Malformed("a path has no end"))?.split(|byte| *byte == 0);
+    let paths =
+        body.strip_suffix(&[0]).ok_or(Malformed("a path has no end"))?.split(|byte| *byte == 0);
     let paths: Vec<_> = paths.take(RECORDS + 1).map(plain_path).collect::<Result<_, _>>()?;
-    if paths.len() > RECORDS { Err(Malformed("more than 4,096 paths in a message")) } else { Ok(paths) }
+    if paths.len() > RECORDS {
+        Err(Malformed("more than 4,096 paths in a message"))
+    } else {
+        Ok(paths)
+    }
 }
 
 /// Encodes for each path of an unlisted message whether the source lacks it.

@@ -78,7 +78,8 @@ fn read_path(r: &mut Reader<'_>) -> Result<PathBuf, Malformed> {
     if len == 0 { Ok(PathBuf::new()) } else { plain_path(r.take(len)?) }
 }
 
-/// Checks that a path consists of plain names, because applications can append it to their own ones.
+/// Checks that a path consists of plain names, because applications can append it to their own
+/// ones.
 pub(super) fn plain_path(path: &[u8]) -> Result<PathBuf, Malformed> {
     let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
     if !path.split(|byte| *byte == b'/').all(is_plain) {
@@ -98,7 +99,8 @@ mod tests {
         decoded[0].0.to_str().unwrap().to_owned()
     }
 
-    /// A removed entry can have a longer path than the format supports, but its removal must be reported.
+    /// A removed entry can have a longer path than the format supports, but its removal must be
+    /// reported.
     #[test]
     fn a_path_that_is_too_long_is_told_by_what_is_above_it() {
         let dir = "d/".repeat(2046) + "dd";

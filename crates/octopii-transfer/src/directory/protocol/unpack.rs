@@ -35,7 +35,8 @@ pub(crate) fn unpack(unpack: &Unpack) -> Bytes {
 
 pub(crate) fn decode_unpack(body: &[u8]) -> Result<Unpack, Malformed> {
     let invalid = "an unpack message is invalid";
-    let entry = |r: &mut Reader<'_>| r.u64().map(|entry| Some(entry).filter(|entry| *entry != NONE));
+    let entry =
+        |r: &mut Reader<'_>| r.u64().map(|entry| Some(entry).filter(|entry| *entry != NONE));
     decode(body, |r| {
         let chunk = r.u64()?;
         let offset = r.u64()?;

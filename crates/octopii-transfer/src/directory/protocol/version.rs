@@ -30,9 +30,11 @@ pub(crate) struct Saved {
     pub(crate) mode: u16,
     pub(crate) modified: Timestamp,
     pub(crate) inode: Option<Inode>,
-    /// Whether the file has no other name. Hard links to its entry then belong to the listed version.
+    /// Whether the file has no other name. Hard links to its entry then belong to the listed
+    /// version.
     pub(crate) is_only_name: bool,
-    /// Digest and content of a small file. It could change again while the sender waits for a verdict.
+    /// Digest and content of a small file. It could change again while the sender waits for a
+    /// verdict.
     pub(crate) content: Option<(Digest, Bytes)>,
 }
 
@@ -41,7 +43,8 @@ pub(crate) fn new_version(NewVersion { entry, size, saved }: &NewVersion) -> Byt
         return encode(Tag::Grown, &[entry, size]);
     };
     let flags = flags(&[(inode.is_some(), FLAG_INODE), (*is_only_name, FLAG_ONLY_NAME)]);
-    let (digest, content) = content.as_ref().map(|(digest, content)| (*digest, &content[..])).unzip();
+    let (digest, content) =
+        content.as_ref().map(|(digest, content)| (*digest, &content[..])).unzip();
     encode(Tag::Saved, &[entry, size, mode, modified, &flags, inode, &digest, &content])
 }
 
@@ -50,7 +53,8 @@ pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, M
     let saved = |r: &mut Reader<'_>, size| {
         let mode = r.mode()?;
         let modified = r.time()?;
-        let flags = r.flags(FLAG_INODE | FLAG_ONLY_NAME, "reserved flags are set in a saved message")?;
+        let flags =
+            r.flags(FLAG_INODE | FLAG_ONLY_NAME, "reserved flags are set in a saved message")?;
         let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
         let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
         let content = is_small(size).then(content).transpose()?;
@@ -60,6 +64,10 @@ pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, M
         let entry = r.u64()?;
         let size = r.u64()?;
         i64::try_from(size).map_err(|_| Malformed("a file is too long"))?;
-        Ok(NewVersion { entry, size, saved: (tag == Tag::Saved).then(|| saved(r, size)).transpose()? })
+        Ok(NewVersion {
+            entry,
+            size,
+            saved: (tag == Tag::Saved).then(|| saved(r, size)).transpose()?,
+        })
     })
 }

@@ -32,12 +32,12 @@ use crate::{FailureCode, Refusal, TransferError, display_path};
 
 /// Time to wait for the lock of a directory.
 ///
-/// A completed transfer releases the lock before its sender gets the result. After an interruption, however,
-/// the sender can start again while this node still holds the lock. A process that this process starts also
-/// inherits the lock for a moment.
+/// A completed transfer releases the lock before its sender gets the result. After an interruption,
+/// however, the sender can start again while this node still holds the lock. A process that this
+/// process starts also inherits the lock for a moment.
 const LOCKED: Duration = Duration::from_secs(1);
-/// Time to wait for the lock if the same sender starts again. The earlier attempt first makes its files
-/// durable.
+/// Time to wait for the lock if the same sender starts again. The earlier attempt first makes its
+/// files durable.
 const ENDING: Duration = Duration::from_secs(10);
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
@@ -48,17 +48,18 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
     let limit = shared.options.offer_timeout;
     let opened = timeout(limit, read_opening(&mut recv)).await;
     let accepted = match opened.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
-        Ok(open) => {
-            AssertUnwindSafe(accept(&trees, &connection, open)).catch_unwind().await.unwrap_or_else(panicked)
-        }
+        Ok(open) => AssertUnwindSafe(accept(&trees, &connection, open))
+            .catch_unwind()
+            .await
+            .unwrap_or_else(panicked),
         Err(e) => Err(e.to_peer()),
     };
     match accepted {
         Ok(accepted) => receive(shared, accepted, send, recv).await,
         Err(refusal) => {
             count_refusal(shared.endpoint.monitor(), &refusal);
-            // The timeout for a peer that does not read the answer is the same as for a peer without an
-            // offer.
+            // The timeout for a peer that does not read the answer is the same as for a peer
+            // without an offer.
             let answering = async {
                 send.write_chunk(protocol::refuse(&refusal)).await?;
                 finish(&mut send).await
@@ -70,7 +71,11 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
     }
 }
 
-async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> Result<Accepted, Refusal> {
+async fn accept(
+    trees: &Arc<Trees>,
+    connection: &Connection,
+    mut open: Open,
+) -> Result<Accepted, Refusal> {
     let shared = &trees.receiver;
     let Open { id, delete, dry_run, .. } = open;
     let Some(policy) = trees.policy(&open.purpose) else {
@@ -80,8 +85,10 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
         ));
     };
     let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() else {
-        let message =
-            format!("{} transfers are being received; try again later", shared.options.max_incoming);
+        let message = format!(
+            "{} transfers are being received; try again later",
+            shared.options.max_incoming
+        );
         return Err(Refusal::new(FailureCode::Busy, message));
     };
     let peer = *connection.peer();
@@ -117,13 +124,20 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
     let patience = if is_restarted { ENDING } else { LOCKED };
     let mut turn = None;
     if grant.terms.root.is_shared() {
-        let busy = |_| Refusal::new(FailureCode::Busy, "an earlier attempt has not ended; try again later");
-        turn = timeout(patience, Arc::clone(&trees.shared_root).acquire_owned()).await.map_err(busy)?.ok();
+        let busy = |_| {
+            Refusal::new(FailureCode::Busy, "an earlier attempt has not ended; try again later")
+        };
+        turn = timeout(patience, Arc::clone(&trees.shared_root).acquire_owned())
+            .await
+            .map_err(busy)?
+            .ok();
     }
-    let root = open_root(trees, &grant.to, claim, grant.terms.root.clone(), patience).await.map_err(|e| {
-        tracing::debug!(%id, "cannot receive a directory: {e}");
-        e.to_peer()
-    })?;
+    let root = open_root(trees, &grant.to, claim, grant.terms.root.clone(), patience)
+        .await
+        .map_err(|e| {
+            tracing::debug!(%id, "cannot receive a directory: {e}");
+            e.to_peer()
+        })?;
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(shared);
     let preparing = move || {
@@ -166,7 +180,8 @@ async fn ask_policy(
         let is_privileged = asked.is_privileged(&question);
         let terms = asked.terms(&question);
         if question.delete && !to.delete {
-            let message = "nothing is removed here: send it without that, or have the receiver allow it";
+            let message =
+                "nothing is removed here: send it without that, or have the receiver allow it";
             return Err(Refusal::new(FailureCode::Rejected, message));
         }
         Ok((Grant { to, terms, is_privileged, missing_snapshot: None }, is_fresh))
@@ -180,7 +195,8 @@ fn register(
     work: &ReceiverDisk,
     arrived: mpsc::UnboundedSender<Arrival>,
 ) -> Result<Registered, Refusal> {
-    let observer = |policy| Observer { policy, offer: work.offer.clone(), root: work.root.path.clone() };
+    let observer =
+        |policy| Observer { policy, offer: work.offer.clone(), root: work.root.path.clone() };
     let state = Session {
         awaited: Arc::clone(&work.checker.applier.requests.awaited),
         base: Arc::clone(&work.root.base),
@@ -192,13 +208,18 @@ fn register(
         packs: Arc::clone(&work.packs),
         observer: work.policy.clone().map(observer),
     };
-    let duplicate =
-        || Refusal::new(FailureCode::DuplicateId, "a transfer of a directory with this id is in progress");
+    let duplicate = || {
+        Refusal::new(
+            FailureCode::DuplicateId,
+            "a transfer of a directory with this id is in progress",
+        )
+    };
     trees.sessions.register(work.offer.peer.node_id, work.offer.id, state).ok_or_else(duplicate)
 }
 
-/// Returns the real path of the older copy `dir`, if a dry run shows that the sender could update it. A hard link
-/// shows the sender whether a file exists, and differences show its content. Returns `None` if it is missing.
+/// Returns the real path of the older copy `dir`, if a dry run shows that the sender could update
+/// it. A hard link shows the sender whether a file exists, and differences show its content.
+/// Returns `None` if it is missing.
 async fn admit_link_dest(
     trees: &Arc<Trees>,
     policy: &Arc<dyn TreePolicy>,
@@ -206,8 +227,10 @@ async fn admit_link_dest(
     claim: WriteRequest,
     dir: &Path,
 ) -> Result<Option<PathBuf>, Refusal> {
-    let refuse = |why: &str| Refusal::rejected(format!("cannot link from {}: {why}", display_path(dir)));
-    let [Component::ParentDir, Component::Normal(name)] = dir.components().collect::<Vec<_>>()[..] else {
+    let refuse =
+        |why: &str| Refusal::rejected(format!("cannot link from {}: {why}", display_path(dir)));
+    let [Component::ParentDir, Component::Normal(name)] = dir.components().collect::<Vec<_>>()[..]
+    else {
         return Err(refuse(
             "without ssh, --link-dest names a directory beside the new one, as in ../yesterday",
         ));
@@ -226,7 +249,9 @@ async fn admit_link_dest(
         .ok()
         .filter(|older| older.path == to.name);
     let why = "this sender could not update it; leave --link-dest out, or have the receiver use `--existing replace`";
-    older.map(|older| (!older.fresh).then(|| older.staging.absolute(&older.path))).ok_or_else(|| refuse(why))
+    older
+        .map(|older| (!older.fresh).then(|| older.staging.absolute(&older.path)))
+        .ok_or_else(|| refuse(why))
 }
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.

@@ -1,7 +1,8 @@
 //! Carries out the decisions of the rules. A dry run only returns verdicts. All methods block.
 //!
-//! Directories, corrections and links that count as unchanged take effect at once. New entries wait under hidden names for the
-//! next [`commit`], and so does the [`removal`] of a directory in their way. Other removals wait for the end of the transfer.
+//! Directories, corrections and links that count as unchanged take effect at once. New entries wait
+//! under hidden names for the next [`commit`], and so does the [`removal`] of a directory in their
+//! way. Other removals wait for the end of the transfer.
 
 pub(super) mod commit;
 pub(super) mod directories;
@@ -89,7 +90,8 @@ impl Applier {
         }
     }
 
-    /// Carries out the best action of `decision` that works. Adds the work that must wait to `page`.
+    /// Carries out the best action of `decision` that works. Adds the work that must wait to
+    /// `page`.
     pub(super) fn carry_out(
         &mut self,
         place: &Place<'_>,
@@ -123,8 +125,11 @@ impl Applier {
                 | Action::LinkToEarlier { .. }
                 | Action::LinkToExisting { .. }
         );
-        let in_the_way =
-            if is_new_entry { self.directory_in_the_way(place).map_err(Obstacle::OfAction)? } else { None };
+        let in_the_way = if is_new_entry {
+            self.directory_in_the_way(place).map_err(Obstacle::OfAction)?
+        } else {
+            None
+        };
         if is_new_entry && !place.is_new {
             place.root.predict_creation(&place.listed.path).map_err(failed("creating it"))?;
         }
@@ -150,7 +155,9 @@ impl Applier {
                 self.request(place, metadata, basis, layout)?;
                 Verdict::Wanted
             }
-            Action::Create { .. } | Action::LinkToEarlier { .. } | Action::LinkToExisting { .. }
+            Action::Create { .. }
+            | Action::LinkToEarlier { .. }
+            | Action::LinkToExisting { .. }
                 if self.open.dry_run =>
             {
                 Verdict::Wanted
@@ -159,11 +166,16 @@ impl Applier {
                 page.nodes.push(NewNode::new(place.listed, NodeSource::Manifest(node), metadata));
                 Verdict::Wanted
             }
-            Action::LinkToEarlier { first, first_path } => self.defer_link(place, first, first_path, page),
+            Action::LinkToEarlier { first, first_path } => {
+                self.defer_link(place, first, first_path, page)
+            }
             Action::LinkToExisting { original, correction } => {
                 let hidden = self.stage_link(place, &original).map_err(not_linked)?;
                 if let Some(metadata) = correction {
-                    metadata.set_inode(|| self.top()?.open_inode(below_top(&original)), &place.listed.path);
+                    metadata.set_inode(
+                        || self.top()?.open_inode(below_top(&original)),
+                        &place.listed.path,
+                    );
                 }
                 page.nodes.push(NewNode::new(place.listed, NodeSource::Staged(hidden), None));
                 Verdict::Linked
@@ -173,7 +185,8 @@ impl Applier {
         Ok(verdict)
     }
 
-    /// Returns the directory that has the name of a new entry. It stays until that entry has arrived.
+    /// Returns the directory that has the name of a new entry. It stays until that entry has
+    /// arrived.
     fn directory_in_the_way(&self, place: &Place<'_>) -> Result<Option<Replaced>, EntryFailure> {
         if place.found()?.is_none_or(|found| found.attributes.kind != EntryKind::Directory) {
             return Ok(None);
@@ -226,7 +239,9 @@ impl Applier {
             return Ok(());
         }
         let freed = match place.found()? {
-            Some(old) if old.links <= 1 && old.attributes.kind != EntryKind::Directory => old.attributes.len,
+            Some(old) if old.links <= 1 && old.attributes.kind != EntryKind::Directory => {
+                old.attributes.len
+            }
             _ => 0,
         };
         let listed = place.listed;

@@ -1,5 +1,5 @@
-//! Passes each entry of a manifest through the pipeline, and enforces what holds under all rules: valid names, the limits and
-//! the terms of the policy. All methods block.
+//! Passes each entry of a manifest through the pipeline, and enforces what holds under all rules:
+//! valid names, the limits and the terms of the policy. All methods block.
 
 use std::cell::OnceCell;
 use std::io;
@@ -31,8 +31,7 @@ use crate::{EntryOutcome, Exclude, FailureCode, FailureReason, TransferError, di
 
 const FOLDED: &str =
     "the receiver's file system treats this name as equal to an earlier one: rename one of them";
-const ALIAS: &str =
-    "the file system treats this name as equal to an existing one, or another program has just created it";
+const ALIAS: &str = "the file system treats this name as equal to an existing one, or another program has just created it";
 
 /// What the policy has granted a transfer.
 pub(super) struct Grant {
@@ -48,7 +47,8 @@ pub(crate) struct Checker {
     pub(super) manifest: Manifest,
     pub(super) rules: Arc<dyn Rules>,
     pub(super) applier: Applier,
-    /// The options of the sender. In a dry run, wanted entries count as stored, because nothing follows.
+    /// The options of the sender. In a dry run, wanted entries count as stored, because nothing
+    /// follows.
     pub(super) open: Arc<Open>,
     pub(super) terms: TreeTerms,
     pub(super) archive: Arc<ArchiveRules>,
@@ -67,20 +67,25 @@ impl Checker {
     ) -> Result<Self, TransferError> {
         if root.fresh {
             let predicted = root.predict_creation(&root.path);
-            predicted.map_err(|e| TransferError::store("creating", root.base_path.join(&root.path), e))?;
+            predicted.map_err(|e| {
+                TransferError::store("creating", root.base_path.join(&root.path), e)
+            })?;
         }
         let originals = Arc::default();
         let snapshots = grant.open_snapshots(service, root);
-        let mirror =
-            || Mirror::new(Arc::clone(&open), Arc::clone(&originals), snapshots, grant.allowed_links());
+        let mirror = || {
+            Mirror::new(Arc::clone(&open), Arc::clone(&originals), snapshots, grant.allowed_links())
+        };
         let rules: Arc<dyn Rules> = match &grant.terms.rules {
             RuleSet::Mirror => Arc::new(mirror()),
             RuleSet::Release => Arc::new(release::rules(mirror())),
             RuleSet::Custom(rules) => Arc::clone(rules),
         };
         let conventions = rules.conventions();
-        let archive = ArchiveRules::new(grant.is_privileged, grant.to.mode_mask, Arc::clone(&root.warnings));
-        let mut applier = Applier::new(service, Arc::clone(&open), grant.to, conventions, originals);
+        let archive =
+            ArchiveRules::new(grant.is_privileged, grant.to.mode_mask, Arc::clone(&root.warnings));
+        let mut applier =
+            Applier::new(service, Arc::clone(&open), grant.to, conventions, originals);
         if conventions.order == Order::ByName {
             applier
                 .enter_unlisted_root(root)
@@ -100,16 +105,21 @@ impl Checker {
 
     /// Checks a page. If checksums are compared, it reads all existing files. Fails with
     /// [`TransferError::Cancelled`] if the result is no longer needed.
-    pub(super) fn page(&mut self, root: &Root, entries: Vec<Entry>) -> Result<PageResult, TransferError> {
+    pub(super) fn page(
+        &mut self,
+        root: &Root,
+        entries: Vec<Entry>,
+    ) -> Result<PageResult, TransferError> {
         let mut page = PageResult { first: self.manifest.count(), ..PageResult::default() };
         for (number, entry) in (page.first..).zip(entries) {
             if !self.pulse.work() {
                 return Err(TransferError::Cancelled);
             }
             if self.terms.refuses_archive && entry.is_archived() {
-                return Err(
-                    Malformed("the sender sends an archive, which the receiver has not requested").into()
-                );
+                return Err(Malformed(
+                    "the sender sends an archive, which the receiver has not requested",
+                )
+                .into());
             }
             let verdict = match self.manifest.read(entry)? {
                 Item::Entry(listed) => self.entry(root, listed, &mut page)?,
@@ -198,7 +208,9 @@ impl Checker {
         let path = root.within(&listed.path);
         let is_written = !matches!(listed.content, Content::Kept | Content::LeftOut(_));
         if is_written && self.terms.exclude.matches(path, listed.is_directory()) {
-            return Err(Malformed("the sender lists an entry that the receiver has excluded").into());
+            return Err(
+                Malformed("the sender lists an entry that the receiver has excluded").into()
+            );
         }
         if listed.is_directory() && !root.is_shared() {
             self.applier.overlap.check_listed(path)?;
@@ -207,12 +219,18 @@ impl Checker {
     }
 
     /// Returns whether an entry has no outcome, whatever the rules would decide.
-    fn is_ignored(&self, root: &Root, listed: &Listed, parent: DirState) -> Result<bool, TransferError> {
+    fn is_ignored(
+        &self,
+        root: &Root,
+        listed: &Listed,
+        parent: DirState,
+    ) -> Result<bool, TransferError> {
         let is_in_refused = parent == DirState::Refused;
         let is_optional = match listed.content {
             Content::LeftOut(_) => return Ok(false),
             Content::Directory { is_optional } => is_optional,
-            // Without a search, the sender cannot know whether a searched directory had anything to send.
+            // Without a search, the sender cannot know whether a searched directory had anything to
+            // send.
             Content::Kept => self.protected.is_searched(root.within(&listed.path)),
             _ => false,
         };
@@ -226,8 +244,10 @@ impl Checker {
             let message = "an unchanged directory is missing at the receiver: send all directories";
             return Err(TransferError::unacceptable(FailureCode::Rejected, message));
         }
-        // A new destination inside the source is no part of it. An older one can hold what a removal would lose.
-        let is_own_copy = (root.fresh || !self.open.delete) && self.is_shared_root_itself(root, listed);
+        // A new destination inside the source is no part of it. An older one can hold what a
+        // removal would lose.
+        let is_own_copy =
+            (root.fresh || !self.open.delete) && self.is_shared_root_itself(root, listed);
         if is_own_copy && !root.fresh {
             root.warnings.add(&listed.path, OWN_COPY);
         }
@@ -235,24 +255,36 @@ impl Checker {
     }
 
     /// Fails an entry that no rules may see.
-    fn admit(&mut self, root: &Root, listed: &Listed, around: Surroundings) -> Result<(), EntryFailure> {
+    fn admit(
+        &mut self,
+        root: &Root,
+        listed: &Listed,
+        around: Surroundings,
+    ) -> Result<(), EntryFailure> {
         let omission = match listed.content {
             Content::LeftOut(why) => Err(EntryFailure::new(why, "omitted by the sender")),
             _ => Ok(()),
         };
-        // With directories last, an omitted entry has no place in the order, and only the reason of the sender counts.
-        if listed.is_root() || (omission.is_err() && self.applier.conventions.order == Order::DirectoriesLast)
+        // With directories last, an omitted entry has no place in the order, and only the reason of
+        // the sender counts.
+        if listed.is_root()
+            || (omission.is_err() && self.applier.conventions.order == Order::DirectoriesLast)
         {
             return omission;
         }
-        check_entry_name(&listed.name).map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
-        let is_alias =
-            self.applier.conventions.refuses_aliases && around.is_absent && is_alias(root, &listed.path);
+        check_entry_name(&listed.name)
+            .map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
+        let is_alias = self.applier.conventions.refuses_aliases
+            && around.is_absent
+            && is_alias(root, &listed.path);
         if is_alias {
             self.applier.note_alias(listed);
         }
         if around.parent == DirState::Refused {
-            return Err(EntryFailure::new(FailureReason::InRefusedDirectory, "its directory was refused"));
+            return Err(EntryFailure::new(
+                FailureReason::InRefusedDirectory,
+                "its directory was refused",
+            ));
         }
         let limit = self.applier.to.limits.entries;
         if listed.number >= limit {
@@ -271,9 +303,12 @@ impl Checker {
         if is_alias { conflict(ALIAS) } else { omission }
     }
 
-    /// Returns whether a shared root lies inside the source, at this entry. Any other root ends such a transfer.
+    /// Returns whether a shared root lies inside the source, at this entry. Any other root ends
+    /// such a transfer.
     fn is_shared_root_itself(&self, root: &Root, listed: &Listed) -> bool {
-        root.is_shared() && !listed.is_root() && self.applier.overlap.check_listed(&listed.path).is_err()
+        root.is_shared()
+            && !listed.is_root()
+            && self.applier.overlap.check_listed(&listed.path).is_err()
     }
 }
 
@@ -294,7 +329,8 @@ impl Grant {
             Some(dir) => dir.join(&root.path),
             None => root.staging.absolute(&root.path),
         };
-        let (mut snapshots, unreadable) = Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
+        let (mut snapshots, unreadable) =
+            Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
         snapshots.known_digests = Arc::clone(&self.terms.known_digests);
         if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
             let advice = "a relative path begins at the new copy, as in ../yesterday";
@@ -310,16 +346,21 @@ impl Grant {
 
 fn has_directory(root: &Root, path: &Path) -> Result<bool, TransferError> {
     match root.base.attributes(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(TransferError::store("looking at", path, e)),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => {
+            Err(TransferError::store("looking at", path, e))
+        }
         found => Ok(found.is_ok_and(|found| found.kind == EntryKind::Directory)),
     }
 }
 
 /// Returns whether something can exist under a name that the listing of the directory lacks.
 ///
-/// Some file systems treat different names as equal. The listing then contains the file under the other name.
-/// Removing that name would delete the new file.
+/// Some file systems treat different names as equal. The listing then contains the file under the
+/// other name. Removing that name would delete the new file.
 fn is_alias(root: &Root, path: &Path) -> bool {
     use io::ErrorKind::{InvalidFilename, InvalidInput, NotFound};
-    !root.base.attributes(path).is_err_and(|e| matches!(e.kind(), NotFound | InvalidFilename | InvalidInput))
+    !root
+        .base
+        .attributes(path)
+        .is_err_and(|e| matches!(e.kind(), NotFound | InvalidFilename | InvalidInput))
 }

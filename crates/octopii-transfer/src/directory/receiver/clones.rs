@@ -1,7 +1,7 @@
 //! Lets a local copy clone its large files, on a file system such as XFS or btrfs.
 //!
-//! The source becomes the basis of the wanted file. As for a moved file, the receiver then clones the basis, and
-//! verifies the clone with the digest of the sender.
+//! The source becomes the basis of the wanted file. As for a moved file, the receiver then clones
+//! the basis, and verifies the clone with the digest of the sender.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +19,8 @@ use super::target_dir::Root;
 use crate::directory::protocol::Verdict;
 use crate::directory::protocol::chunk::is_small;
 
-/// Remembers whether a clone works, for each device of the source and each mount of the destination.
+/// Remembers whether a clone works, for each device of the source and each mount of the
+/// destination.
 #[derive(Debug, Default)]
 pub(crate) struct Clones(BTreeMap<(u64, Option<PathBuf>), bool>);
 
@@ -32,10 +33,13 @@ impl Clones {
             if *verdict != Verdict::Wanted {
                 continue;
             }
-            let Some(file) = awaited.get(entry).filter(|file| !is_small(file.size)) else { continue };
+            let Some(file) = awaited.get(entry).filter(|file| !is_small(file.size)) else {
+                continue;
+            };
             // After an error, the file takes the ordinary way, which reports the cause.
             if self.can_clone(root, source, &file.path).unwrap_or(false) {
-                let basis = Basis::new(Arc::clone(source), root.within(&file.path).to_owned(), true);
+                let basis =
+                    Basis::new(Arc::clone(source), root.within(&file.path).to_owned(), true);
                 awaited.set_basis(
                     entry,
                     Some(Basis { fallback: file.basis.map(Box::new), is_source: true, ..basis }),
@@ -45,7 +49,8 @@ impl Clones {
         }
     }
 
-    /// Finds out by a trial, because the type of a file system does not say whether it was made with clones.
+    /// Finds out by a trial, because the type of a file system does not say whether it was made
+    /// with clones.
     fn can_clone(&mut self, root: &Root, source: &DirHandle, path: &Path) -> io::Result<bool> {
         let (device, _inode) = source.attributes(root.within(path))?.id;
         let pair = (device, root.staging.mount_of(path));

@@ -10,10 +10,12 @@ use crate::directory::path::MAX_DEPTH;
 pub struct TreeLimits {
     /// Maximum number of files, directories and links. Default: 10 million.
     pub entries: u64,
-    /// Maximum total size of the files that the receiver does not have yet, in bytes. Default: no limit but the
-    /// disk, on which [`TransferOptions::min_free_space`](crate::TransferOptions::min_free_space) stays free.
+    /// Maximum total size of the files that the receiver does not have yet, in bytes. Default: no
+    /// limit but the disk, on which
+    /// [`TransferOptions::min_free_space`](crate::TransferOptions::min_free_space) stays free.
     pub bytes: u64,
-    /// Maximum depth of nested directories. Default and maximum: 2,048, which is the limit of a path.
+    /// Maximum depth of nested directories. Default and maximum: 2,048, which is the limit of a
+    /// path.
     pub depth: usize,
 }
 
@@ -26,13 +28,13 @@ impl Default for TreeLimits {
 /// Destination of an accepted directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreeDestination {
-    /// Parent of the received directory. Octopii creates it if it does not exist. It need not be writable if the
-    /// received directory exists.
+    /// Parent of the received directory. Octopii creates it if it does not exist. It need not be
+    /// writable if the received directory exists.
     ///
     /// No other user may be able to rename files in it.
     pub dir: PathBuf,
-    /// Name of the received directory: one plain path component of at most 255 bytes. The receiver refuses
-    /// other names.
+    /// Name of the received directory: one plain path component of at most 255 bytes. The receiver
+    /// refuses other names.
     pub name: PathBuf,
     /// Treatment of an existing file or directory with this name.
     ///
@@ -40,14 +42,15 @@ pub struct TreeDestination {
     pub existing: Existing,
     /// Limits for the content.
     pub limits: TreeLimits,
-    /// Permission bits that files and directories can have. The receiver clears all others. Default: `0o777`.
+    /// Permission bits that files and directories can have. The receiver clears all others.
+    /// Default: `0o777`.
     pub mode_mask: u32,
     /// Whether to create symbolic links, if they cannot lead out of the directory. Default: no.
     pub links: bool,
     /// Whether the sender can have files removed that its source does not have. Default: no.
     ///
-    /// The sender must also be allowed to update the directory ([`Existing`]). Otherwise the transfer fails, and
-    /// creates no numbered copy.
+    /// The sender must also be allowed to update the directory ([`Existing`]). Otherwise the
+    /// transfer fails, and creates no numbered copy.
     pub delete: bool,
 }
 

@@ -41,8 +41,8 @@ pub(super) struct ReceiverDisk {
     /// Decompresses packs. `None` if compression was not agreed.
     pub(super) decompressor: Option<Decompressor>,
     pub(super) ledger: OutcomeLog,
-    /// Set once an entry has failed for lack of space or an I/O error. It can be the new name of something that the
-    /// receiver would remove.
+    /// Set once an entry has failed for lack of space or an I/O error. It can be the new name of
+    /// something that the receiver would remove.
     pub(super) disk_failure: Option<FailureReason>,
     /// The first entry that has not fitted on the disk, and the message about it.
     first_without_space: Option<String>,
@@ -55,7 +55,8 @@ pub(super) struct ReceiverDisk {
     /// `None` if the sender cannot send digests in place of files.
     pub(super) search: Option<Search>,
     clones: Clones,
-    /// Whether a file was copied from another name. A commit can then replace the content of further such files.
+    /// Whether a file was copied from another name. A commit can then replace the content of
+    /// further such files.
     pub(super) has_copies: bool,
     /// Number of threads that write small files.
     pub(super) threads: usize,
@@ -90,7 +91,11 @@ impl ReceiverDisk {
     }
 
     /// Fails if source and destination overlap. Otherwise, returns the mark of the destination.
-    pub(super) fn check_overlap(&mut self, vfs: &dyn Vfs, place: &Greeting) -> Result<u64, TransferError> {
+    pub(super) fn check_overlap(
+        &mut self,
+        vfs: &dyn Vfs,
+        place: &Greeting,
+    ) -> Result<u64, TransferError> {
         let root = &self.root;
         let missing = self.checker.terms.stands_for.as_ref().map(|dir| dir.join(&root.path));
         let path = missing.unwrap_or_else(|| root.staging.absolute(&root.path));
@@ -109,7 +114,10 @@ impl ReceiverDisk {
     }
 
     /// Checks a page. Also returns wanted entries that have already failed.
-    pub(super) fn check(&mut self, entries: Vec<Entry>) -> Result<(PageResult, Vec<Settled>), TransferError> {
+    pub(super) fn check(
+        &mut self,
+        entries: Vec<Entry>,
+    ) -> Result<(PageResult, Vec<Settled>), TransferError> {
         let mut checked = self.checker.page(&self.root, entries)?;
         if let Some(search) = &mut self.search {
             search.suggest(&self.root, &self.checker, &mut checked);
@@ -117,7 +125,10 @@ impl ReceiverDisk {
         }
         self.root.check_predictable()?;
         if let Some(policy) = &self.policy {
-            checked.corrected.iter().for_each(|(_, path)| notify(|| policy.corrected(&self.offer, path)));
+            checked
+                .corrected
+                .iter()
+                .for_each(|(_, path)| notify(|| policy.corrected(&self.offer, path)));
         }
         for Settled { path, outcome, .. } in checked.settled.drain(..) {
             self.record(&path, outcome);
@@ -132,13 +143,15 @@ impl ReceiverDisk {
         Ok((checked, failed))
     }
 
-    /// Requests the new version of a file, and returns its content if the message has it. Returns `None` if the listed
-    /// version has arrived meanwhile.
+    /// Requests the new version of a file, and returns its content if the message has it. Returns
+    /// `None` if the listed version has arrived meanwhile.
     pub(super) fn change_version(
         &mut self,
         NewVersion { entry, size, saved }: NewVersion,
     ) -> Result<Option<Result<Vec<Packed>, Settled>>, Malformed> {
-        let Some(mut listed) = self.checker.applier.requests.awaited.take(entry) else { return Ok(None) };
+        let Some(mut listed) = self.checker.applier.requests.awaited.take(entry) else {
+            return Ok(None);
+        };
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
             return Err(Malformed("a file has changed twice, or a grown one is not longer"));
         }
@@ -150,8 +163,11 @@ impl ReceiverDisk {
             }
             // The window of the sender does not cover these attributes.
             let rules = &self.checker.archive;
-            if inode.as_ref().is_some_and(|inode| inode.cost() > 0) && rules.cost() > ATTRIBUTE_WINDOW / 2 {
-                let why = "changed while too many extended attributes were in transfer: send it again";
+            if inode.as_ref().is_some_and(|inode| inode.cost() > 0)
+                && rules.cost() > ATTRIBUTE_WINDOW / 2
+            {
+                let why =
+                    "changed while too many extended attributes were in transfer: send it again";
                 return Ok(Some(Err(Settled::failed(
                     entry,
                     path,
@@ -169,7 +185,10 @@ impl ReceiverDisk {
         Ok(Some(requested.map(|()| pack).map_err(|why| Settled::failed(entry, path, why))))
     }
 
-    pub(super) fn stage(&mut self, pack: Vec<impl Into<Unpacked>>) -> Result<Vec<Settled>, TransferError> {
+    pub(super) fn stage(
+        &mut self,
+        pack: Vec<impl Into<Unpacked>>,
+    ) -> Result<Vec<Settled>, TransferError> {
         let mut pack = pack.into_iter().map(Into::into).collect();
         self.postponed = self.checker.applier.requests.postpone(&self.root, &mut pack);
         let before = self.staged.len();
@@ -186,10 +205,13 @@ impl ReceiverDisk {
         Ok(settled)
     }
 
-    /// Stages the files that the receiver has under other names. Returns the entries that still need their content.
+    /// Stages the files that the receiver has under other names. Returns the entries that still
+    /// need their content.
     pub(super) fn stage_copies(&mut self, mut digests: Vec<(u64, Digest)>) -> Vec<(u64, Digest)> {
         digests.retain(|(entry, digest)| {
-            let Some(copy) = moved::copy(&self.root, &self.checker, *entry, *digest) else { return true };
+            let Some(copy) = moved::copy(&self.root, &self.checker, *entry, *digest) else {
+                return true;
+            };
             self.staged_bytes += copy.bytes;
             self.staged.push(copy);
             self.has_copies = true;
@@ -204,7 +226,8 @@ impl ReceiverDisk {
             Tag::Pack => protocol::decode_pack(body),
             Tag::Compressed => {
                 let (len, frame) = protocol::decode_compressed(body)?;
-                let unexpected = Malformed("a compressed pack arrived, but compression was not agreed on");
+                let unexpected =
+                    Malformed("a compressed pack arrived, but compression was not agreed on");
                 let pack = self.decompressor.as_mut().ok_or(unexpected)?.decompress(&[frame], len);
                 protocol::decode_pack(&pack.ok_or(Malformed("a compressed pack is damaged"))?)
             }
@@ -230,7 +253,8 @@ impl ReceiverDisk {
                 ));
             }
             let wanted = pack.into_iter().zip(entries);
-            let wanted = wanted.filter_map(|(packed, entry)| Some(Packed { entry: entry?, ..packed }));
+            let wanted =
+                wanted.filter_map(|(packed, entry)| Some(Packed { entry: entry?, ..packed }));
             settled = self.stage(Vec::from_iter(wanted))?;
         }
         if last {
@@ -243,12 +267,20 @@ impl ReceiverDisk {
         Ok(settled)
     }
 
-    fn read_pack(&mut self, at: &Path, len: u64, offset: u64) -> Result<Vec<Packed>, TransferError> {
+    fn read_pack(
+        &mut self,
+        at: &Path,
+        len: u64,
+        offset: u64,
+    ) -> Result<Vec<Packed>, TransferError> {
         let base = &self.root.base;
         let reading = |e| TransferError::store("reading", self.root.base_path.join(at), e);
         let file = base.open(at, OpenMode::Read).map_err(reading)?;
-        let beyond = TransferError::Protocol("an unpack message names a pack beyond the end of its chunk");
-        let Some(room) = len.checked_sub(offset).and_then(|room| room.checked_sub(HEADER_LEN as u64)) else {
+        let beyond =
+            TransferError::Protocol("an unpack message names a pack beyond the end of its chunk");
+        let Some(room) =
+            len.checked_sub(offset).and_then(|room| room.checked_sub(HEADER_LEN as u64))
+        else {
             return Err(beyond);
         };
         let mut header = [0; HEADER_LEN];
@@ -262,7 +294,10 @@ impl ReceiverDisk {
         Ok(self.decode_pack(header.tag, &body.into())?)
     }
 
-    pub(super) fn arrived(&mut self, Arrival { entry, wanted, digest }: Arrival) -> Option<Settled> {
+    pub(super) fn arrived(
+        &mut self,
+        Arrival { entry, wanted, digest }: Arrival,
+    ) -> Option<Settled> {
         let at = self.root.staging.large(&wanted);
         let RequestedFile { path, size, metadata, digest: told, .. } = wanted;
         if told.is_some_and(|told| told != digest) {
@@ -287,9 +322,11 @@ impl ReceiverDisk {
         None
     }
 
-    /// Fails if a removal exceeds the limit of the sender or the terms of the policy. Changes nothing.
+    /// Fails if a removal exceeds the limit of the sender or the terms of the policy. Changes
+    /// nothing.
     pub(super) fn limit(&self, removal: Removal) -> Result<Removal, TransferError> {
-        let terms = self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
+        let terms =
+            self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
         // The only entry is the end of the root.
         if terms.refuses_empty_source
             && self.checker.manifest.is_complete()
@@ -306,13 +343,18 @@ impl ReceiverDisk {
         }
         let removed = self.ledger.tally.removed;
         let max_delete = self.checker.open.max_delete;
-        match max_delete.into_iter().chain(terms.max_delete.map(|more| more.saturating_add(removed))).min() {
+        match max_delete
+            .into_iter()
+            .chain(terms.max_delete.map(|more| more.saturating_add(removed)))
+            .min()
+        {
             Some(most) => removal.limited(most, removed),
             None => Ok(removal),
         }
     }
 
-    /// Fails if a file has not fitted on the disk, and the rules let the new versions take effect only together.
+    /// Fails if a file has not fitted on the disk, and the rules let the new versions take effect
+    /// only together.
     pub(super) fn check_all_have_fitted(&self) -> Result<(), TransferError> {
         if self.checker.applier.conventions.updates_together
             && let Some(cause) = &self.first_without_space
@@ -323,8 +365,8 @@ impl ReceiverDisk {
         Ok(())
     }
 
-    /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether all entries have
-    /// an outcome.
+    /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether
+    /// all entries have an outcome.
     pub(super) fn abandon(&mut self, is_settled: bool) {
         self.staged.drain(..).for_each(|file| file.give_up(&self.root.base));
         if let Err(e) = self.root.abandon(is_settled) {

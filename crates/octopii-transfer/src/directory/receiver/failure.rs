@@ -10,8 +10,8 @@ use crate::{EntryError, EntryOutcome, FailureReason};
 #[derive(Debug, Clone)]
 pub struct EntryFailure {
     pub(crate) error: EntryError,
-    /// Whether a healthy disk refuses the entry: by its permissions, or for its name or type. The reason in `error` cannot
-    /// tell that, because released programs expect that of an I/O error.
+    /// Whether a healthy disk refuses the entry: by its permissions, or for its name or type. The
+    /// reason in `error` cannot tell that, because released programs expect that of an I/O error.
     is_refused: bool,
 }
 
@@ -23,8 +23,12 @@ pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryFail
     use io::ErrorKind as Kind;
     move |e| {
         let reason = match e.kind() {
-            Kind::StorageFull | Kind::QuotaExceeded | Kind::FileTooLarge => FailureReason::StorageFull,
-            Kind::NotADirectory | Kind::IsADirectory | Kind::DirectoryNotEmpty => FailureReason::NameConflict,
+            Kind::StorageFull | Kind::QuotaExceeded | Kind::FileTooLarge => {
+                FailureReason::StorageFull
+            }
+            Kind::NotADirectory | Kind::IsADirectory | Kind::DirectoryNotEmpty => {
+                FailureReason::NameConflict
+            }
             _ => FailureReason::Io,
         };
         let is_refused = matches!(
@@ -51,10 +55,12 @@ impl EntryFailure {
         Self { is_refused: is_refused_by_disk(&error.message), error }
     }
 
-    /// Returns whether a disk is full or broken. The entry can then be the new name of something that the receiver would
-    /// remove. A refused entry does not count: it fails in every transfer, and so would stop removals for ever.
+    /// Returns whether a disk is full or broken. The entry can then be the new name of something
+    /// that the receiver would remove. A refused entry does not count: it fails in every transfer,
+    /// and so would stop removals for ever.
     pub(crate) fn stops_removals(&self) -> bool {
-        matches!(self.error.reason, FailureReason::StorageFull | FailureReason::Io) && !self.is_refused
+        matches!(self.error.reason, FailureReason::StorageFull | FailureReason::Io)
+            && !self.is_refused
     }
 }
 
@@ -78,7 +84,11 @@ mod tests {
         ] {
             let own = failed("writing")(kind.into());
             assert_eq!(own.stops_removals(), stops, "{kind}");
-            assert_eq!(EntryFailure::of_sender(own.error).stops_removals(), stops, "{kind} of a large file");
+            assert_eq!(
+                EntryFailure::of_sender(own.error).stops_removals(),
+                stops,
+                "{kind} of a large file"
+            );
         }
     }
 }

@@ -71,8 +71,8 @@ impl Originals {
         }
     }
 
-    /// Records that an existing file stays. Returns false if it stays for an earlier entry, which is another file at
-    /// the source.
+    /// Records that an existing file stays. Returns false if it stays for an earlier entry, which
+    /// is another file at the source.
     pub(crate) fn keep(&self, id: (u64, u64)) -> bool {
         let kept = &mut self.0.lock().kept;
         if kept.len() < MAX_KEPT { kept.insert(id) } else { !kept.contains(&id) }
@@ -98,7 +98,8 @@ impl HardLink {
     /// Creates the link under the hidden name `at`. Blocks.
     pub(crate) fn stage(&self, base: &DirHandle, at: &Path) -> Result<(), EntryFailure> {
         self.originals.check(self.first)?;
-        let kind = base.attributes(&self.first_path).map_err(failed("looking at its first name"))?.kind;
+        let kind =
+            base.attributes(&self.first_path).map_err(failed("looking at its first name"))?.kind;
         // A relative target has another meaning in another directory.
         if kind == EntryKind::Link && !self.rules.is_privileged {
             let target = base.read_link(&self.first_path).map_err(failed("reading the link"))?;
@@ -127,7 +128,8 @@ impl HardLink {
         let from = base.open(&self.first_path, OpenMode::Read)?;
         let to = base.open(at, OpenMode::CreateNew)?;
         copy_content(&*from, &*to, status.attributes.len, &|| true)?;
-        let inode = Inode::new(&status, attributes, |cause| self.rules.warnings.add(&self.path, cause));
+        let inode =
+            Inode::new(&status, attributes, |cause| self.rules.warnings.add(&self.path, cause));
         if !self.rules.admit(inode, &self.path).apply(to.inode(), &self.path) {
             to.set_attributes(status.attributes.mode & 0o777, Some(status.attributes.modified))?;
         }

@@ -14,19 +14,21 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use super::place::staging::{Staging, packs_name};
 use super::policy::{TreeOffer, TreePolicy};
 use super::requested::{RequestedFile, RequestedFiles};
-use crate::directory::protocol::chunk::{MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta};
+use crate::directory::protocol::chunk::{
+    MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta,
+};
 use crate::protocol::ResumeKey;
 use crate::receiver::partial::name::PartialName;
 use crate::receiver::partial::sweep::Sweeper;
 use crate::receiver::state::Parents;
 use crate::receiver::write::layout::Layout;
 use crate::{
-    Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    TransferError, TransferId,
+    Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk,
+    Refusal, TransferError, TransferId,
 };
 
-/// Maximum number of accepted chunks of packs that have not arrived. Higher than the number in transfer,
-/// because interrupted ones never arrive.
+/// Maximum number of accepted chunks of packs that have not arrived. Higher than the number in
+/// transfer, because interrupted ones never arrive.
 const EXPECTED: usize = 16;
 
 /// State of an incoming directory, for the receive policies of its chunks.
@@ -74,8 +76,8 @@ struct KnownPacks {
 }
 
 impl ReceivedPacks {
-    /// Registers an accepted chunk. Returns false if earlier chunks must be unpacked first, or if the number
-    /// is already known.
+    /// Registers an accepted chunk. Returns false if earlier chunks must be unpacked first, or if
+    /// the number is already known.
     fn expect(&self, number: u64) -> bool {
         let mut known = self.0.lock();
         let is_known = known.arrived.contains_key(&number) || known.expected.contains(&number);
@@ -154,7 +156,8 @@ impl Sessions {
         Some(Registered { sessions: Arc::clone(self), session, key })
     }
 
-    /// Signals an earlier transfer with the same sender and id to end. Returns whether there is one.
+    /// Signals an earlier transfer with the same sender and id to end. Returns whether there is
+    /// one.
     pub(crate) fn supersede(&self, peer: NodeId, id: TransferId) -> bool {
         let sessions = self.0.lock();
         sessions.get(&(peer, id)).inspect(|session| session.superseded.notify_one()).is_some()
@@ -199,7 +202,10 @@ impl Parents for Sessions {
 
     fn layout(&self, offer: &Offer, name: &str) -> Layout {
         let wanted = self.find(offer).and_then(|(session, entry)| session.awaited.get(entry));
-        wanted.filter(|wanted| wanted.hidden_name() == name).map(|wanted| wanted.layout).unwrap_or_default()
+        wanted
+            .filter(|wanted| wanted.hidden_name() == name)
+            .map(|wanted| wanted.layout)
+            .unwrap_or_default()
     }
 
     fn begin_partial(&self, offer: &Offer, key: ResumeKey) -> Option<PartialName> {
@@ -248,7 +254,10 @@ impl ReceivePolicy for LargeFiles {
         let (session, entry) = self.0.find(offer).ok_or_else(not_asked_for)?;
         let wanted = session.awaited.get(entry).ok_or_else(not_asked_for)?;
         if is_small(wanted.size) || offer.size != Some(wanted.size) {
-            return Err(Refusal::new(FailureCode::SizeMismatch, "the file has another size than announced"));
+            return Err(Refusal::new(
+                FailureCode::SizeMismatch,
+                "the file has another size than announced",
+            ));
         }
         Ok(Destination::File {
             dir: session.staging.prepare_large(&wanted).map_err(not_staged)?,
@@ -282,10 +291,11 @@ impl ReceivePolicy for LargeFiles {
 
     fn received(&self, received: ReceivedChunk) {
         let Some((session, entry)) = self.0.find(&received.offer) else { return };
-        // An earlier, interrupted attempt may have accepted this chunk. Use the file if the current attempt
-        // needs the same version. Otherwise, the sender would send it again.
+        // An earlier, interrupted attempt may have accepted this chunk. Use the file if the current
+        // attempt needs the same version. Otherwise, the sender would send it again.
         let is_wanted = |wanted: RequestedFile| {
-            received.location == Location::File(session.staging.absolute(&session.staging.large(&wanted)))
+            received.location
+                == Location::File(session.staging.absolute(&session.staging.large(&wanted)))
         };
         if !session.awaited.get(entry).is_some_and(is_wanted) {
             return;
@@ -312,14 +322,19 @@ impl ReceivePolicy for SharedPacks {
         }
         let dir = session.staging.prepare_packs().map_err(not_staged)?;
         if !session.packs.expect(number) {
-            return Err(Refusal::new(FailureCode::Busy, "earlier packs have not been unpacked yet"));
+            return Err(Refusal::new(
+                FailureCode::Busy,
+                "earlier packs have not been unpacked yet",
+            ));
         }
         Ok(Destination::File { dir, name: packs_name(number), existing: Existing::KeepBoth })
     }
 
     fn received(&self, received: ReceivedChunk) {
         let Some((session, number)) = self.0.find(&received.offer) else { return };
-        if received.location == Location::File(session.staging.absolute(&session.staging.packs(number))) {
+        if received.location
+            == Location::File(session.staging.absolute(&session.staging.packs(number)))
+        {
             session.packs.arrived(number, received.size);
         }
     }

@@ -1,4 +1,5 @@
-//! Checks the order and the nesting of a manifest, and gives each entry its path. Never looks at the disk.
+//! Checks the order and the nesting of a manifest, and gives each entry its path. Never looks at
+//! the disk.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -23,7 +24,8 @@ const BEHIND_THE_END: Malformed = Malformed("entries follow the end of the direc
 pub enum Order {
     /// The names of a directory ascend. The root has only an end.
     ByName,
-    /// The order of rsync: subdirectories follow all other entries. The root is the first entry, and every entry has an inode.
+    /// The order of rsync: subdirectories follow all other entries. The root is the first entry,
+    /// and every entry has an inode.
     DirectoriesLast,
 }
 
@@ -89,7 +91,8 @@ struct Level {
     prefix_len: usize,
     /// Sort key of the latest entry.
     last: Vec<u8>,
-    /// Names of the symbolic links. With directories last, the order does not show if a directory has one of them too.
+    /// Names of the symbolic links. With directories last, the order does not show if a directory
+    /// has one of them too.
     links: BTreeSet<Vec<u8>>,
 }
 
@@ -152,8 +155,12 @@ impl Manifest {
             Entry::File { name, size, mode, modified, digest, inode } => {
                 (name, Content::File { size, mode: mode.into(), modified, digest }, inode)
             }
-            Entry::Directory { name, is_optional } => (name, Content::Directory { is_optional }, None),
-            Entry::Begin { name, inode } => (name, Content::Directory { is_optional: false }, Some(inode)),
+            Entry::Directory { name, is_optional } => {
+                (name, Content::Directory { is_optional }, None)
+            }
+            Entry::Begin { name, inode } => {
+                (name, Content::Directory { is_optional: false }, Some(inode))
+            }
             Entry::Link { name, target, is_direct, inode } => {
                 (name, Content::Link { target, is_direct }, inode)
             }
@@ -174,11 +181,16 @@ impl Manifest {
         }
         if listed.is_directory() && !listed.is_root() {
             let len = parent.prefix_len + listed.name.len();
-            // A correct sender omits such a directory. The limit also applies to refused directories, because they take memory too.
+            // A correct sender omits such a directory. The limit also applies to refused
+            // directories, because they take memory too.
             if depth >= MAX_DEPTH || len > MAX_DIRECTORY_PATH {
                 return Err(Malformed("directories are nested too deeply"));
             }
-            self.levels.push(Level { path: listed.path.clone(), prefix_len: len + 1, ..Level::default() });
+            self.levels.push(Level {
+                path: listed.path.clone(),
+                prefix_len: len + 1,
+                ..Level::default()
+            });
         }
         Ok(Item::Entry(listed))
     }
@@ -252,7 +264,9 @@ mod tests {
                 '<' => Entry::End { mode: 0, modified, is_incomplete: false, inode: Some(inode) },
                 '/' if order == Order::ByName => Entry::Directory { name, is_optional: false },
                 '/' => Entry::Begin { name, inode },
-                '@' => Entry::Link { name, target: b"x".into(), is_direct: false, inode: Some(inode) },
+                '@' => {
+                    Entry::Link { name, target: b"x".into(), is_direct: false, inode: Some(inode) }
+                }
                 _ => Entry::Special { name, kind: SpecialFile::Pipe, inode },
             }
         };

@@ -1,4 +1,5 @@
-//! Sets the owner, the extended attributes, the mode and the time of the entries of a directory. All functions block.
+//! Sets the owner, the extended attributes, the mode and the time of the entries of a directory.
+//! All functions block.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use crate::protocol::inode::Inode;
 use crate::receiver::write::archived::{ArchiveRules, Archived};
 use crate::warnings::Warnings;
 
-/// Derives the metadata of one entry from that of its source, which can still change in transit. It reports its errors itself.
+/// Derives the metadata of one entry from that of its source, which can still change in transit. It
+/// reports its errors itself.
 pub trait SetMetadata: Send + Sync + fmt::Debug {
     /// Gives the entry its final metadata.
     fn set(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode);
@@ -24,7 +26,8 @@ pub trait SetMetadata: Send + Sync + fmt::Debug {
 pub struct Metadata {
     pub(crate) mode: u32,
     pub(crate) modified: Timestamp,
-    /// Present in an archive transfer. Mode and time above then serve only an entry whose inode is not accessible.
+    /// Present in an archive transfer. Mode and time above then serve only an entry whose inode is
+    /// not accessible.
     pub(crate) archived: Option<Arc<Archived>>,
     /// Takes the place of the rules of an archive.
     setter: Option<Arc<dyn SetMetadata>>,
@@ -45,16 +48,17 @@ impl Stated {
 }
 
 impl Metadata {
-    /// Returns what the policy allows the entry at `path`. A `setter` gets the whole inode, and decides by itself.
+    /// Returns what the policy allows the entry at `path`. A `setter` gets the whole inode, and
+    /// decides by itself.
     pub(crate) fn new(
         rules: &Arc<ArchiveRules>,
         path: &Path,
         stated: Stated,
         setter: Option<Arc<dyn SetMetadata>>,
     ) -> Self {
-        let archived = stated
-            .inode
-            .map(|inode| if setter.is_some() { rules.hold(inode) } else { rules.admit(inode, path) });
+        let archived = stated.inode.map(|inode| {
+            if setter.is_some() { rules.hold(inode) } else { rules.admit(inode, path) }
+        });
         Self { mode: stated.mode & rules.mode_mask, modified: stated.modified, archived, setter }
     }
 
@@ -63,7 +67,8 @@ impl Metadata {
         Self::new(rules, path, stated, self.setter.clone())
     }
 
-    /// Sets the metadata of an archive transfer. Returns false in another transfer, or if the inode is not accessible.
+    /// Sets the metadata of an archive transfer. Returns false in another transfer, or if the inode
+    /// is not accessible.
     pub(crate) fn set_inode(
         &self,
         open: impl FnOnce() -> io::Result<Box<dyn VfsInode>>,
@@ -76,11 +81,17 @@ impl Metadata {
     }
 
     /// Sets the metadata of an open file that will get the name `path`.
-    pub(crate) fn set_on_file(&self, file: &dyn VfsFile, path: &Path, warnings: &Warnings) -> io::Result<()> {
+    pub(crate) fn set_on_file(
+        &self,
+        file: &dyn VfsFile,
+        path: &Path,
+        warnings: &Warnings,
+    ) -> io::Result<()> {
         if self.set_inode(|| file.inode(), path) {
             return Ok(());
         }
-        warnings.set_attributes(path, Some(self.modified), |time| file.set_attributes(self.mode, time))
+        warnings
+            .set_attributes(path, Some(self.modified), |time| file.set_attributes(self.mode, time))
     }
 
     /// Sets the metadata of the file at `hidden`, which will get the name `path`.
@@ -94,12 +105,13 @@ impl Metadata {
         if self.set_inode(|| base.open_inode(hidden), path) {
             return Ok(());
         }
-        warnings
-            .set_attributes(path, Some(self.modified), |time| base.set_attributes(hidden, self.mode, time))
+        warnings.set_attributes(path, Some(self.modified), |time| {
+            base.set_attributes(hidden, self.mode, time)
+        })
     }
 
-    /// Sets the metadata of a file or a directory under its final name. If it `may_be_set`, looks first, because a
-    /// change would give the next sync something to write.
+    /// Sets the metadata of a file or a directory under its final name. If it `may_be_set`, looks
+    /// first, because a change would give the next sync something to write.
     pub(crate) fn set_in_place(
         &self,
         base: &dyn VfsDir,
@@ -111,7 +123,9 @@ impl Metadata {
             return Ok(());
         }
         if may_be_set
-            && base.attributes(path).is_ok_and(|it| it.mode == self.mode && it.modified == self.modified)
+            && base
+                .attributes(path)
+                .is_ok_and(|it| it.mode == self.mode && it.modified == self.modified)
         {
             return Ok(());
         }

@@ -1,11 +1,13 @@
 //! Receives a directory. Each entry passes one pipeline, which [`checker`] drives:
 //!
 //! 1. [`manifest`] checks its place in the order of the sender.
-//! 2. [`rules`] decide about it, without changing it: those of a mirror, of a release or of `octopii rsync`.
+//! 2. [`rules`] decide about it, without changing it: those of a mirror, of a release or of
+//!    `octopii rsync`.
 //! 3. [`apply`] carries the decision out, or only reports it in a dry run.
 //! 4. [`metadata`] gives it its owner, attributes, mode and time.
 //!
-//! [`admission`] accepts the transfer, [`session`] exchanges the messages, and [`disk`] has the state for blocking threads.
+//! [`admission`] accepts the transfer, [`session`] exchanges the messages, and [`disk`] has the
+//! state for blocking threads.
 
 pub(crate) mod admission;
 mod apply;

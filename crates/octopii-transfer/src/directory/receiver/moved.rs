@@ -1,7 +1,8 @@
 //! Finds wanted files that the receiver has under another name, and clones or copies them.
 //!
-//! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender for the digest, and
-//! verifies its copy. A hard link is the last resort on a full disk, because a limit or an interruption can still keep the old name.
+//! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender
+//! for the digest, and verifies its copy. A hard link is the last resort on a full disk, because a
+//! limit or an interruption can still keep the old name.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -27,13 +28,13 @@ use crate::directory::protocol::chunk::is_small;
 
 /// A file up to this size costs no more than its digest, in bytes.
 const TINY: u64 = 32;
-/// The search takes about as long as the missing files would. It looks at `FIRST_LOOKS` entries, at `LOOKS_PER_FILE`
-/// more for each missing file, and at one more for each `BYTES_PER_LOOK` of it.
+/// The search takes about as long as the missing files would. It looks at `FIRST_LOOKS` entries, at
+/// `LOOKS_PER_FILE` more for each missing file, and at one more for each `BYTES_PER_LOOK` of it.
 const FIRST_LOOKS: u64 = 1024;
 const LOOKS_PER_FILE: u64 = 64;
 const BYTES_PER_LOOK: u64 = 512;
-/// This number of replaced files in a page suggests that a directory has taken the name of another one. Each of them then
-/// pays for `LOOKS_PER_CHANGE` entries.
+/// This number of replaced files in a page suggests that a directory has taken the name of another
+/// one. Each of them then pays for `LOOKS_PER_CHANGE` entries.
 const MANY_CHANGES: usize = 32;
 const LOOKS_PER_CHANGE: u64 = 16;
 /// Space that copies leave for new directories, if a link can take their place, in bytes.
@@ -45,10 +46,12 @@ const MAX_HELD: usize = 32;
 const MAX_BYTES: usize = 32 << 20;
 /// Estimated memory for a path beyond its bytes.
 const PATH_COST: usize = 96;
-/// A file of a release has a second key with this time. It keeps the time of an earlier version, and a fresh checkout has new ones.
+/// A file of a release has a second key with this time. It keeps the time of an earlier version,
+/// and a fresh checkout has new ones.
 const ANY_TIME: Timestamp = Timestamp { seconds: i64::MIN, nanoseconds: 0 };
 
-/// Size, time and the path from its end. Files with the longest common end of their paths are thus neighbours.
+/// Size, time and the path from its end. Files with the longest common end of their paths are thus
+/// neighbours.
 type Key = (u64, Timestamp, Vec<u8>);
 
 fn key(size: u64, modified: Timestamp, path: &Path) -> Key {
@@ -97,7 +100,8 @@ struct PagePeers {
 impl PagePeers {
     fn of(wanted: &[Wanted<'_>]) -> Self {
         let mut peers = Self::default();
-        // Tiny files count too, because a rotation leaves an empty file in the place of the content.
+        // Tiny files count too, because a rotation leaves an empty file in the place of the
+        // content.
         for Wanted { file, old, .. } in wanted {
             if let Some(old) = old
                 && old.kind == EntryKind::File
@@ -110,7 +114,8 @@ impl PagePeers {
     }
 }
 
-/// The files of a [`Place`], as far as the search has come. It begins with the first file that is worth it.
+/// The files of a [`Place`], as far as the search has come. It begins with the first file that is
+/// worth it.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     files: BTreeSet<Key>,
@@ -126,7 +131,8 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Changes the verdict on each wanted file of a page for which the receiver may have the content. Blocks.
+    /// Changes the verdict on each wanted file of a page for which the receiver may have the
+    /// content. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
         let requests = &checker.applier.requests;
         let place = Place { root, snapshot: checker.rules.first_snapshot() };
@@ -161,12 +167,14 @@ impl Search {
         }
     }
 
-    /// Starts the search if one of the files is worth it. Returns the number of entries that they pay for.
+    /// Starts the search if one of the files is worth it. Returns the number of entries that they
+    /// pay for.
     fn plan_looks(&mut self, root: &Root, checker: &Checker, wanted: &[Wanted<'_>]) -> u64 {
         let has_many_changes = wanted.iter().filter(|it| it.old.is_some()).count() >= MANY_CHANGES;
         let mut looks = 0_u64;
         for Wanted { file, old, .. } in wanted.iter().filter(|it| it.file.size > TINY) {
-            // Most files that exist have only changed, so they get a shorter search, which a missing file replaces.
+            // Most files that exist have only changed, so they get a shorter search, which a
+            // missing file replaces.
             let is_first = match old {
                 None => !self.is_for_missing,
                 Some(_) => self.start.is_none() && (has_many_changes || !is_small(file.size)),
@@ -205,24 +213,29 @@ impl Search {
         let Wanted { file, old, .. } = wanted;
         let modified = file.metadata.modified;
         let fits = |it: Attributes| it.len == file.size && it.modified == modified;
-        // Size and time say nothing if other content has them too, and a wrong guess delays the difference.
+        // Size and time say nothing if other content has them too, and a wrong guess delays the
+        // difference.
         if old.is_some_and(|old| old.kind != EntryKind::File || fits(old)) {
             return None;
         }
         let has_its_name = |path: &PathBuf| path.file_name() == file.path.file_name();
         let is_distinct = old.is_none() || peers.alike[&(file.size, modified)] == 1;
-        let by_time = |files| find(files, file, modified).filter(|(_, it)| is_distinct || has_its_name(it));
-        let near = by_time(&peers.replaced).filter(|(_, path)| is_searched(place.root, checker, path, false));
+        let by_time =
+            |files| find(files, file, modified).filter(|(_, it)| is_distinct || has_its_name(it));
+        let near = by_time(&peers.replaced)
+            .filter(|(_, path)| is_searched(place.root, checker, path, false));
         // An earlier page can have replaced what the search has seen.
         let far = by_time(&self.files).filter(|(end, path)| {
-            near.as_ref().is_none_or(|(near, _)| end > near) && place.attributes(path).is_some_and(fits)
+            near.as_ref().is_none_or(|(near, _)| end > near)
+                && place.attributes(path).is_some_and(fits)
         });
         let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
         let replaced = near.as_ref().map(|(_, path)| path.clone());
         let is_held = near.is_some() && far.is_none() && Arc::strong_count(&self.held) <= most;
         // Small files share a size by chance, and pieces of a large one by design.
         let is_likely = |(_, path): &(_, PathBuf)| {
-            old.is_none() && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))
+            old.is_none()
+                && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))
         };
         let by_size = || find(&self.files, file, ANY_TIME).filter(is_likely);
         let (_, path) = far.or(near).or_else(by_size)?;
@@ -248,7 +261,8 @@ impl Search {
         }
     }
 
-    /// Looks at one entry. Returns `None` at the end. What cannot be read is sent again, so errors do not matter.
+    /// Looks at one entry. Returns `None` at the end. What cannot be read is sent again, so errors
+    /// do not matter.
     fn step(&mut self, place: &Place<'_>, checker: &Checker) -> Option<()> {
         let Some((dir, names)) = &mut self.current else {
             let dir = self.dirs.pop_front()?;
@@ -256,7 +270,9 @@ impl Search {
             self.current = place.dir().list(place.locate(&dir)).ok().map(|names| (dir, names));
             return Some(());
         };
-        let Some(path) = names.find(|name| !is_own_name(name.as_bytes())).map(|name| dir.join(name)) else {
+        let Some(path) =
+            names.find(|name| !is_own_name(name.as_bytes())).map(|name| dir.join(name))
+        else {
             return self.current.take().map(drop);
         };
         let Some(found) = place.attributes(&path) else { return Some(()) };
@@ -284,13 +300,19 @@ impl Search {
     }
 }
 
-/// Returns one of `files` with this size and time. Of several, it has the longest common end with the wanted path. The number
-/// is the length of that end.
-fn find(files: &BTreeSet<Key>, file: &RequestedFile, modified: Timestamp) -> Option<(usize, PathBuf)> {
+/// Returns one of `files` with this size and time. Of several, it has the longest common end with
+/// the wanted path. The number is the length of that end.
+fn find(
+    files: &BTreeSet<Key>,
+    file: &RequestedFile,
+    modified: Timestamp,
+) -> Option<(usize, PathBuf)> {
     let wanted = key(file.size, modified, &file.path);
     let neighbours = [files.range(..&wanted).next_back(), files.range(&wanted..).next()];
-    let similar = neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
-    let ends = similar.map(|it| (it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count(), &it.2));
+    let similar =
+        neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
+    let ends =
+        similar.map(|it| (it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count(), &it.2));
     let (end, reversed) = ends.max()?;
     Some((end, OsString::from_vec(reversed.iter().rev().copied().collect()).into()))
 }
@@ -301,13 +323,14 @@ fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) 
         return false;
     }
     let path = root.within(path);
-    let is_excluded =
-        [&checker.terms.exclude, &checker.protected].iter().any(|it| it.matches(path, is_directory));
+    let is_excluded = [&checker.terms.exclude, &checker.protected]
+        .iter()
+        .any(|it| it.matches(path, is_directory));
     (path == "" || !is_excluded) && checker.rules.is_searched(path, is_directory)
 }
 
-/// Copies the basis of a wanted file under a hidden name, if it has this `digest`. Returns `None` if the sender must
-/// send the content after all. Blocks.
+/// Copies the basis of a wanted file under a hidden name, if it has this `digest`. Returns `None`
+/// if the sender must send the content after all. Blocks.
 pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -> Option<Staged> {
     let requests = &checker.applier.requests;
     let wanted = requests.awaited.get(entry)?;
@@ -349,16 +372,26 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
         return None;
     }
     let RequestedFile { path, size, metadata, .. } = wanted;
-    Some(Staged { metadata: (!is_linked).then_some(metadata), ..Staged::new(entry, at, path, size) })
+    Some(Staged {
+        metadata: (!is_linked).then_some(metadata),
+        ..Staged::new(entry, at, path, size)
+    })
 }
 
-/// Gives `old` the hidden name `at`, if it has the length and all the metadata that its copy would get.
+/// Gives `old` the hidden name `at`, if it has the length and all the metadata that its copy would
+/// get.
 fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> io::Result<bool> {
     let base = &root.base;
     let trial = root.staging.beside(&wanted.path);
     let describe = || -> io::Result<_> {
         let Status { attributes, owner, .. } = base.status(&trial)?;
-        Ok((attributes.kind, attributes.mode, attributes.modified, owner, base.extended_attributes(&trial)?))
+        Ok((
+            attributes.kind,
+            attributes.mode,
+            attributes.modified,
+            owner,
+            base.extended_attributes(&trial)?,
+        ))
     };
     let link = || {
         wanted.metadata.set_on_file(
@@ -380,9 +413,12 @@ fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> i
     linked
 }
 
-/// Returns whether the transfer may remove or replace the `old` name. The names of a file that was only duplicated should stay apart.
+/// Returns whether the transfer may remove or replace the `old` name. The names of a file that was
+/// only duplicated should stay apart.
 fn may_go(checker: &Checker, old: &Basis) -> bool {
     let removes = checker.open.delete && checker.applier.conventions.links_moved;
     removes
-        && (!checker.manifest.is_complete() || checker.applier.extras.may_cover(&old.path) || old.is_replaced)
+        && (!checker.manifest.is_complete()
+            || checker.applier.extras.may_cover(&old.path)
+            || old.is_replaced)
 }

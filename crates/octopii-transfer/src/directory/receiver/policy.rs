@@ -13,10 +13,12 @@ use octopii_vfs::Attributes;
 use super::destination::{TreeDestination, TreeLimits};
 use super::place::kind::RootKind;
 use super::rules::RuleSet;
-use crate::{Digest, EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport};
+use crate::{
+    Digest, EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport,
+};
 
-/// A directory that a peer offers to send. Only `peer` and `remote_addr` are verified. The sender chooses all
-/// other fields.
+/// A directory that a peer offers to send. Only `peer` and `remote_addr` are verified. The sender
+/// chooses all other fields.
 #[derive(Debug, Clone)]
 pub struct TreeOffer {
     /// Id of the transfer.
@@ -27,11 +29,11 @@ pub struct TreeOffer {
     pub name: PathBuf,
     /// Data from the sending application. At most 64 KiB.
     pub meta: Bytes,
-    /// Whether the sender requests the removal of everything that its source does not have. The receiver
-    /// refuses this unless [`TreeDestination::delete`] allows it.
+    /// Whether the sender requests the removal of everything that its source does not have. The
+    /// receiver refuses this unless [`TreeDestination::delete`] allows it.
     pub delete: bool,
-    /// Whether this is a dry run. The receiver then changes nothing, and calls only `accept` and `terms` of the
-    /// policy. See [`TreeTerms::reports_dry_run`].
+    /// Whether this is a dry run. The receiver then changes nothing, and calls only `accept` and
+    /// `terms` of the policy. See [`TreeTerms::reports_dry_run`].
     pub dry_run: bool,
     /// Identity of the sender, from its verified certificate.
     pub peer: PeerIdentity,
@@ -39,30 +41,35 @@ pub struct TreeOffer {
     pub remote_addr: SocketAddr,
 }
 
-/// Rules of the receiver for one directory, beyond its [`TreeDestination`]. They hold under any options of the
-/// sender, so a node that has requested the directory need not trust the sender with them.
+/// Rules of the receiver for one directory, beyond its [`TreeDestination`]. They hold under any
+/// options of the sender, so a node that has requested the directory need not trust the sender with
+/// them.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct TreeTerms {
     /// Entries that are neither written nor removed. Default: those that the sender excludes.
     pub exclude: Exclude,
-    /// Maximum number of entries to remove; see [`TransferPlan::max_delete`](crate::TransferPlan::max_delete).
-    /// A later answer of the policy counts from that moment. Default: the limit of the sender.
+    /// Maximum number of entries to remove; see
+    /// [`TransferPlan::max_delete`](crate::TransferPlan::max_delete). A later answer of the policy
+    /// counts from that moment. Default: the limit of the sender.
     pub max_delete: Option<u64>,
-    /// Whether the transfer fails instead of removing anything if the source has no entries. Default: no.
+    /// Whether the transfer fails instead of removing anything if the source has no entries.
+    /// Default: no.
     pub refuses_empty_source: bool,
-    /// Whether the transfer fails at anything that only an [archive](crate::TransferPlan::archive) has, such as a
-    /// hard link or an extended attribute. Default: no.
+    /// Whether the transfer fails at anything that only an [archive](crate::TransferPlan::archive)
+    /// has, such as a hard link or an extended attribute. Default: no.
     pub refuses_archive: bool,
     /// Whether an empty directory with the name is used under every [`Existing`]. Default: no.
     pub uses_empty_directory: bool,
     /// Whether the policy also gets the entries and the result of a dry run. Default: no.
     pub reports_dry_run: bool,
-    /// Older copies to link from, at any path; see [`TransferPlan::link_dest`](crate::TransferPlan::link_dest). Those
-    /// of the sender follow them. Default: none.
+    /// Older copies to link from, at any path; see
+    /// [`TransferPlan::link_dest`](crate::TransferPlan::link_dest). Those of the sender follow
+    /// them. Default: none.
     #[doc(hidden)]
     pub link_dest: Vec<PathBuf>,
-    /// Digests that files of those copies should have, by device and inode. A file is not read for other content.
+    /// Digests that files of those copies should have, by device and inode. A file is not read for
+    /// other content.
     #[doc(hidden)]
     pub known_digests: Arc<BTreeMap<(u64, u64), Digest>>,
     /// Whether the sender can link from any directory that this process can read, as after a login.
@@ -71,7 +78,8 @@ pub struct TreeTerms {
     /// Real path of a missing directory that [`TreeDestination::dir`] stands for in a dry run.
     #[doc(hidden)]
     pub stands_for: Option<PathBuf>,
-    /// Replaces [`TransferOptions::idle_timeout`](crate::TransferOptions::idle_timeout) for the directory, but not for its large files.
+    /// Replaces [`TransferOptions::idle_timeout`](crate::TransferOptions::idle_timeout) for the
+    /// directory, but not for its large files.
     #[doc(hidden)]
     pub idle_timeout: Option<std::time::Duration>,
     /// How the receiver opens the directory.
@@ -80,7 +88,8 @@ pub struct TreeTerms {
     /// What decides about its entries.
     #[doc(hidden)]
     pub rules: RuleSet,
-    /// The directory of a sender in this process. Its large files are cloned where the file system can.
+    /// The directory of a sender in this process. Its large files are cloned where the file system
+    /// can.
     #[doc(hidden)]
     pub local_source: Option<octopii_vfs::DirHandle>,
 }
@@ -106,10 +115,12 @@ pub struct ReceivedTree {
 pub trait TreePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     ///
-    /// The receiver also asks with a dry run for each name in [`link_dest`](crate::TransferPlan::link_dest).
+    /// The receiver also asks with a dry run for each name in
+    /// [`link_dest`](crate::TransferPlan::link_dest).
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal>;
 
-    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that do not permit it. Default: no.
+    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that
+    /// do not permit it. Default: no.
     fn admits_limited(&self, _offer: &TreeOffer, _rights: &Rights) -> bool {
         false
     }
@@ -122,8 +133,8 @@ pub trait TreePolicy: Send + Sync + 'static {
 
     /// Called with the outcome of each entry, in no particular order.
     ///
-    /// Stored files are durable at this point. Removals are durable when [`received`](Self::received) is
-    /// called.
+    /// Stored files are durable at this point. Removals are durable when
+    /// [`received`](Self::received) is called.
     fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
         let _ = (offer, path, outcome);
     }
@@ -138,38 +149,41 @@ pub trait TreePolicy: Send + Sync + 'static {
     #[doc(hidden)]
     fn receiving(&self, _offer: &TreeOffer, _path: &Path, _verified: u64) {}
 
-    /// Called for a large file that the receiver has hashed itself, with the attributes that it is about to get.
+    /// Called for a large file that the receiver has hashed itself, with the attributes that it is
+    /// about to get.
     #[doc(hidden)]
     fn hashed(&self, _offer: &TreeOffer, _file: Attributes, _digest: Digest) {}
 
     /// Called when all entries have an outcome, before the sender gets its acknowledgement.
     ///
-    /// If the acknowledgement is lost and the sender repeats the transfer, this method is called again.
+    /// If the acknowledgement is lost and the sender repeats the transfer, this method is called
+    /// again.
     fn received(&self, received: ReceivedTree);
 
-    /// Called when an accepted transfer has failed. Completed files remain, and a repeated transfer does not
-    /// send them again.
+    /// Called when an accepted transfer has failed. Completed files remain, and a repeated transfer
+    /// does not send them again.
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
         let _ = (offer, error);
     }
 
-    /// Returns the parent directories of received directories. When the policy is installed, the receiver
-    /// removes temporary files of a crashed process from them.
+    /// Returns the parent directories of received directories. When the policy is installed, the
+    /// receiver removes temporary files of a crashed process from them.
     fn directories(&self) -> Vec<PathBuf> {
         Vec::new()
     }
 
-    /// Returns whether [`Existing::KeepBoth`] also keeps a complete directory of the same source, instead of
-    /// updating it. An interrupted transfer still continues in its directory. Default: no.
+    /// Returns whether [`Existing::KeepBoth`] also keeps a complete directory of the same source,
+    /// instead of updating it. An interrupted transfer still continues in its directory. Default:
+    /// no.
     fn is_fresh(&self) -> bool {
         false
     }
 
-    /// Returns whether the sender of an accepted offer can choose owners, set-id bits and all extended attributes,
-    /// and can create devices and any symbolic link. Default: no.
+    /// Returns whether the sender of an accepted offer can choose owners, set-id bits and all
+    /// extended attributes, and can create devices and any symbolic link. Default: no.
     ///
-    /// If this process runs as root, such a sender can gain the rights of root. The receiver still never follows a
-    /// link.
+    /// If this process runs as root, such a sender can gain the rights of root. The receiver still
+    /// never follows a link.
     fn is_privileged(&self, offer: &TreeOffer) -> bool {
         let _ = offer;
         false
@@ -234,8 +248,8 @@ impl TreeInbox {
         self
     }
 
-    /// Sets whether senders can choose owners, set-id bits and all extended attributes, and can create devices and
-    /// any symbolic link; see [`TreePolicy::is_privileged`].
+    /// Sets whether senders can choose owners, set-id bits and all extended attributes, and can
+    /// create devices and any symbolic link; see [`TreePolicy::is_privileged`].
     #[must_use]
     pub fn privileged(mut self, privileged: bool) -> Self {
         self.is_privileged = privileged;
@@ -250,8 +264,8 @@ impl TreeInbox {
         self
     }
 
-    /// Sets a callback for received directories. It runs on a blocking thread, before the sender gets its
-    /// acknowledgement.
+    /// Sets a callback for received directories. It runs on a blocking thread, before the sender
+    /// gets its acknowledgement.
     #[must_use]
     pub fn on_received(mut self, f: impl Fn(ReceivedTree) + Send + Sync + 'static) -> Self {
         self.on_received = Some(Box::new(f));

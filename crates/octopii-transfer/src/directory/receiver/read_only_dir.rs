@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use octopii_vfs::{
-    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, Names, OpenMode, Status, Timestamp,
-    VfsDir,
+    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, Names, OpenMode, Status,
+    Timestamp, VfsDir,
 };
 
 use crate::{FailureCode, TransferError, display_path};
@@ -39,8 +39,10 @@ impl ReadOnlyDir {
 
     fn is_unreadable(&self, dir: &Path) -> bool {
         let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-        // If the directory cannot be searched, `attributes` fails for any name in it, even a missing one.
-        self.dir.list(dir).is_err_and(is_denied) || self.dir.attributes(&dir.join("x")).is_err_and(is_denied)
+        // If the directory cannot be searched, `attributes` fails for any name in it, even a
+        // missing one.
+        self.dir.list(dir).is_err_and(is_denied)
+            || self.dir.attributes(&dir.join("x")).is_err_and(is_denied)
     }
 }
 
@@ -89,7 +91,9 @@ impl VfsDir for ReadOnlyDir {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         match mode {
             OpenMode::Read => self.dir.open(path, mode),
-            OpenMode::ReadWrite | OpenMode::CreateNew => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+            OpenMode::ReadWrite | OpenMode::CreateNew => {
+                Err(io::ErrorKind::ReadOnlyFilesystem.into())
+            }
         }
     }
 

@@ -15,7 +15,8 @@ use crate::Digest;
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
 use crate::receiver::write::layout::Layout;
 
-/// Length of the part of a [hidden name](RequestedFile::hidden_name) that all versions of a file share.
+/// Length of the part of a [hidden name](RequestedFile::hidden_name) that all versions of a file
+/// share.
 pub(crate) const HIDDEN_NAME_START: usize = 17;
 
 /// A requested file.
@@ -39,20 +40,31 @@ pub struct Basis {
     pub(crate) path: PathBuf,
     /// Whether it is worth a comparison of the digests.
     pub(crate) may_be_equal: bool,
-    /// The open file, if this transfer can replace it before its copy, and a token that counts such files.
+    /// The open file, if this transfer can replace it before its copy, and a token that counts such
+    /// files.
     pub(crate) held: Option<(FileHandle, Arc<()>)>,
     /// The older version of the wanted file, if this basis is only a guess at a moved file.
     pub(crate) fallback: Option<Box<Self>>,
-    /// Whether this is the source of a local copy. It can change, so a difference must not refer to it.
+    /// Whether this is the source of a local copy. It can change, so a difference must not refer to
+    /// it.
     pub(crate) is_source: bool,
     /// Whether the transfer is known to give its name to another file.
     pub(crate) is_replaced: bool,
 }
 
 impl Basis {
-    /// Names a file by its directory and path. If it `may_be_equal`, the receiver first compares the digests.
+    /// Names a file by its directory and path. If it `may_be_equal`, the receiver first compares
+    /// the digests.
     pub fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
-        Self { dir, path, may_be_equal, held: None, fallback: None, is_source: false, is_replaced: false }
+        Self {
+            dir,
+            path,
+            may_be_equal,
+            held: None,
+            fallback: None,
+            is_source: false,
+            is_replaced: false,
+        }
     }
 
     /// Returns the file to which a difference can refer.
@@ -64,8 +76,8 @@ impl Basis {
 impl RequestedFile {
     /// Returns the name of a large file before its rename.
     ///
-    /// The name is unique for each version of a file. A chunk from an earlier attempt can thus arrive while
-    /// the next attempt sends a newer version.
+    /// The name is unique for each version of a file. A chunk from an earlier attempt can thus
+    /// arrive while the next attempt sends a newer version.
     pub(crate) fn hidden_name(&self) -> String {
         let Timestamp { seconds, nanoseconds } = self.metadata.modified;
         let version = [
@@ -94,7 +106,8 @@ pub(crate) struct RequestedFiles {
     offered: Mutex<BTreeMap<u64, u64>>,
     /// Entries of the files that have arrived.
     arrived: Mutex<BTreeSet<u64>>,
-    /// Permits for large files. They replace the permits of the service, because the directory already has one.
+    /// Permits for large files. They replace the permits of the service, because the directory
+    /// already has one.
     places: Arc<Semaphore>,
 }
 
@@ -116,7 +129,12 @@ impl RequestedFiles {
 
     /// Returns the paths of the large files that have not arrived.
     pub(crate) fn large_paths(&self) -> Vec<PathBuf> {
-        self.files.lock().values().filter(|file| !is_small(file.size)).map(|file| file.path.clone()).collect()
+        self.files
+            .lock()
+            .values()
+            .filter(|file| !is_small(file.size))
+            .map(|file| file.path.clone())
+            .collect()
     }
 
     pub(crate) fn set_basis(&self, entry: u64, basis: Option<Basis>) {
@@ -130,7 +148,8 @@ impl RequestedFiles {
         Arc::clone(&self.places)
     }
 
-    /// Returns the size of the largest file that can be running beside this one, which has its permit.
+    /// Returns the size of the largest file that can be running beside this one, which has its
+    /// permit.
     pub(crate) fn offered_beside(&self, entry: u64) -> u64 {
         let is_alone = self.places.available_permits() + 1 >= LARGE_AT_ONCE;
         let offered = self.offered.lock();
@@ -142,7 +161,8 @@ impl RequestedFiles {
             .unwrap_or(0)
     }
 
-    /// Takes a file that has arrived. It is in progress until [`settle`](Self::settle) or [`add`](Self::add).
+    /// Takes a file that has arrived. It is in progress until [`settle`](Self::settle) or
+    /// [`add`](Self::add).
     pub(crate) fn take(&self, entry: u64) -> Option<RequestedFile> {
         let wanted = self.files.lock().remove(&entry)?;
         self.missing_bytes.fetch_sub(wanted.size, Ordering::Relaxed);

@@ -1,6 +1,8 @@
-//! Decides what becomes of one entry. A decision changes none of the user's entries, only hidden files of the rules.
+//! Decides what becomes of one entry. A decision changes none of the user's entries, only hidden
+//! files of the rules.
 //!
-//! [`mirror`] has the rules of `send` and `get`, and [`release`] varies them. `octopii rsync` brings its own.
+//! [`mirror`] has the rules of `send` and `get`, and [`release`] varies them. `octopii rsync`
+//! brings its own.
 
 pub(super) mod mirror;
 pub(super) mod release;
@@ -51,32 +53,41 @@ pub trait Rules: Send + Sync + fmt::Debug {
         place: &'a Place<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure>;
 
-    /// Called when an entry is durable, is left out, or has failed. A directory only needs to be open.
+    /// Called when an entry is durable, is left out, or has failed. A directory only needs to be
+    /// open.
     fn settle(&self, _entry: u64, _has_failed: bool) {}
 
-    /// Called when all entries are settled, before the removal of those that the source lacks. Once `is_stopped` returns true,
-    /// no further entry may change.
+    /// Called when all entries are settled, before the removal of those that the source lacks. Once
+    /// `is_stopped` returns true, no further entry may change.
     fn finish(&self, _is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         Ok(())
     }
 
-    /// Returns the older snapshot in which the search for moved files looks, in place of the destination.
+    /// Returns the older snapshot in which the search for moved files looks, in place of the
+    /// destination.
     fn first_snapshot(&self) -> Option<DirHandle> {
         None
     }
 
-    /// Returns whether that search may look at an entry, and into a directory. `path` is below the root.
+    /// Returns whether that search may look at an entry, and into a directory. `path` is below the
+    /// root.
     fn is_searched(&self, _path: &Path, _is_directory: bool) -> bool {
         true
     }
 
-    /// Returns whether an entry that the source lacks must stay. `is_inner` is set inside a removed directory.
+    /// Returns whether an entry that the source lacks must stay. `is_inner` is set inside a removed
+    /// directory.
     fn protects(&self, _base: &DirHandle, _path: &Path, _found: &Status, _is_inner: bool) -> bool {
         false
     }
 
     /// Calls `remove` and returns true, unless the entry must stay.
-    fn remove(&self, _path: &Path, _found: &Status, remove: &dyn Fn() -> io::Result<()>) -> io::Result<bool> {
+    fn remove(
+        &self,
+        _path: &Path,
+        _found: &Status,
+        remove: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<bool> {
         remove().map(|()| true)
     }
 }
@@ -92,7 +103,8 @@ pub struct Conventions {
     pub fails_content_of_failed: bool,
     /// Whether a directory fails with its content if the entries to remove cannot be listed.
     pub needs_listing: bool,
-    /// Whether an entry fails if the file system has it under another spelling. Only a transfer that removes finds that out.
+    /// Whether an entry fails if the file system has it under another spelling. Only a transfer
+    /// that removes finds that out.
     pub refuses_aliases: bool,
     /// Whether a dry run checks the limits and the free space.
     pub predicts_space: bool,
@@ -100,7 +112,8 @@ pub struct Conventions {
     pub finds_moved_by_size: bool,
     /// Whether a transfer that removes entries can link a moved file, if its copy does not fit.
     pub links_moved: bool,
-    /// Whether the new versions get their names only in [`Rules::finish`]. A full disk then fails the whole transfer.
+    /// Whether the new versions get their names only in [`Rules::finish`]. A full disk then fails
+    /// the whole transfer.
     pub updates_together: bool,
     /// The directories that get their time back after a removal from them.
     pub restored_times: RestoredTimes,
@@ -122,8 +135,8 @@ pub enum RestoredTimes {
 
 /// The decision about one entry.
 ///
-/// The file system can refuse a hard link or a correction, and only the attempt shows that. A decision therefore has a best
-/// action, and can fall back to further ones.
+/// The file system can refuse a hard link or a correction, and only the attempt shows that. A
+/// decision therefore has a best action, and can fall back to further ones.
 pub trait Decision {
     /// Returns the best action that has not been refused.
     fn action(&self) -> Action;
@@ -149,11 +162,11 @@ pub trait Decision {
 pub enum Action {
     /// Leaves the entry out, with all that it contains. It has no outcome.
     Skip,
-    /// Like `Skip`, but the rules see the content of a directory, as if it were new. They can only skip that too.
-    /// For any other entry, this is `Skip`.
+    /// Like `Skip`, but the rules see the content of a directory, as if it were new. They can only
+    /// skip that too. For any other entry, this is `Skip`.
     Look,
-    /// Creates or enters the directory. If it `prunes`, the receiver removes what the source lacks in it. Without a
-    /// `setter`, the directory gets the metadata that its end states.
+    /// Creates or enters the directory. If it `prunes`, the receiver removes what the source lacks
+    /// in it. Without a `setter`, the directory gets the metadata that its end states.
     Enter { setter: Option<Arc<dyn SetMetadata>>, prunes: bool },
     /// Keeps the existing entry, with a `correction` of its metadata.
     Keep { correction: Option<Metadata> },
@@ -161,10 +174,11 @@ pub enum Action {
     Request { metadata: Metadata, basis: Option<Basis>, layout: Layout },
     /// Creates an entry without content.
     Create { node: Node, metadata: Option<Metadata> },
-    /// Makes the entry a further name of the earlier entry `first`, as soon as that has arrived at `first_path`.
+    /// Makes the entry a further name of the earlier entry `first`, as soon as that has arrived at
+    /// `first_path`.
     LinkToEarlier { first: u64, first_path: PathBuf },
-    /// Makes the entry a further name of `original`, an absolute path without links. It gets its name with the next
-    /// commit, and counts as stored.
+    /// Makes the entry a further name of `original`, an absolute path without links. It gets its
+    /// name with the next commit, and counts as stored.
     LinkToExisting { original: PathBuf, correction: Option<Metadata> },
     /// The same, but the entry gets its name at once, and counts as unchanged.
     LinkUnchanged { original: PathBuf },
@@ -184,7 +198,8 @@ pub enum Node {
 pub struct Place<'a> {
     pub(super) root: &'a Root,
     pub(super) listed: &'a Listed,
-    /// Whether the directory of the entry has not existed before this transfer, so that it contains nothing else.
+    /// Whether the directory of the entry has not existed before this transfer, so that it contains
+    /// nothing else.
     pub(super) is_new: bool,
     pub(super) archive: &'a Arc<ArchiveRules>,
     pub(super) pulse: &'a TransferActivity,
@@ -213,15 +228,22 @@ impl Place<'_> {
         Ok(*self.found.get_or_init(|| found))
     }
 
-    /// Returns whether the file at `path` in `dir` has the SHA-256 that the sender has stated for the entry.
+    /// Returns whether the file at `path` in `dir` has the SHA-256 that the sender has stated for
+    /// the entry.
     pub fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool {
         let Some(stated) = self.listed.digest() else { return false };
-        hash_file(dir, path, self.listed.size(), &|| self.pulse.work()).is_ok_and(|own| own == stated)
+        hash_file(dir, path, self.listed.size(), &|| self.pulse.work())
+            .is_ok_and(|own| own == stated)
     }
 
     /// Returns the metadata that `setter` derives from the `source` of the entry.
     pub fn metadata(&self, source: &Inode, setter: Arc<dyn SetMetadata>) -> Metadata {
-        Metadata::new(self.archive, &self.listed.path, Stated::of_inode(source.clone()), Some(setter))
+        Metadata::new(
+            self.archive,
+            &self.listed.path,
+            Stated::of_inode(source.clone()),
+            Some(setter),
+        )
     }
 }
 

@@ -1,7 +1,8 @@
 //! Receiver of one directory.
 //!
-//! One future reads messages and another one writes answers. A third one checks pages, writes files and makes
-//! them durable, on blocking threads. Files become durable while the receiver writes the next ones.
+//! One future reads messages and another one writes answers. A third one checks pages, writes files
+//! and makes them durable, on blocking threads. Files become durable while the receiver writes the
+//! next ones.
 
 mod removing;
 
@@ -25,7 +26,9 @@ use super::incoming_files::{Arrival, Registered};
 use super::manifest::Order;
 use super::unlisted::UnlistedPaths;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
-use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW};
+use crate::directory::protocol::{
+    self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW,
+};
 use crate::directory::receiver::policy::ReceivedTree;
 use crate::directory::report::PreviousAttempts;
 use crate::plan::exclude::Exclude;
@@ -39,7 +42,8 @@ use crate::{Digest, TransferError};
 const COMMIT_FILES: usize = 4096;
 const COMMIT_BYTES: u64 = 64 << 20;
 
-/// A commit begins with one part in this number of those limits. The next files then have room until it ends.
+/// A commit begins with one part in this number of those limits. The next files then have room
+/// until it ends.
 const EARLY_COMMIT: usize = 2;
 
 /// If nothing arrives for this time, the receiver makes the written files durable.
@@ -72,8 +76,11 @@ pub(super) async fn receive(
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
     let idle = work.checker.terms.idle_timeout.unwrap_or(shared.options.idle_timeout);
-    let writing =
-        AbortOnDropHandle::new(shared.executor.spawn(write_messages(send, queued, Arc::clone(&pulse))));
+    let writing = AbortOnDropHandle::new(shared.executor.spawn(write_messages(
+        send,
+        queued,
+        Arc::clone(&pulse),
+    )));
     let (messages, incoming) = mpsc::channel(QUEUE);
     let name = work.root.path.as_os_str().as_bytes().to_vec();
     let ready = protocol::ready(&Ready {
@@ -86,8 +93,9 @@ pub(super) async fn receive(
     let peer = work.offer.remote_addr;
     let purpose = &work.offer.purpose;
     let name = Some(&*work.offer.name);
-    let tracked =
-        shared.tracker.begin_directory(&Subject { is_incoming: true, peer, purpose, name }, work.offer.id);
+    let tracked = shared
+        .tracker
+        .begin_directory(&Subject { is_incoming: true, peer, purpose, name }, work.offer.id);
     if dry_run {
         tracked.discard();
     }
@@ -139,7 +147,8 @@ pub(super) async fn receive(
             protocol::fail(&refusal)
         }
     };
-    // Release everything before the last message, so that the sender can start its next transfer at once.
+    // Release everything before the last message, so that the sender can start its next transfer at
+    // once.
     drop((session, receiving, work, slot));
     send_last(out, last, writing, idle).await;
 }
@@ -188,7 +197,8 @@ impl TreeReceiver<'_> {
             if let Some(manifest) = self.settled() {
                 self.work.lock().check_all_have_fitted()?;
                 let pulse = Arc::clone(&self.pulse);
-                let finish = move |work: &mut ReceiverDisk| work.checker.rules.finish(&|| pulse.has_ended());
+                let finish =
+                    move |work: &mut ReceiverDisk| work.checker.rules.finish(&|| pulse.has_ended());
                 self.with_disk(finish)
                     .await
                     .map_err(|e| TransferError::store("renaming a file in", ".", e))?;
@@ -202,7 +212,8 @@ impl TreeReceiver<'_> {
             let (full, has_work, is_due) = {
                 let work = self.work.lock();
                 let has_part = |n: usize| {
-                    work.staged.len() >= COMMIT_FILES / n || work.staged_bytes >= COMMIT_BYTES / n as u64
+                    work.staged.len() >= COMMIT_FILES / n
+                        || work.staged_bytes >= COMMIT_BYTES / n as u64
                 };
                 let full = lacks_space || has_part(1);
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
@@ -211,7 +222,8 @@ impl TreeReceiver<'_> {
                     full,
                     closable || !work.staged.is_empty(),
                     (has_part(EARLY_COMMIT) && !work.has_copies)
-                        || (self.ended.is_some() && work.checker.applier.requests.awaited.is_empty()),
+                        || (self.ended.is_some()
+                            && work.checker.applier.requests.awaited.is_empty()),
                 )
             };
             if self.committing.is_none() && has_work && (full || is_due) {
@@ -248,7 +260,10 @@ impl TreeReceiver<'_> {
         self.ended.filter(|_| self.open.is_empty() && self.unclosed.is_empty())
     }
 
-    async fn handle_message(&mut self, Message { tag, body }: Message) -> Result<(), TransferError> {
+    async fn handle_message(
+        &mut self,
+        Message { tag, body }: Message,
+    ) -> Result<(), TransferError> {
         match tag {
             Tag::Exclude if self.work.lock().checker.manifest.count() == 0 => {
                 let Some(greeting) = protocol::decode_greeting(&body) else {
@@ -268,8 +283,9 @@ impl TreeReceiver<'_> {
                 self.page(&body).await
             }
             Tag::Pack | Tag::Compressed => {
-                let stage =
-                    move |work: &mut ReceiverDisk| work.decode_pack(tag, &body).map(|pack| work.stage(pack));
+                let stage = move |work: &mut ReceiverDisk| {
+                    work.decode_pack(tag, &body).map(|pack| work.stage(pack))
+                };
                 let settled = self.with_disk(stage).await??;
                 self.report_outcomes(settled).await
             }
@@ -288,7 +304,8 @@ impl TreeReceiver<'_> {
             Tag::Grown | Tag::Saved => {
                 let version = protocol::decode_new_version(tag, &body)?;
                 let entry = version.entry;
-                let settled = match self.with_disk(move |work| work.change_version(version)).await? {
+                let settled = match self.with_disk(move |work| work.change_version(version)).await?
+                {
                     Some(Ok(pack)) => {
                         enqueue(self.out, protocol::verdicts(entry, &[Verdict::Wanted])).await?;
                         self.with_disk(move |work| work.stage(pack)).await?
@@ -301,13 +318,15 @@ impl TreeReceiver<'_> {
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;
                 let mut work = self.work.lock();
-                if !work.checker.manifest.is_complete() || entries != work.checker.manifest.count() {
+                if !work.checker.manifest.is_complete() || entries != work.checker.manifest.count()
+                {
                     return Err(TransferError::Protocol("the manifest ended early"));
                 }
                 let own = Digest(self.manifest.clone().finalize().into());
                 if manifest != own {
-                    let message =
-                        format!("the sender's SHA-256 of the manifest is {manifest}, the receiver's {own}");
+                    let message = format!(
+                        "the sender's SHA-256 of the manifest is {manifest}, the receiver's {own}"
+                    );
                     return Err(TransferError::DigestMismatch(message));
                 }
                 if !is_complete {
@@ -329,8 +348,14 @@ impl TreeReceiver<'_> {
             let checker = &self.work.lock().checker;
             (checker.manifest.count(), checker.archive.cost())
         };
-        let oldest =
-            self.open.first().into_iter().chain(self.unclosed.first()).min().copied().unwrap_or(next);
+        let oldest = self
+            .open
+            .first()
+            .into_iter()
+            .chain(self.unclosed.first())
+            .min()
+            .copied()
+            .unwrap_or(next);
         if next + entries.len() as u64 - oldest > WINDOW || cost > 2 * ATTRIBUTE_WINDOW {
             return Err(TransferError::Protocol("too many entries are in progress"));
         }
@@ -341,7 +366,8 @@ impl TreeReceiver<'_> {
         }
         // In a dry run, no result follows a verdict.
         let is_open = |verdict: &Verdict| {
-            matches!(verdict, Verdict::Wanted | Verdict::Similar | Verdict::Linked) && !self.request.dry_run
+            matches!(verdict, Verdict::Wanted | Verdict::Similar | Verdict::Linked)
+                && !self.request.dry_run
         };
         let wanted = verdicts.iter().enumerate().filter(|(_, verdict)| is_open(verdict));
         self.open.extend(wanted.map(|(at, _)| first + at as u64));
@@ -352,7 +378,9 @@ impl TreeReceiver<'_> {
         self.work.lock().closing.extend(deferred);
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
         match self.request.dry_run {
-            true => self.remove_replaced(in_the_way.into_iter().map(|(_, dir)| dir).collect()).await?,
+            true => {
+                self.remove_replaced(in_the_way.into_iter().map(|(_, dir)| dir).collect()).await?
+            }
             false => self.in_the_way.extend(in_the_way),
         }
         self.report_outcomes(settled).await
@@ -360,10 +388,11 @@ impl TreeReceiver<'_> {
 
     /// Starts to make written files durable, as a separate task.
     async fn start_commit(&mut self) -> Result<(), TransferError> {
-        // A directory gets its attributes after all files before its end have an outcome. This commit renames
-        // its own files first, so they do not count here.
+        // A directory gets its attributes after all files before its end have an outcome. This
+        // commit renames its own files first, so they do not count here.
         let own: BTreeSet<u64> = self.work.lock().staged.iter().map(|file| file.entry).collect();
-        let earliest = self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
+        let earliest =
+            self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
         self.make_room(&own, earliest).await?;
         let mut work = self.work.lock();
         let staged = std::mem::take(&mut work.staged);
@@ -373,8 +402,8 @@ impl TreeReceiver<'_> {
             closing.push(first);
         }
         let commit = Commit::new(&work.root, Arc::clone(&self.pulse));
-        // A slow disk can continue after the transfer has failed. The lock protects the files that it then
-        // renames.
+        // A slow disk can continue after the transfer has failed. The lock protects the files that
+        // it then renames.
         let locked = work.root.lock();
         let committing = move || {
             let _locked = locked;
@@ -423,7 +452,8 @@ impl TreeReceiver<'_> {
 
     async fn tell(&self, messages: Vec<Bytes>) -> Result<(), TransferError> {
         // Only a sender that answers questions knows advice.
-        let advice = if self.can_ask { self.work.lock().root.warnings.take_advice() } else { Vec::new() };
+        let advice =
+            if self.can_ask { self.work.lock().root.warnings.take_advice() } else { Vec::new() };
         for message in advice.iter().map(|text| protocol::advice(text)).chain(messages) {
             enqueue(self.out, message).await?;
         }
@@ -438,7 +468,8 @@ impl TreeReceiver<'_> {
             let tally = ledger.tally;
             let Some(policy) = policy else { return Ok(protocol::done(&tally, manifest)) };
             if !offer.dry_run {
-                root.complete().map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
+                root.complete()
+                    .map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
             }
             let name = root.path.clone();
             let earlier = PreviousAttempts::default();
@@ -453,7 +484,8 @@ impl TreeReceiver<'_> {
     /// Ends a failed transfer: removes its hidden files, and informs the policy.
     async fn abandon(&mut self, error: TransferError) {
         // Wait for files that are being renamed, before another transfer can open the directory.
-        let committed = timeout(self.shared.options.idle_timeout, finished(&mut self.committing)).await;
+        let committed =
+            timeout(self.shared.options.idle_timeout, finished(&mut self.committing)).await;
         let failed = Arc::clone(&self.work);
         let is_settled = self.settled().is_some();
         let ending = self.shared.executor.blocking(move || {

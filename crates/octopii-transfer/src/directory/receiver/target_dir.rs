@@ -1,7 +1,7 @@
 //! Root of a received directory: the directory itself, without its content.
 //!
-//! This module selects the name of the root, locks it and records its owner. Only a new root needs a right to its
-//! parent.
+//! This module selects the name of the root, locks it and records its owner. Only a new root needs
+//! a right to its parent.
 //!
 //! The lock is on the directory itself. It excludes other users too, and leaves no file.
 
@@ -28,7 +28,8 @@ use crate::shared::Shared;
 use crate::warnings::{Warnings, is_refusal};
 use crate::{Existing, FailureCode, TransferError, display_path};
 
-/// An open root. Its lock excludes other transfers to the same directory, also those of other users.
+/// An open root. Its lock excludes other transfers to the same directory, also those of other
+/// users.
 #[derive(Debug)]
 pub(crate) struct Root {
     pub(crate) base: DirHandle,
@@ -79,7 +80,8 @@ impl Root {
         let vfs = &*shared.vfs;
         let wanted = to.name.as_os_str();
         if let Err(why) = check_entry_name(wanted.as_bytes()) {
-            let message = format!("the directory's name cannot be used: {why}; send it under another name");
+            let message =
+                format!("the directory's name cannot be used: {why}; send it under another name");
             return Err(TransferError::unacceptable(FailureCode::BadName, message));
         }
         let store = |doing, e| TransferError::store(doing, &to.dir, e);
@@ -129,7 +131,8 @@ impl Root {
         self.syncs_each.load(Ordering::Relaxed)
     }
 
-    /// Prepares an existing directory for its entries: makes it writable, and enters its mount. Blocks.
+    /// Prepares an existing directory for its entries: makes it writable, and enters its mount.
+    /// Blocks.
     pub(crate) fn enter(&self, dir: &Path, found: &Attributes) -> io::Result<()> {
         if found.mode & 0o700 != 0o700 {
             match self.base.set_attributes(dir, found.mode | 0o700, None) {
@@ -138,7 +141,10 @@ impl Root {
                 _ => {}
             }
         }
-        if self.staging.enter(dir)? && !self.base.is_file_system_sync_reliable() && !self.syncs_each() {
+        if self.staging.enter(dir)?
+            && !self.base.is_file_system_sync_reliable()
+            && !self.syncs_each()
+        {
             // The files so far rely on this sync.
             self.base.sync_file_system()?;
             self.syncs_each.store(true, Ordering::Relaxed);
@@ -156,7 +162,8 @@ impl Root {
         self.read_only.as_ref().map_or(Ok(()), |dir| dir.check())
     }
 
-    /// In a dry run, fails if a real transfer could not create `path` in its directory, which must exist. Blocks.
+    /// In a dry run, fails if a real transfer could not create `path` in its directory, which must
+    /// exist. Blocks.
     pub(crate) fn predict_creation(&self, path: &Path) -> io::Result<()> {
         // A dry run of rsync does not look at permissions.
         if self.read_only.is_none() || self.is_shared() {
@@ -167,11 +174,13 @@ impl Root {
         let user = rustix::process::geteuid().as_raw();
         let is_own = self.base.status(dir)?.owner.is_some_and(|(owner, _)| owner == user);
         // `enter` makes such a directory writable, except the one above the root.
-        let is_opened = is_own && path != self.path && error.kind() == io::ErrorKind::PermissionDenied;
+        let is_opened =
+            is_own && path != self.path && error.kind() == io::ErrorKind::PermissionDenied;
         if is_opened { Ok(()) } else { Err(error) }
     }
 
-    /// Records that the transfer is complete, and removes all hidden files. Durable when this returns. Blocks.
+    /// Records that the transfer is complete, and removes all hidden files. Durable when this
+    /// returns. Blocks.
     pub(crate) fn complete(&mut self) -> io::Result<()> {
         if let Some(owner) = &mut self.owner {
             owner.complete = true;
@@ -181,8 +190,8 @@ impl Root {
         Ok(())
     }
 
-    /// Removes the hidden files of a failed transfer, except partial files. If all entries are settled, nothing is
-    /// left to resume, and the files of earlier transfers go too. Blocks.
+    /// Removes the hidden files of a failed transfer, except partial files. If all entries are
+    /// settled, nothing is left to resume, and the files of earlier transfers go too. Blocks.
     pub(crate) fn abandon(&self, is_settled: bool) -> io::Result<()> {
         if is_settled && !self.needs_staging_dir() {
             return self.staging.finish(|| Ok(()));
@@ -190,8 +199,8 @@ impl Root {
         self.staging.abandon(self.needs_staging_dir())
     }
 
-    /// Without a creation time, only the staging directory shows after an interruption that this is still the same
-    /// directory.
+    /// Without a creation time, only the staging directory shows after an interruption that this is
+    /// still the same directory.
     fn needs_staging_dir(&self) -> bool {
         self.owner.is_some_and(|owner| !owner.has_creation_time())
     }
@@ -225,7 +234,8 @@ impl Opening<'_> {
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => false,
             Err(e) => return Err(TransferError::store("opening", &self.to.dir, e)),
         };
-        root.syncs_each.store(!is_entered || !root.base.is_file_system_sync_reliable(), Ordering::Relaxed);
+        root.syncs_each
+            .store(!is_entered || !root.base.is_file_system_sync_reliable(), Ordering::Relaxed);
         Ok(root)
     }
 
@@ -233,11 +243,15 @@ impl Opening<'_> {
     fn claim_name(&self) -> Result<Root, TransferError> {
         let Self { shared, to, claim, .. } = self;
         let wanted = to.name.as_os_str();
-        let numbers =
-            Numbers::new(&*shared.vfs, shared.options.state_dir.as_deref(), &self.real_path.join(wanted));
+        let numbers = Numbers::new(
+            &*shared.vfs,
+            shared.options.state_dir.as_deref(),
+            &self.real_path.join(wanted),
+        );
         let mut mismatch = None;
         for n in numbers.candidates(claim) {
-            // The user expects a mirror under the name. A copy beside it would leave the old content in use.
+            // The user expects a mirror under the name. A copy beside it would leave the old
+            // content in use.
             let refusal = mismatch.filter(|_| claim.delete && !claim.is_fresh);
             match self.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
                 Ok(root) => {
@@ -255,7 +269,8 @@ impl Opening<'_> {
     fn try_name(&self, path: &Path, refusal: Option<&'static str>) -> Tried<Root> {
         let Self { shared, to, claim, base, real_path, .. } = self;
         let store = |doing, e| TransferError::store(doing, to.dir.join(path), e);
-        let mut record = Record::new(&shared.vfs, shared.options.state_dir.as_deref(), base, real_path, path);
+        let mut record =
+            Record::new(&shared.vfs, shared.options.state_dir.as_deref(), base, real_path, path);
         let is_recorded = matches!(self.kind, RootKind::Recorded);
         let mut is_created = false;
         match (base.attributes(path).map(|found| found.kind), refusal) {
@@ -272,7 +287,9 @@ impl Opening<'_> {
             }
             (Ok(_), _) if to.existing != Existing::KeepBoth => return Err(to.existing.refusal()),
             (Ok(_), _) => return Ok(Err("it is not a directory")),
-            (Err(e), _) if e.kind() != io::ErrorKind::NotFound => return Err(store("looking at", e)),
+            (Err(e), _) if e.kind() != io::ErrorKind::NotFound => {
+                return Err(store("looking at", e));
+            }
             (Err(_), Some(why)) => return Err(not_mirrored(&to.name, why)),
             (Err(_), None) if claim.dry_run => {
                 return Ok(Ok(self.root(path, true, record, None, Vec::new())));
@@ -314,7 +331,8 @@ impl Opening<'_> {
             root.remove_beside();
         }
         match base.sync_dir(Path::new("")) {
-            // The parent has no news for a mount point. Without the right to read it, it cannot be synced.
+            // The parent has no news for a mount point. Without the right to read it, it cannot be
+            // synced.
             Err(e) if !is_mount && e.kind() != io::ErrorKind::PermissionDenied => {
                 return Err(store("syncing the directory of", e));
             }
@@ -342,7 +360,8 @@ impl Opening<'_> {
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
         let kind = self.kind.clone();
-        let staging = Staging::new(shared, base, &self.real_path, path, is_incomplete, kind, claim.delete);
+        let staging =
+            Staging::new(shared, base, &self.real_path, path, is_incomplete, kind, claim.delete);
         let staging = Arc::new(staging.continuing_in(earlier));
         Root {
             base: Arc::clone(base),
@@ -360,7 +379,8 @@ impl Opening<'_> {
         }
     }
 
-    /// Locks the directory. Also takes the lock of version 0.1.0, if that has received the directory.
+    /// Locks the directory. Also takes the lock of version 0.1.0, if that has received the
+    /// directory.
     fn lock(&self, path: &Path, record: &Record) -> io::Result<Vec<Box<dyn LockGuard>>> {
         if self.claim.dry_run {
             return Ok(Vec::new());
@@ -377,30 +397,37 @@ impl Opening<'_> {
         Ok(locks)
     }
 
-    /// Checks that the sender may update the existing directory. Returns its record, if Octopii has created it.
+    /// Checks that the sender may update the existing directory. Returns its record, if Octopii has
+    /// created it.
     fn check_owner(&self, path: &Path, record: &mut Record) -> Tried<Option<Owner>> {
         let Self { to, claim, base, .. } = self;
-        let found = record.find().map_err(|e| TransferError::store("looking at", to.dir.join(path), e))?;
+        let found =
+            record.find().map_err(|e| TransferError::store("looking at", to.dir.join(path), e))?;
         let ours = found.ok_or("the receiver has no record that it received it");
         let ours = ours.and_then(|owner| owner.check_sender(claim).map(|()| owner));
         let owner = match (to.existing, ours) {
             (Existing::Replace, Ok(owner)) => owner,
             (Existing::KeepBoth, Ok(owner)) if !claim.is_fresh => owner,
-            // The sender continues an incomplete transfer. Or it repeats a complete one, because it has lost the
-            // acknowledgement.
+            // The sender continues an incomplete transfer. Or it repeats a complete one, because it
+            // has lost the acknowledgement.
             (_, Ok(owner)) if !owner.complete || owner.transfer == Some(claim.transfer) => owner,
-            // A transfer crashed directly after it had created the root. An empty directory is also safe to use
-            // if another program created it.
-            _ if (claim.uses_empty || found.is_none() && record.is_announced()) && is_empty(base, path) => {
+            // A transfer crashed directly after it had created the root. An empty directory is also
+            // safe to use if another program created it.
+            _ if (claim.uses_empty || found.is_none() && record.is_announced())
+                && is_empty(base, path) =>
+            {
                 Owner::new(claim)
             }
             // Another node has sent the same named source, which stays with its first node.
             (Existing::Replace, Err(_))
-                if found.is_some_and(|it| it.source == claim.source && it.node != claim.peer.node_id) =>
+                if found.is_some_and(|it| {
+                    it.source == claim.source && it.node != claim.peer.node_id
+                }) =>
             {
                 return Ok(Ok(found));
             }
-            // The earlier source loses the directory. Otherwise, it could remove the new content under another policy.
+            // The earlier source loses the directory. Otherwise, it could remove the new content
+            // under another policy.
             (Existing::Replace, Err(_)) => {
                 let source = claim.source;
                 let origin = claim.origin;

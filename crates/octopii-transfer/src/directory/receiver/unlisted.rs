@@ -39,16 +39,19 @@ impl UnlistedPaths {
         self.groups.is_empty()
     }
 
-    /// Returns the number of groups. A path in another directory than the last one begins a new group.
+    /// Returns the number of groups. A path in another directory than the last one begins a new
+    /// group.
     pub(crate) fn groups(&self) -> usize {
         self.groups.len()
     }
 
-    /// Returns false if neither `path` nor a directory above it is among these. Long lists are not searched.
+    /// Returns false if neither `path` nor a directory above it is among these. Long lists are not
+    /// searched.
     pub(crate) fn may_cover(&self, path: &Path) -> bool {
         self.groups.len() > SEARCHED_GROUPS
             || self.groups.iter().any(|group| {
-                let Some(name) = path.strip_prefix(&group.dir).ok().and_then(|below| below.iter().next())
+                let Some(name) =
+                    path.strip_prefix(&group.dir).ok().and_then(|below| below.iter().next())
                 else {
                     return false;
                 };
@@ -57,7 +60,8 @@ impl UnlistedPaths {
             })
     }
 
-    /// Drops the paths in the directories that `stays` selects, except those in the first `earlier` groups.
+    /// Drops the paths in the directories that `stays` selects, except those in the first `earlier`
+    /// groups.
     pub(crate) fn spare(&mut self, earlier: usize, stays: impl Fn(&Path) -> bool) {
         for group in self.groups.split_off(earlier) {
             match stays(&group.dir) {
@@ -84,9 +88,11 @@ impl UnlistedPaths {
         let dir = path.parent().unwrap_or(Path::new(""));
         let name = path.file_name().unwrap_or_default();
         let last = self.groups.back_mut().filter(|group| group.dir.as_os_str() == dir.as_os_str());
-        self.bytes += name.len() + 1 + if last.is_some() { 0 } else { GROUP_COST + dir.as_os_str().len() };
+        self.bytes +=
+            name.len() + 1 + if last.is_some() { 0 } else { GROUP_COST + dir.as_os_str().len() };
         if self.bytes > MAX_BYTES {
-            let message = "there are too many entries to remove; remove some of them at the receiver";
+            let message =
+                "there are too many entries to remove; remove some of them at the receiver";
             return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
         }
         let name = [name.as_bytes(), b"/"].concat();

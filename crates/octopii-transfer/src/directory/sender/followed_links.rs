@@ -1,7 +1,9 @@
-//! A view of a directory in which symbolic links appear as the files and directories that they lead to.
+//! A view of a directory in which symbolic links appear as the files and directories that they lead
+//! to.
 //!
-//! The view stores nothing about the links. Each lookup resolves its path anew, so the sender sees a live directory, and
-//! its checks for replaced directories also cover a link that gets another target.
+//! The view stores nothing about the links. Each lookup resolves its path anew, so the sender sees
+//! a live directory, and its checks for replaced directories also cover a link that gets another
+//! target.
 
 use std::borrow::Cow;
 use std::io::{self, ErrorKind};
@@ -36,7 +38,8 @@ pub struct Link<'a> {
 
 /// A link that has no content to send. It is the cause of an [`io::Error`].
 ///
-/// That error never has the kind `NotFound`. The entry must count as failed and not as removed, so that its copy stays.
+/// That error never has the kind `NotFound`. The entry must count as failed and not as removed, so
+/// that its copy stays.
 #[derive(Debug, thiserror::Error)]
 #[error("the symbolic link {defect}: remove or exclude it")]
 pub struct BrokenLink {
@@ -55,7 +58,8 @@ struct Resolved {
 }
 
 impl FollowedLinks {
-    /// Returns a view of `dir`, which has the path `real`, with the links for which `follows` returns true.
+    /// Returns a view of `dir`, which has the path `real`, with the links for which `follows`
+    /// returns true.
     pub fn open(
         vfs: &Arc<dyn Vfs>,
         dir: DirHandle,
@@ -118,14 +122,16 @@ impl FollowedLinks {
         }
 
         let mut status = self.top.status(below_top(&real))?;
-        // A symbolic link is not one of the counted names of its target, and must not use one of them up.
+        // A symbolic link is not one of the counted names of its target, and must not use one of
+        // them up.
         if below_followed.as_os_str().is_empty() {
             status.links = 1;
         }
         Ok(Resolved { below_top: Some(below_top(&real).to_owned()), status })
     }
 
-    /// Returns the real path of the target of `link`. `followed` has this link, and those on the way to it.
+    /// Returns the real path of the target of `link`. `followed` has this link, and those on the
+    /// way to it.
     fn follow(&self, link: &Path, in_view: &Path, followed: &[PathBuf]) -> io::Result<PathBuf> {
         let broken = |defect, is_directory| {
             io::Error::other(BrokenLink { path: in_view.to_owned(), defect, is_directory })
@@ -169,7 +175,8 @@ impl BrokenLink {
         error.get_ref()?.downcast_ref()
     }
 
-    /// Returns whether the link behind `error` leads to a directory. Patterns must match it as one, although it has no status.
+    /// Returns whether the link behind `error` leads to a directory. Patterns must match it as one,
+    /// although it has no status.
     pub fn is_directory(error: &io::Error) -> bool {
         Self::of(error).is_some_and(|link| link.is_directory)
     }

@@ -1,7 +1,7 @@
 //! Looks names up again before the receiver removes their copies.
 //!
-//! A listing is no snapshot. On btrfs, it can miss a name that a rename replaces. On any file system, it misses a file
-//! that an editor has moved away to write it anew.
+//! A listing is no snapshot. On btrfs, it can miss a name that a rename replaces. On any file
+//! system, it misses a file that an editor has moved away to write it anew.
 //!
 //! In any doubt, the sender lists the name as omitted, which protects the copy.
 
@@ -20,9 +20,11 @@ use crate::directory::path::is_own_name;
 use crate::{EntryError, Exclude, FailureReason, TransferPlan};
 
 /// Returns for each path the reason why its copy must stay, or `None` if the source lacks it. Calls
-/// `advance` for each step, and ends early if it returns false. Blocks. A reason without a message needs no report.
+/// `advance` for each step, and ends early if it returns false. Blocks. A reason without a message
+/// needs no report.
 ///
-/// An excluded entry counts as absent, so that a peer learns nothing about it. The receiver has the patterns itself.
+/// An excluded entry counts as absent, so that a peer learns nothing about it. The receiver has the
+/// patterns itself.
 pub(super) fn look_up(
     root: &DirHandle,
     plan: &TransferPlan,
@@ -35,15 +37,19 @@ pub(super) fn look_up(
     let vanished = |why| EntryError::new(FailureReason::Vanished, why);
     for siblings in paths.chunk_by(|a, b| a.parent() == b.parent()).take_while(|_| advance()) {
         let dir = siblings[0].parent().unwrap_or(Path::new(""));
-        if dir.ancestors().any(|dir| dir != Path::new("") && (is_own(dir) || exclude.matches(dir, true))) {
+        if dir
+            .ancestors()
+            .any(|dir| dir != Path::new("") && (is_own(dir) || exclude.matches(dir, true)))
+        {
             answers.extend(siblings.iter().map(|_| None));
             continue;
         }
-        let found: Vec<_> = siblings.iter().map(|path| find(root, exclude, path, advance)).collect();
+        let found: Vec<_> =
+            siblings.iter().map(|path| find(root, exclude, path, advance)).collect();
         let may_have_moved = visited.may_have_left(dir, root, plan, advance);
         let mut names = None;
-        // A file system that ignores case also finds the old spelling of a renamed file. Its listing lacks that
-        // name, although no rename has replaced the file meanwhile.
+        // A file system that ignores case also finds the old spelling of a renamed file. Its
+        // listing lacks that name, although no rename has replaced the file meanwhile.
         let mut is_alias = |path: &Path, before| {
             let names = names.get_or_insert_with(|| root.list(dir).map(BTreeSet::from_iter));
             names.as_ref().is_ok_and(|names| !names.contains(path.file_name().unwrap_or_default()))
@@ -53,11 +59,9 @@ pub(super) fn look_up(
             Ok(Some(found)) if !is_alias(path, found) => {
                 Some(vanished("was missing for a moment, so it was neither sent nor removed"))
             }
-            Ok(_) => {
-                may_have_moved.then(|| {
-                    vanished("can have moved during the transfer, so it was not removed: send again")
-                })
-            }
+            Ok(_) => may_have_moved.then(|| {
+                vanished("can have moved during the transfer, so it was not removed: send again")
+            }),
             Err(error) if ViewError::Incomplete.is_cause_of(&error) => Some(vanished("")),
             Err(error) => Some(unreadable(&error)),
         }));
@@ -80,13 +84,16 @@ fn find(
     let is_left_out = |found: &Attributes| match found.kind {
         EntryKind::Directory => {
             exclude.matches(path, true)
-                || (exclude.is_searched(path) && exclude.find_content(root, path, None, advance).is_none())
+                || (exclude.is_searched(path)
+                    && exclude.find_content(root, path, None, advance).is_none())
         }
         _ => exclude.matches(path, false),
     };
     match root.attributes(path) {
         _ if is_own(path) => Ok(None),
-        Err(e) if matches!(e.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => Ok(None),
+        Err(e) if matches!(e.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => {
+            Ok(None)
+        }
         Err(e) if ViewError::Hidden.is_cause_of(&e) => Ok(None),
         Err(e) if BrokenLink::is_directory(&e) && exclude.matches(path, true) => Ok(None),
         Err(_) if exclude.matches(path, false) && exclude.matches(path, true) => Ok(None),

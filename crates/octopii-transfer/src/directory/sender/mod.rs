@@ -43,8 +43,8 @@ struct TreeSender {
     addr: SocketAddr,
     /// Set if other peers receive the same directory.
     group: Option<GroupLink>,
-    /// All attempts have the same id. The receiver thus replaces an earlier attempt, even if it has not noticed its
-    /// end.
+    /// All attempts have the same id. The receiver thus replaces an earlier attempt, even if it has
+    /// not noticed its end.
     id: TransferId,
     source: Arc<SourceDir>,
     source_id: SourceId,
@@ -66,7 +66,8 @@ struct TreeSender {
     meter: Meter,
 }
 
-/// Sends a directory to `addr`, and waits until all entries have an outcome. Runs on the executor of the service.
+/// Sends a directory to `addr`, and waits until all entries have an outcome. Runs on the executor
+/// of the service.
 pub(crate) async fn send(
     shared: Arc<Shared>,
     addr: SocketAddr,
@@ -77,7 +78,9 @@ pub(crate) async fn send(
     let started = Instant::now();
     let plan = Arc::new(plan);
     if plan.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME) {
-        return Err(TransferError::InvalidOptions("the name of a directory must be 1 to 255 bytes long"));
+        return Err(TransferError::InvalidOptions(
+            "the name of a directory must be 1 to 255 bytes long",
+        ));
     }
     plan.check_exclude().and_then(|()| plan.check())?;
     let service = Arc::clone(&shared);
@@ -115,8 +118,8 @@ pub(crate) async fn send(
 }
 
 impl TreeSender {
-    /// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each attempt finds
-    /// the files of earlier attempts unchanged.
+    /// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each
+    /// attempt finds the files of earlier attempts unchanged.
     async fn run_with_retries(&mut self, started: Instant) -> Result<TreeReport, TransferError> {
         let mut retry = Retry::new(self.plan.retries);
         let mut earlier = PreviousAttempts::default();
@@ -126,7 +129,8 @@ impl TreeSender {
             let plan = Arc::clone(&self.plan);
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let outcome = self.run(walk).await.inspect(|_| self.report_progress());
-            let mut ledger = std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
+            let mut ledger =
+                std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
             let error = match outcome {
                 Ok((name, manifest)) => {
                     self.tracked.end(true);
@@ -135,7 +139,8 @@ impl TreeSender {
                 }
                 Err(error) => error,
             };
-            let has_changed = ledger.tally.stored + ledger.tally.removed > 0 || self.large.has_advanced();
+            let has_changed =
+                ledger.tally.stored + ledger.tally.removed > 0 || self.large.has_advanced();
             retry.record(*self.connected.get_mut(), has_changed && !dry_run);
             let Some(pause) = retry.pause_after(&error) else { return Err(error) };
             tracing::info!(peer = %self.addr, "sending the directory again: {error}");
@@ -143,7 +148,8 @@ impl TreeSender {
             if !is_busy(&error) {
                 earlier.add(&ledger);
                 if !dry_run {
-                    self.max_delete = self.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
+                    self.max_delete =
+                        self.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
                 }
             }
             self.pulse = Arc::default();

@@ -34,7 +34,8 @@ pub(crate) struct Pack {
     pub(crate) message: Bytes,
     /// Number of content bytes in the message, possibly compressed.
     pub(crate) bytes: u64,
-    /// Positions of the files that the message omits, in ascending order. They differ from the manifest.
+    /// Positions of the files that the message omits, in ascending order. They differ from the
+    /// manifest.
     pub(crate) changed: Vec<usize>,
 }
 
@@ -54,7 +55,8 @@ pub(crate) fn pack(
     let mut bytes = 0;
     let mut omitted = Vec::new();
     for (at, job) in jobs.iter().enumerate() {
-        let read = job.read_small(root, content).or_else(|why| job.read_grown(root, content).ok_or(why));
+        let read =
+            job.read_small(root, content).or_else(|why| job.read_grown(root, content).ok_or(why));
         match read {
             Ok(own) if job.digest.is_none_or(|told| told == own) => {
                 bytes += content.len() as u64;
@@ -73,9 +75,11 @@ pub(crate) fn pack(
     Pack { message, bytes, changed: omitted }
 }
 
-/// Returns the plan for a chunk that belongs to a directory. Its limits suit the plans of all peers.
+/// Returns the plan for a chunk that belongs to a directory. Its limits suit the plans of all
+/// peers.
 ///
-/// The chunk needs no sync of its own, because the receiver syncs its files together with the others.
+/// The chunk needs no sync of its own, because the receiver syncs its files together with the
+/// others.
 pub(crate) fn chunk_plan(purpose: &str, meta: Bytes, plans: &[&TransferPlan]) -> TransferPlan {
     TransferPlan {
         purpose: purpose.to_owned(),
@@ -101,9 +105,13 @@ pub(crate) async fn send_large(
         Err(TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }) => {
             Err(EntryError::new(FailureReason::Io, refusal.to_string()))
         }
-        Err(TransferError::StorageFull(why)) => Err(EntryError::new(FailureReason::StorageFull, why)),
+        Err(TransferError::StorageFull(why)) => {
+            Err(EntryError::new(FailureReason::StorageFull, why))
+        }
         Err(TransferError::Source(SourceError::NotFound(_))) => Err(vanished()),
-        Err(TransferError::Source(SourceError::Unreadable { error, .. })) => Err(unreadable(&error)),
+        Err(TransferError::Source(SourceError::Unreadable { error, .. })) => {
+            Err(unreadable(&error))
+        }
         Err(TransferError::Source(_)) => {
             Err(EntryError::new(FailureReason::Unreadable, "can no longer be read"))
         }

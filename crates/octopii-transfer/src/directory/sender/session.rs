@@ -1,8 +1,8 @@
 //! Sender of one attempt to transfer a directory.
 //!
-//! One task runs four futures. The walk sends the manifest page by page. The packer reads the requested
-//! files. The writer writes both to the stream. The reader receives verdicts and results. The sender keeps no
-//! state of entries that have an outcome, and `WINDOW` limits the others.
+//! One task runs four futures. The walk sends the manifest page by page. The packer reads the
+//! requested files. The writer writes both to the stream. The reader receives verdicts and results.
+//! The sender keeps no state of entries that have an outcome, and `WINDOW` limits the others.
 
 mod files;
 pub(super) mod pending;
@@ -30,7 +30,8 @@ use crate::directory::messages::{Message, enqueue, read_message, read_messages, 
 use crate::directory::overlap::greet;
 use crate::directory::overlap::{OwnCopy, UNKNOWN};
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW,
+    self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag,
+    WINDOW,
 };
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
@@ -47,12 +48,13 @@ const VERSION_WAIT: Duration = Duration::from_millis(500);
 /// The same, where the transfer fails without the answer.
 const OVERLAP_WAIT: Duration = Duration::from_secs(3);
 
-/// Maximum wait for the receipts of large files, after the receiver has confirmed the whole directory.
+/// Maximum wait for the receipts of large files, after the receiver has confirmed the whole
+/// directory.
 const RECEIPT_WAIT: Duration = Duration::from_secs(3);
 
 impl TreeSender {
-    /// Sends the directory and waits until all entries have an outcome. Returns the name of the directory at
-    /// the receiver, and the digest of the manifest.
+    /// Sends the directory and waits until all entries have an outcome. Returns the name of the
+    /// directory at the receiver, and the digest of the manifest.
     pub(super) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
         let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
@@ -83,8 +85,10 @@ impl TreeSender {
             Ok(message) => Ok(message),
             // The transport of the receiver resets streams of a kind without an acceptor.
             Err(TransferError::Lost(StreamError::Reset(1))) => {
-                let refusal =
-                    Refusal::new(FailureCode::UnknownPurpose, "the peer does not receive directories");
+                let refusal = Refusal::new(
+                    FailureCode::UnknownPurpose,
+                    "the peer does not receive directories",
+                );
                 Err(TransferError::Refused { peer: self.addr, refusal })
             }
             Err(error) => Err(sent.map_err(TransferError::Lost).err().unwrap_or(error)),
@@ -156,8 +160,8 @@ impl TreeSender {
                 },
                 error = &mut reading, if lost.is_none() => lost = Some(error),
                 ended = &mut working, if !worked => match ended {
-                    // The receiver has stopped reading, because it has sent its last message. Wait for that
-                    // message.
+                    // The receiver has stopped reading, because it has sent its last message. Wait
+                    // for that message.
                     Ok(()) | Err(TransferError::Lost(StreamError::Finished)) => worked = true,
                     Err(error) => return Err(error),
                 },
@@ -180,7 +184,10 @@ impl TreeSender {
         if self.plan.delete && self.state.lock().ledger.tally.failed > 0 {
             let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
                        failed entries: update it";
-            self.settle_unlisted(vec![(PathBuf::new(), EntryError::new(FailureReason::Limit, why))]);
+            self.settle_unlisted(vec![(
+                PathBuf::new(),
+                EntryError::new(FailureReason::Limit, why),
+            )]);
         }
     }
 
@@ -193,7 +200,11 @@ impl TreeSender {
                 return Err(TransferError::from_peer(self.addr, refusal, false));
             }
             Tag::Fail => {
-                return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, true));
+                return Err(TransferError::from_peer(
+                    self.addr,
+                    protocol::decode_refusal(&body)?,
+                    true,
+                ));
             }
             _ => {
                 return Err(TransferError::Protocol(
@@ -226,8 +237,8 @@ impl TreeSender {
         Refusal::new(refusal.code, message)
     }
 
-    /// Sends what precedes the manifest: the greeting and the patterns. `copy` is the name of the directory at the
-    /// receiver, or `None` for version 0.1.0, which gets no greeting.
+    /// Sends what precedes the manifest: the greeting and the patterns. `copy` is the name of the
+    /// directory at the receiver, or `None` for version 0.1.0, which gets no greeting.
     async fn send_preamble(
         &self,
         pages: &mpsc::Sender<Bytes>,
@@ -238,7 +249,8 @@ impl TreeSender {
             let vfs = Arc::clone(&self.shared.vfs);
             let source = Arc::clone(&self.source);
             let plan = Arc::clone(&self.plan);
-            let greeting = self.shared.executor.blocking(move || greet(&*vfs, &source.path, &copy, &plan));
+            let greeting =
+                self.shared.executor.blocking(move || greet(&*vfs, &source.path, &copy, &plan));
             let (greeting, if_earlier) = greeting.await;
             enqueue(pages, protocol::greeting(&greeting)).await?;
             if let Some(overlap) = if_earlier
@@ -259,9 +271,11 @@ impl TreeSender {
     }
 
     fn opening(&self, walk: &Walk) -> Result<Open, TransferError> {
-        let name = self.plan.name.as_deref().map(crate::decode_name).or_else(|| self.source.name.clone());
         let name =
-            name.ok_or(TransferError::InvalidOptions("this path has no name: give it one (`--as NAME`)"))?;
+            self.plan.name.as_deref().map(crate::decode_name).or_else(|| self.source.name.clone());
+        let name = name.ok_or(TransferError::InvalidOptions(
+            "this path has no name: give it one (`--as NAME`)",
+        ))?;
         Ok(Open {
             id: self.id,
             source: self.source_id.digest,
@@ -279,14 +293,16 @@ impl TreeSender {
         })
     }
 
-    /// Returns whether the receiver has version 0.1.2 or a later one. Earlier ones say nothing, so the wait is limited.
+    /// Returns whether the receiver has version 0.1.2 or a later one. Earlier ones say nothing, so
+    /// the wait is limited.
     async fn is_receiver_current(&self, wait: Duration) -> bool {
         let changed = self.changed.notified();
         let is_current = || self.state.lock().destination.is_some();
         is_current() || (timeout(wait, changed).await.is_ok() && is_current())
     }
 
-    /// Tells the walk which directory is the destination. A receiver before version 0.1.2 never says that.
+    /// Tells the walk which directory is the destination. A receiver before version 0.1.2 never
+    /// says that.
     async fn update_own_copy(&self, walk: &mut Walk) {
         if self.plan.delete && !self.plan.copy_links.is_on() {
             return;
@@ -310,8 +326,9 @@ impl TreeSender {
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), TransferError> {
         let is_partial = self.plan.changed.as_ref().is_some_and(|dirs| !dirs.is_all());
-        walk.has_optional =
-            is_partial && self.plan.exclude.has_search() && self.is_receiver_current(VERSION_WAIT).await;
+        walk.has_optional = is_partial
+            && self.plan.exclude.has_search()
+            && self.is_receiver_current(VERSION_WAIT).await;
         let mut manifest = Sha256::new();
         loop {
             self.update_own_copy(&mut walk).await;
@@ -319,8 +336,11 @@ impl TreeSender {
                 let changed = self.changed.notified();
                 {
                     let state = self.state.lock();
-                    let oldest = state.unsettled.first_key_value().map_or(state.next, |(oldest, _)| *oldest);
-                    if state.next + PAGE_ENTRIES as u64 - oldest <= WINDOW && state.cost <= ATTRIBUTE_WINDOW {
+                    let oldest =
+                        state.unsettled.first_key_value().map_or(state.next, |(oldest, _)| *oldest);
+                    if state.next + PAGE_ENTRIES as u64 - oldest <= WINDOW
+                        && state.cost <= ATTRIBUTE_WINDOW
+                    {
                         break;
                     }
                 }
@@ -367,7 +387,8 @@ impl TreeSender {
         }
     }
 
-    /// Answers which of the paths that the receiver would remove are absent from the source. Reports the others.
+    /// Answers which of the paths that the receiver would remove are absent from the source.
+    /// Reports the others.
     async fn confirm_absence(&self, paths: Vec<PathBuf>, visited: Arc<Visited>) -> Bytes {
         let root = Arc::clone(&self.source.root);
         let plan = Arc::clone(&self.plan);
@@ -381,8 +402,8 @@ impl TreeSender {
         protocol::absent(&answers)
     }
 
-    /// Processes the messages of the receiver. Returns the digest of the manifest at the end, or `None` if
-    /// the stream ended earlier.
+    /// Processes the messages of the receiver. Returns the digest of the manifest at the end, or
+    /// `None` if the stream ended earlier.
     async fn read_answers(
         &self,
         mut incoming: mpsc::Receiver<Message>,
@@ -408,8 +429,9 @@ impl TreeSender {
                     outcomes
                 }
                 Tag::Unlisted if self.plan.delete => {
-                    let answer =
-                        self.confirm_absence(protocol::decode_unlisted(&body)?, Arc::clone(&visited)).await;
+                    let answer = self
+                        .confirm_absence(protocol::decode_unlisted(&body)?, Arc::clone(&visited))
+                        .await;
                     // After an error, the next message or the end of the stream has the reason.
                     let _ = enqueue(&out, answer).await;
                     continue;
@@ -421,8 +443,10 @@ impl TreeSender {
                 }
                 Tag::Corrected if self.plan.on_corrected.is_some() => {
                     let entry = protocol::decode_corrected(&body)?;
-                    let path = self.state.lock().unsettled.get(&entry).map(|entry| entry.path.clone());
-                    let unknown = TransferError::Protocol("the receiver has corrected an unknown entry");
+                    let path =
+                        self.state.lock().unsettled.get(&entry).map(|entry| entry.path.clone());
+                    let unknown =
+                        TransferError::Protocol("the receiver has corrected an unknown entry");
                     self.plan.report_corrected(self.addr, &path.ok_or(unknown)?);
                     continue;
                 }
@@ -452,12 +476,18 @@ impl TreeSender {
                     return Ok(Some(manifest));
                 }
                 Tag::Fail => {
-                    return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, true));
+                    return Err(TransferError::from_peer(
+                        self.addr,
+                        protocol::decode_refusal(&body)?,
+                        true,
+                    ));
                 }
                 _ => return Err(TransferError::Protocol("unexpected message from the receiver")),
             };
             self.changed.notify_waiters();
-            settled.iter().for_each(|(path, outcome)| self.plan.report_entry(self.addr, path, outcome));
+            settled
+                .iter()
+                .for_each(|(path, outcome)| self.plan.report_entry(self.addr, path, outcome));
             self.report_progress();
         }
     }
@@ -473,14 +503,20 @@ impl TreeSender {
             (state.progress, state.ledger.tally.stored_bytes, partial)
         };
         // A file can have grown since its entry.
-        let verified = now.settled_bytes.saturating_add(partial).min(now.found_bytes.max(now.settled_bytes));
+        let verified =
+            now.settled_bytes.saturating_add(partial).min(now.found_bytes.max(now.settled_bytes));
         self.tracked.advance(stored, 0);
-        self.tracked
-            .set_total(now.complete.then(|| now.found_bytes.saturating_sub(now.settled_bytes) + stored));
+        self.tracked.set_total(
+            now.complete.then(|| now.found_bytes.saturating_sub(now.settled_bytes) + stored),
+        );
         self.settled.store(now.settled_bytes, Ordering::Relaxed);
         self.plan.report_progress(|| Progress {
             peer: self.addr,
-            phase: if now.complete && now.settled == now.found { Phase::Finishing } else { Phase::Sending },
+            phase: if now.complete && now.settled == now.found {
+                Phase::Finishing
+            } else {
+                Phase::Sending
+            },
             sent: verified,
             verified,
             resumed: 0,
@@ -491,7 +527,8 @@ impl TreeSender {
     }
 }
 
-/// The receipts of large files have their own streams, and can arrive after the end of the directory. They carry the byte counts.
+/// The receipts of large files have their own streams, and can arrive after the end of the
+/// directory. They carry the byte counts.
 async fn await_receipts(working: impl Future, connection: &Connection) {
     tokio::select! {
         biased;

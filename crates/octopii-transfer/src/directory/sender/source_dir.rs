@@ -15,11 +15,13 @@ use crate::sender::changing::OnChange;
 use crate::sender::source::DirFile;
 use crate::{SourceError, TransferPlan};
 
-/// An open directory to send. All walks read this directory, even if its path later refers to another one.
+/// An open directory to send. All walks read this directory, even if its path later refers to
+/// another one.
 #[derive(Debug, Clone)]
 pub(crate) struct SourceDir {
     pub(crate) root: DirHandle,
-    /// Name of the directory, or of the symbolic link that leads to it. `None` for the root of the file system.
+    /// Name of the directory, or of the symbolic link that leads to it. `None` for the root of the
+    /// file system.
     pub(crate) name: Option<OsString>,
     /// Path without symbolic links.
     pub(crate) path: PathBuf,
@@ -46,8 +48,8 @@ impl SourceDir {
         Self { root, name: None, typed: path.clone(), path, vfs: RealVfs::shared(), is_view: true }
     }
 
-    /// Opens the directory at `path` below this one. Fails if another process redirects the path out of this
-    /// directory meanwhile. Blocks.
+    /// Opens the directory at `path` below this one. Fails if another process redirects the path
+    /// out of this directory meanwhile. Blocks.
     pub(crate) fn open_beneath(&self, path: &Path) -> Result<Self, SourceError> {
         if path.as_os_str().is_empty() {
             return Ok(self.clone());
@@ -64,12 +66,14 @@ impl SourceDir {
         Ok(Self { root, name, path: full, typed: self.typed.join(path), ..self.clone() })
     }
 
-    /// Returns this directory with the content of these `links` in their place. A view follows its own links. Blocks.
+    /// Returns this directory with the content of these `links` in their place. A view follows its
+    /// own links. Blocks.
     pub(crate) fn copying(self, links: CopyLinks) -> Result<Self, SourceError> {
         if self.is_view {
             return Ok(self);
         }
-        let root = FollowedLinks::for_transfer(&self.vfs, Arc::clone(&self.root), &self.path, links);
+        let root =
+            FollowedLinks::for_transfer(&self.vfs, Arc::clone(&self.root), &self.path, links);
         Ok(Self { root: root.map_err(|error| unreadable(self.path.clone(), error))?, ..self })
     }
 

@@ -1,4 +1,5 @@
-//! Identifies the source of a directory. By default, a receiver updates a directory only from the same source.
+//! Identifies the source of a directory. By default, a receiver updates a directory only from the
+//! same source.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -13,8 +14,8 @@ use crate::{Digest, TransferPlan};
 /// File with a random id, in the state directory.
 const INSTALLATION: &str = "installation";
 
-/// Files that identify the machine. Containers can lack the first. macOS has neither, and its host name changes
-/// with the network, so only the id of the installation identifies a Mac.
+/// Files that identify the machine. Containers can lack the first. macOS has neither, and its host
+/// name changes with the network, so only the id of the installation identifies a Mac.
 const HOST: [&str; 2] = ["/etc/machine-id", "/proc/sys/kernel/hostname"];
 
 /// The fields of the open message that identify the source.
@@ -54,7 +55,8 @@ impl SourceId {
                 .inspect_err(|e| tracing::debug!("cannot store an id in the state: {e}"))
                 .ok()
         });
-        let typed = plan.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
+        let typed =
+            plan.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
         let origin = Origin {
             host: origin_mark(&host.join(&0)),
             installation: installation.unwrap_or_default(),
@@ -65,15 +67,17 @@ impl SourceId {
     }
 }
 
-/// Makes `path` absolute, but keeps its symbolic links, also those that lead to the working directory. The result
-/// stays the same when a link such as `current` is switched to another release. Blocks.
+/// Makes `path` absolute, but keeps its symbolic links, also those that lead to the working
+/// directory. The result stays the same when a link such as `current` is switched to another
+/// release. Blocks.
 pub(crate) fn typed_path(vfs: &dyn Vfs, path: &Path) -> PathBuf {
     if path.is_absolute() {
         return path.components().collect();
     }
     let real = vfs.canonicalize(Path::new(".")).unwrap_or_default();
     let shell = std::env::var_os("PWD").map(PathBuf::from);
-    let shell = shell.filter(|dir| dir.is_absolute() && vfs.canonicalize(dir).is_ok_and(|dir| dir == real));
+    let shell =
+        shell.filter(|dir| dir.is_absolute() && vfs.canonicalize(dir).is_ok_and(|dir| dir == real));
     shell.unwrap_or(real).join(path).components().collect()
 }
 

@@ -1,13 +1,14 @@
 //! Requested files, which can change between their entry in the manifest and their transfer.
 //!
-//! The sender then opens the file again, and announces the version that it finds. It does so once for each file.
+//! The sender then opens the file again, and announces the version that it finds. It does so once
+//! for each file.
 //!
-//! Length and time cannot tell a file that has grown from a longer one that has replaced it. The beginning of the
-//! longer one would be a damaged file. The sender therefore takes a sample of a longer file. The sample shows whether
-//! any further change is growth.
+//! Length and time cannot tell a file that has grown from a longer one that has replaced it. The
+//! beginning of the longer one would be a damaged file. The sender therefore takes a sample of a
+//! longer file. The sample shows whether any further change is growth.
 //!
-//! A small file travels in its announcement, and a large one stays open, so a further save cannot overtake the
-//! round trip.
+//! A small file travels in its announcement, and a large one stays open, so a further save cannot
+//! overtake the round trip.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,7 +41,8 @@ pub(crate) struct FileRequest {
     pub(crate) digest: Option<Digest>,
     /// User and group, if the receiver sets them.
     pub(crate) owner: Option<(u32, u32)>,
-    /// Sample of the content, if the file is longer than in the manifest. Only such a file can grow further.
+    /// Sample of the content, if the file is longer than in the manifest. Only such a file can grow
+    /// further.
     pub(crate) sample: Option<Digest>,
     /// Whether this version has replaced that of the manifest.
     pub(crate) is_announced: bool,
@@ -56,17 +58,20 @@ pub(super) struct Current {
 }
 
 impl Current {
-    /// Returns whether the new length describes this version. A receiver that gets only that sets the listed mode and
-    /// owner. They must not disclose a private file that has taken the name.
+    /// Returns whether the new length describes this version. A receiver that gets only that sets
+    /// the listed mode and owner. They must not disclose a private file that has taken the name.
     pub(super) fn has_only_grown(&self, listed: &FileRequest) -> bool {
         let FileRequest { size, mode, owner, .. } = self.request;
         size > listed.size && (mode, owner) == (listed.mode, listed.owner)
     }
 
-    /// Reads a small file. Returns `None` if the file has changed again, other than by growth. Blocks.
+    /// Reads a small file. Returns `None` if the file has changed again, other than by growth.
+    /// Blocks.
     fn confirm(mut self, root: &DirHandle) -> Option<Self> {
-        let source =
-            DirFile { opened: Some(Arc::clone(&self.file)), ..self.request.source(root, Path::new("")) };
+        let source = DirFile {
+            opened: Some(Arc::clone(&self.file)),
+            ..self.request.source(root, Path::new(""))
+        };
         if !is_small(source.len) {
             return OpenSource::beneath(&source).is_ok().then_some(self);
         }
@@ -75,7 +80,8 @@ impl Current {
         Some(self)
     }
 
-    /// Takes the file although it may change again. A small one is read now, as far as it goes. Blocks.
+    /// Takes the file although it may change again. A small one is read now, as far as it goes.
+    /// Blocks.
     fn take_changing(mut self) -> io::Result<Self> {
         self.request.on_change = OnChange::Continue { inode: self.file.version()?.inode };
         // Whatever its age: the clock of a file server can be behind.
@@ -125,14 +131,20 @@ impl FileRequest {
         }
         let listed = self.clone();
         let root = Arc::clone(root);
-        let taking = move || saved.map_or_else(|| listed.reopen(&root, archive), Ok)?.take_changing();
+        let taking =
+            move || saved.map_or_else(|| listed.reopen(&root, archive), Ok)?.take_changing();
         // The journal of a database changes, and is gone a moment later.
         executor.blocking(taking).await.map_err(not_read)
     }
 
-    /// Returns the version that has replaced the listed one. Returns `None` if the file is unreadable, or if a program
-    /// keeps rewriting it.
-    async fn saved_version(&self, executor: &Executor, root: &DirHandle, archive: bool) -> Option<Current> {
+    /// Returns the version that has replaced the listed one. Returns `None` if the file is
+    /// unreadable, or if a program keeps rewriting it.
+    async fn saved_version(
+        &self,
+        executor: &Executor,
+        root: &DirHandle,
+        archive: bool,
+    ) -> Option<Current> {
         for _ in 0..LOOKS {
             let listed = self.clone();
             let dir = Arc::clone(root);
@@ -161,10 +173,12 @@ impl FileRequest {
         let sample = (now.len > self.size).then(|| sample(now.len, read).ok()).flatten();
         let size = now.len;
         let modified = Timestamp::from_nanos(now.modified_ns);
-        // A longer file gets no pause, so a write that follows at once can have its time. With the listed time, the next
-        // transfer sends it again. Any other file needs its own time, or it could pass for the listed version.
+        // A longer file gets no pause, so a write that follows at once can have its time. With the
+        // listed time, the next transfer sends it again. Any other file needs its own time, or it
+        // could pass for the listed version.
         let stated = if sample.is_some() { self.modified } else { modified };
-        let mut saved = Saved { mode, modified: stated, inode: None, is_only_name: false, content: None };
+        let mut saved =
+            Saved { mode, modified: stated, inode: None, is_only_name: false, content: None };
         if archive {
             let inode = file.inode()?;
             let status = inode.status()?;
@@ -174,19 +188,27 @@ impl FileRequest {
             saved.is_only_name = status.links <= 1;
         }
         let owner = saved.inode.as_ref().and_then(|inode| inode.owner);
-        let request = Self { size, mode, modified, digest: None, owner, sample, is_announced: true, ..self };
+        let request =
+            Self { size, mode, modified, digest: None, owner, sample, is_announced: true, ..self };
         Ok(Current { request, file, saved })
     }
 
-    /// Returns the digest of the listed version, or `None` if the file has changed or is unreadable. Blocks.
+    /// Returns the digest of the listed version, or `None` if the file has changed or is
+    /// unreadable. Blocks.
     pub(super) fn hash(&self, root: &DirHandle, advance: &dyn Fn() -> bool) -> Option<Digest> {
-        let digest = self.digest.or_else(|| hash_file(root, &self.path, self.size, advance).ok())?;
+        let digest =
+            self.digest.or_else(|| hash_file(root, &self.path, self.size, advance).ok())?;
         let now = root.attributes(&self.path).ok()?;
         ((now.len, now.modified) == (self.size, self.modified)).then_some(digest)
     }
 
-    /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from the manifest. Blocks.
-    pub(crate) fn read_small(&self, root: &DirHandle, content: &mut Vec<u8>) -> Result<Digest, EntryError> {
+    /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from
+    /// the manifest. Blocks.
+    pub(crate) fn read_small(
+        &self,
+        root: &DirHandle,
+        content: &mut Vec<u8>,
+    ) -> Result<Digest, EntryError> {
         let file = root.open(&self.path, OpenMode::Read).map_err(not_read)?;
         content.clear();
         content.resize(self.size as usize, 0);
@@ -201,8 +223,8 @@ impl FileRequest {
         Ok(Digest::of(content))
     }
 
-    /// Reads the announced part of a small file that has grown further into `content`, and returns its digest.
-    /// Returns `None` after any other change. Blocks.
+    /// Reads the announced part of a small file that has grown further into `content`, and returns
+    /// its digest. Returns `None` after any other change. Blocks.
     pub(crate) fn read_grown(&self, root: &DirHandle, content: &mut Vec<u8>) -> Option<Digest> {
         self.sample?;
         read_checked(&self.source(root, Path::new("")), content)
@@ -216,12 +238,14 @@ fn not_read(error: io::Error) -> EntryError {
     }
 }
 
-/// Reads a file into `content`, and returns its digest. Returns `None` after an error, or a change other than growth.
+/// Reads a file into `content`, and returns its digest. Returns `None` after an error, or a change
+/// other than growth.
 fn read_checked(source: &DirFile, content: &mut Vec<u8>) -> Option<Digest> {
     let opened = Arc::new(OpenSource::beneath(source).ok()?);
     let mut reader = BlockReader::new(opened, Arc::new(Checkpoints::in_memory()));
     // The read behind the last block completes the check of the source.
-    let blocks = reader.next_blocks(MAX_BLOCK, source.len.div_ceil(MAX_BLOCK.into()) as usize + 1).ok()?;
+    let blocks =
+        reader.next_blocks(MAX_BLOCK, source.len.div_ceil(MAX_BLOCK.into()) as usize + 1).ok()?;
     content.clear();
     blocks.iter().for_each(|block| content.extend_from_slice(&block.content));
     Some(reader.digest())
@@ -279,6 +303,9 @@ mod tests {
         let saved = grown.reopen(&root, false).unwrap();
         fs::remove_file(&path).unwrap();
         fs::write(&path, "next").unwrap();
-        assert_eq!(saved.confirm(&root).unwrap().saved.content, Some((Digest::of(b"ab"), "ab".into())));
+        assert_eq!(
+            saved.confirm(&root).unwrap().saved.content,
+            Some((Digest::of(b"ab"), "ab".into()))
+        );
     }
 }

@@ -8,7 +8,8 @@ pub enum ViewError {
     /// The view has listed the name, but leaves the entry out. That is no failure.
     #[error("the entry is left out")]
     Hidden,
-    /// The view lacks entries after an error that it has reported itself. The receiver keeps its copy.
+    /// The view lacks entries after an error that it has reported itself. The receiver keeps its
+    /// copy.
     #[error("the source is incomplete")]
     Incomplete,
 }

@@ -1,8 +1,9 @@
 //! Finds entries that have moved past the walk.
 //!
-//! The walk sees an entry nowhere if it moves from a directory that is not listed yet into one that is. Its old name
-//! then looks removed. The time of the old directory cannot tell a move from a removal, and a busy directory always
-//! has a new time. So the sender reads the source again, and looks for an entry that the walk should have seen.
+//! The walk sees an entry nowhere if it moves from a directory that is not listed yet into one that
+//! is. Its old name then looks removed. The time of the old directory cannot tell a move from a
+//! removal, and a busy directory always has a new time. So the sender reads the source again, and
+//! looks for an entry that the walk should have seen.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -38,8 +39,8 @@ impl Visited {
         self.inodes.lock().push(key(entry));
     }
 
-    /// Returns whether a name that `dir` lacks can belong to an entry that has moved past the walk. Call it after the
-    /// walk. Blocks.
+    /// Returns whether a name that `dir` lacks can belong to an entry that has moved past the walk.
+    /// Call it after the walk. Blocks.
     pub(super) fn may_have_left(
         &self,
         dir: &Path,
@@ -63,14 +64,22 @@ impl Visited {
                 || *self.has_missed.get_or_init(|| self.find_missed(root, plan, advance)))
     }
 
-    /// Returns whether the source has an entry that is older than the walk, and that the walk has not seen.
-    fn find_missed(&self, root: &DirHandle, plan: &TransferPlan, advance: &dyn Fn() -> bool) -> bool {
+    /// Returns whether the source has an entry that is older than the walk, and that the walk has
+    /// not seen.
+    fn find_missed(
+        &self,
+        root: &DirHandle,
+        plan: &TransferPlan,
+        advance: &dyn Fn() -> bool,
+    ) -> bool {
         let mut inodes = std::mem::take(&mut *self.inodes.lock());
         let mut todo = vec![PathBuf::new()];
         inodes.sort_unstable();
         while let Some(dir) = todo.pop() {
             // The walk reports what cannot be read.
-            for name in root.list(&dir).into_iter().flatten().filter(|name| !is_own_name(name.as_bytes())) {
+            for name in
+                root.list(&dir).into_iter().flatten().filter(|name| !is_own_name(name.as_bytes()))
+            {
                 if !advance() {
                     return true;
                 }
@@ -80,8 +89,10 @@ impl Visited {
                 if plan.exclude.matches(&path, is_directory) {
                     continue;
                 }
-                // A new file has no copy to lose. A strict transfer does not rely on the times to tell.
-                let times = || root.created(&path).ok().flatten().into_iter().chain([found.modified]);
+                // A new file has no copy to lose. A strict transfer does not rely on the times to
+                // tell.
+                let times =
+                    || root.created(&path).ok().flatten().into_iter().chain([found.modified]);
                 if inodes.binary_search(&key(&found)).is_err()
                     && !(is_directory && plan.exclude.is_searched(&path))
                     && (plan.strict || times().any(|time| age(time) > self.started.elapsed()))
@@ -97,7 +108,8 @@ impl Visited {
     }
 }
 
-/// Combines device and inode. Both are small numbers on most file systems, so their bits do not meet.
+/// Combines device and inode. Both are small numbers on most file systems, so their bits do not
+/// meet.
 fn key(entry: &Attributes) -> u64 {
     entry.id.0.reverse_bits() ^ entry.id.1
 }

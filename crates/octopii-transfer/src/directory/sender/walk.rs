@@ -1,8 +1,8 @@
-//! Reads a directory for sending. The names in each directory are sorted by their bytes, and the content of a
-//! subdirectory follows its name.
+//! Reads a directory for sending. The names in each directory are sorted by their bytes, and the
+//! content of a subdirectory follows its name.
 //!
-//! The walk keeps only the names that it has not visited, in the current directory and those above. Each
-//! takes 9 bytes and its length.
+//! The walk keeps only the names that it has not visited, in the current directory and those above.
+//! Each takes 9 bytes and its length.
 
 mod hard_links;
 mod links;
@@ -61,8 +61,8 @@ pub(crate) struct Walk {
     plan: Arc<TransferPlan>,
     /// Whether the receiver gets extended pages.
     pub(crate) is_extended: bool,
-    /// Whether the receiver wants the order of rsync. Subdirectories then follow all other entries and begin with their metadata,
-    /// and each name of a file is a full entry.
+    /// Whether the receiver wants the order of rsync. Subdirectories then follow all other entries
+    /// and begin with their metadata, and each name of a file is a full entry.
     pub(crate) has_directories_last: bool,
     /// Whether all files have digests.
     pub(crate) checksum: bool,
@@ -72,7 +72,8 @@ pub(crate) struct Walk {
     /// Number of the next entry.
     next: u64,
     first_names: FirstNames,
-    /// Entries that searches have found ahead of the walk. The directories above them need no further search.
+    /// Entries that searches have found ahead of the walk. The directories above them need no
+    /// further search.
     found: Vec<PathBuf>,
     /// Whether the receiver knows optional directories.
     pub(crate) has_optional: bool,
@@ -132,7 +133,8 @@ impl Walk {
         Ok(walk)
     }
 
-    /// Limits the walk to what a receiver of version 0.1.0 can take. Call it before the first entry.
+    /// Limits the walk to what a receiver of version 0.1.0 can take. Call it before the first
+    /// entry.
     pub(crate) fn use_earlier_format(&mut self) {
         self.max_depth = EARLIER_MAX_DEPTH;
         self.is_extended = false;
@@ -150,32 +152,48 @@ impl Walk {
         self.paused_at.is_some()
     }
 
-    /// Returns failures since the last call that have no entry in the manifest. The name was too long, or the
-    /// directory was replaced during the walk.
+    /// Returns failures since the last call that have no entry in the manifest. The name was too
+    /// long, or the directory was replaced during the walk.
     pub(crate) fn take_unlisted(&mut self) -> Vec<(PathBuf, EntryError)> {
         std::mem::take(&mut self.unlisted)
     }
 
-    /// Returns the next entry, or `None` at a [pause](Self::is_paused) and after the end of the root. Calls `advance` for each step, and fails
-    /// if it returns false.
-    pub(crate) fn next(&mut self, advance: &dyn Fn() -> bool) -> Result<Option<ListedEntry>, TransferError> {
+    /// Returns the next entry, or `None` at a [pause](Self::is_paused) and after the end of the
+    /// root. Calls `advance` for each step, and fails if it returns false.
+    pub(crate) fn next(
+        &mut self,
+        advance: &dyn Fn() -> bool,
+    ) -> Result<Option<ListedEntry>, TransferError> {
         let entry = self.find_next(advance)?;
         self.next += u64::from(entry.is_some());
         Ok(entry)
     }
 
-    fn find_next(&mut self, advance: &dyn Fn() -> bool) -> Result<Option<ListedEntry>, TransferError> {
+    fn find_next(
+        &mut self,
+        advance: &dyn Fn() -> bool,
+    ) -> Result<Option<ListedEntry>, TransferError> {
         loop {
             let Some(level) = self.levels.last_mut() else { return Ok(None) };
-            if let Some(inode) = level.inode.as_ref().filter(|_| self.has_directories_last && self.next == 0)
+            if let Some(inode) =
+                level.inode.as_ref().filter(|_| self.has_directories_last && self.next == 0)
             {
                 let entry = Entry::Begin { name: Vec::new(), inode: inode.clone() };
-                return Ok(Some(ListedEntry { entry, path: PathBuf::new(), left_out: None, mark: UNKNOWN }));
+                return Ok(Some(ListedEntry {
+                    entry,
+                    path: PathBuf::new(),
+                    left_out: None,
+                    mark: UNKNOWN,
+                }));
             }
             let first = self.paused_at.take().or_else(|| level.names.next());
             let may_wait = self.has_directories_last && first.is_some();
-            let later =
-                || level.later.pop_first().map(|name| OsString::from_vec(name[..name.len() - 1].to_vec()));
+            let later = || {
+                level
+                    .later
+                    .pop_first()
+                    .map(|name| OsString::from_vec(name[..name.len() - 1].to_vec()))
+            };
             let Some(name) = first.or_else(later) else { return self.leave() };
             let path = self.path.join(&name);
             if !advance() {
@@ -190,7 +208,8 @@ impl Walk {
                     let mark = begun.map_or(UNKNOWN, |level| mark(&level.attributes));
                     return Ok(Some(ListedEntry { entry, path, left_out: None, mark }));
                 }
-                // The entry can have moved to a place that the walk has passed, so the receiver keeps its copy.
+                // The entry can have moved to a place that the walk has passed, so the receiver
+                // keeps its copy.
                 Err(WalkError::Vanished(name)) => {
                     self.check_current();
                     return Ok(Some(left_out(name, path, vanished())));
@@ -248,15 +267,16 @@ impl Walk {
     /// Returns the end of the current directory.
     fn leave(&mut self) -> Result<Option<ListedEntry>, TransferError> {
         self.check_current();
-        let Some(Level { attributes, inode, is_incomplete, .. }) = self.levels.pop() else { return Ok(None) };
+        let Some(Level { attributes, inode, is_incomplete, .. }) = self.levels.pop() else {
+            return Ok(None);
+        };
         if self.levels.is_empty() {
             self.check_root(attributes.id)?;
         }
-        // A removed directory is no failure, but a replaced one has content that was not sent. Without extended
-        // pages, only a failure prevents removals.
+        // A removed directory is no failure, but a replaced one has content that was not sent.
+        // Without extended pages, only a failure prevents removals.
         if is_incomplete && (!self.is_extended || self.root.attributes(&self.path).is_ok()) {
-            let why =
-                "was removed or replaced while it was read, so nothing in it is removed at the receiver";
+            let why = "was removed or replaced while it was read, so nothing in it is removed at the receiver";
             self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
         }
         let mode = permissions(attributes.mode);
@@ -267,31 +287,38 @@ impl Walk {
         Ok(Some(end))
     }
 
-    /// Checks that the path of the current directory still refers to the listed one. If not, the source can have
-    /// names that appear to have vanished.
+    /// Checks that the path of the current directory still refers to the listed one. If not, the
+    /// source can have names that appear to have vanished.
     fn check_current(&mut self) {
         if self.plan.delete
             && let [_, .., level] = &mut self.levels[..]
         {
-            level.is_incomplete |=
-                self.root.attributes(&self.path).ok().map(|now| now.id) != Some(level.attributes.id);
+            level.is_incomplete |= self.root.attributes(&self.path).ok().map(|now| now.id)
+                != Some(level.attributes.id);
         }
     }
 
     /// Returns the metadata of an entry, if this is an archive transfer.
     fn inode(&self, path: &Path, status: &Status) -> io::Result<Option<Inode>> {
-        let describe = |attributes| Inode::new(status, attributes, |cause| self.warnings.add(path, cause));
+        let describe =
+            |attributes| Inode::new(status, attributes, |cause| self.warnings.add(path, cause));
         self.plan.archive.then(|| self.root.extended_attributes(path).map(describe)).transpose()
     }
 
-    /// Checks that the path of the root still refers to the same directory. A removed or replaced one can
-    /// appear empty.
+    /// Checks that the path of the root still refers to the same directory. A removed or replaced
+    /// one can appear empty.
     fn check_root(&self, id: (u64, u64)) -> Result<(), SourceError> {
-        let dir = if self.is_view { Ok(Arc::clone(&self.root)) } else { self.vfs.open_dir(&self.at) };
+        let dir =
+            if self.is_view { Ok(Arc::clone(&self.root)) } else { self.vfs.open_dir(&self.at) };
         let now = dir.and_then(|dir| dir.attributes(Path::new("")));
         match now {
             Ok(now) if now.id == id => Ok(()),
-            Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Err(error)
+                if !matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ) =>
+            {
                 Err(SourceError::Unreadable { path: self.at.clone(), error: Arc::new(error) })
             }
             Ok(_) | Err(_) => Err(SourceError::Replaced(self.at.clone())),
@@ -321,7 +348,8 @@ impl Walk {
         if is_excluded {
             return Err(WalkError::Excluded);
         }
-        let is_directory = status.as_ref().is_ok_and(|found| found.attributes.kind == EntryKind::Directory);
+        let is_directory =
+            status.as_ref().is_ok_and(|found| found.attributes.kind == EntryKind::Directory);
         if self.plan.delete {
             self.check_link_target(path)?;
         } else if is_directory && let Ok(found) = &status {
@@ -342,18 +370,24 @@ impl Walk {
         if self.has_directories_last && !may_wait && !is_directory && status.is_ok() {
             return Err(WalkError::Vanished(name));
         }
-        status.iter().filter(|_| self.plan.delete).for_each(|found| self.visited.add(&found.attributes));
+        status
+            .iter()
+            .filter(|_| self.plan.delete)
+            .for_each(|found| self.visited.add(&found.attributes));
         if let Err(why) = check_entry_name(&name) {
             return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::BadName, why)));
         }
         let status = status.map_err(|e| failed(&name, e))?;
-        let has_links = self.plan.archive && status.links > 1 && !is_directory && !self.has_directories_last;
+        let has_links =
+            self.plan.archive && status.links > 1 && !is_directory && !self.has_directories_last;
         if has_links && let Some(link) = self.hard_link(&name, &status) {
             return Ok(link);
         }
         let entry = self.describe(path, name, &status, advance).map_err(|error| match error {
             // Some file systems report an entry as missing that they only cannot read.
-            WalkError::Vanished(name) if self.root.attributes(path).ok() == Some(status.attributes) => {
+            WalkError::Vanished(name)
+                if self.root.attributes(path).ok() == Some(status.attributes) =>
+            {
                 WalkError::Unreadable(name, io::ErrorKind::NotFound.into())
             }
             other => other,
@@ -372,7 +406,8 @@ impl Walk {
         if !exclude.is_searched(dir) || self.found.iter().any(|found| found.starts_with(dir)) {
             return false;
         }
-        // An unchanged directory needs no search. Only a receiver that removes entries must hear that it stays.
+        // An unchanged directory needs no search. Only a receiver that removes entries must hear
+        // that it stays.
         if changed.is_some_and(|dirs| !dirs.affects(dir)) {
             return !self.plan.delete;
         }
@@ -381,7 +416,9 @@ impl Walk {
         }
         let changed = changed.filter(|dirs| !dirs.is_all());
         let search = |within| exclude.find_content(&self.root, dir, within, advance);
-        match search(changed).or_else(|| changed.filter(|_| !self.has_optional).and_then(|_| search(None))) {
+        match search(changed)
+            .or_else(|| changed.filter(|_| !self.has_optional).and_then(|_| search(None)))
+        {
             Some(found) => self.found.push(found),
             // The receiver has the directory if the unchanged ones below it have anything to send.
             None if changed.is_some() && self.has_optional => self.optional = Some(dir.to_owned()),
@@ -409,12 +446,14 @@ impl Walk {
         match attributes.kind {
             EntryKind::File => {
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-                let digest = match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
-                    true => Some(
-                        hash_file(&self.root, path, attributes.len, advance).map_err(|e| failed(&name, e))?,
-                    ),
-                    false => None,
-                };
+                let digest =
+                    match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
+                        true => Some(
+                            hash_file(&self.root, path, attributes.len, advance)
+                                .map_err(|e| failed(&name, e))?,
+                        ),
+                        false => None,
+                    };
                 Ok(Entry::File {
                     name,
                     size: attributes.len,
@@ -478,7 +517,12 @@ fn failed(name: &[u8], error: io::Error) -> WalkError {
 }
 
 fn left_out(name: Vec<u8>, path: PathBuf, why: EntryError) -> ListedEntry {
-    ListedEntry { entry: Entry::LeftOut { name, why: why.reason }, path, left_out: Some(why), mark: UNKNOWN }
+    ListedEntry {
+        entry: Entry::LeftOut { name, why: why.reason },
+        path,
+        left_out: Some(why),
+        mark: UNKNOWN,
+    }
 }
 
 /// Returns the permission bits. Only an [`Inode`] has set-id and sticky bits.
@@ -496,11 +540,15 @@ pub(crate) fn vanished() -> EntryError {
     EntryError::new(FailureReason::Vanished, "was removed before it was sent")
 }
 
-/// Failure of an entry that the sender cannot read. After an error of its disk, the receiver removes nothing.
+/// Failure of an entry that the sender cannot read. After an error of its disk, the receiver
+/// removes nothing.
 pub(crate) fn unreadable(error: &io::Error) -> EntryError {
     const EIO: i32 = 5;
-    let reason =
-        if error.raw_os_error() == Some(EIO) { FailureReason::Io } else { FailureReason::Unreadable };
+    let reason = if error.raw_os_error() == Some(EIO) {
+        FailureReason::Io
+    } else {
+        FailureReason::Unreadable
+    };
     EntryError::new(reason, format!("cannot be read: {error}"))
 }
 
@@ -539,8 +587,8 @@ mod tests {
         }
     }
 
-    /// If a directory is replaced while it is read, names of the old directory are missing in the new one.
-    /// Without a mark, the receiver would remove them.
+    /// If a directory is replaced while it is read, names of the old directory are missing in the
+    /// new one. Without a mark, the receiver would remove them.
     #[test]
     fn replaced_directory_is_incomplete() {
         for delete in [true, false] {
@@ -577,13 +625,19 @@ mod tests {
         assert_eq!(next(&mut walk), "into d");
         fs::remove_dir_all(at.join("d")).unwrap();
         fs::remove_file(at.join("e")).unwrap();
-        let expected =
-            ["d/a left out: vanished", "out of incomplete d", "e left out: vanished", "f", "out of "];
+        let expected = [
+            "d/a left out: vanished",
+            "out of incomplete d",
+            "e left out: vanished",
+            "f",
+            "out of ",
+        ];
         assert_eq!([(); 5].map(|()| next(&mut walk)), expected);
         assert_eq!(walk.take_unlisted(), []);
     }
 
-    /// Only the first reason stops all removals. A directory such as `lost+found` would stop them for ever.
+    /// Only the first reason stops all removals. A directory such as `lost+found` would stop them
+    /// for ever.
     #[test]
     fn error_of_the_disk_differs_from_a_missing_permission() {
         let reasons = [5, 13].map(|code| unreadable(&io::Error::from_raw_os_error(code)).reason);

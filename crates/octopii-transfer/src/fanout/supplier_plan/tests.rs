@@ -22,7 +22,8 @@ fn chain(n: usize) -> SupplierPlan {
     plan
 }
 
-/// All receivers except `except` advance by `mib` MiB a second, each a block behind the previous one.
+/// All receivers except `except` advance by `mib` MiB a second, each a block behind the previous
+/// one.
 fn flow(
     plan: &mut SupplierPlan,
     seconds: std::ops::Range<u64>,
@@ -143,8 +144,8 @@ fn relay_with_wrong_content_is_not_used_again() {
     assert_eq!(plan.next_supplier(3, FailureCode::Cancelled, at(6)), Upstream::Sender);
 }
 
-/// Simulates a distribution in which receiver `i` gets at most `links[i]` MiB a second. Returns the moves,
-/// and the seconds until each receiver had all `size` MiB.
+/// Simulates a distribution in which receiver `i` gets at most `links[i]` MiB a second. Returns the
+/// moves, and the seconds until each receiver had all `size` MiB.
 fn play(links: &[u64], size: u64) -> (Vec<(usize, Upstream)>, Vec<u64>) {
     let mut plan = chain(links.len());
     let mut moves = Vec::new();
@@ -276,7 +277,9 @@ fn late_report_of_a_lost_supplier_keeps_the_new_one() {
 
 #[test]
 fn wrong_bytes_and_later_reports_count_against_the_new_supplier() {
-    for (why, now) in [(FailureCode::DigestMismatch, Duration::ZERO), (FailureCode::Cancelled, SETTLE)] {
+    for (why, now) in
+        [(FailureCode::DigestMismatch, Duration::ZERO), (FailureCode::Cancelled, SETTLE)]
+    {
         assert_eq!(after_a_lost_relay().next_supplier(2, why, now), Upstream::Sender, "{why}");
     }
 }

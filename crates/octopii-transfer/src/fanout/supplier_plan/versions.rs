@@ -1,10 +1,10 @@
 //! Chains of the receivers that have the same older version.
 //!
-//! The sender computes one difference with the first receiver of such a chain, and the others relay it. Receivers
-//! without an older version get the whole content, from any other receiver.
+//! The sender computes one difference with the first receiver of such a chain, and the others relay
+//! it. Receivers without an older version get the whole content, from any other receiver.
 //!
-//! Peers share a difference if the samples of their older versions are equal. A digest would cost each peer a pass
-//! over its file. After a wrong guess, the peer moves to another chain.
+//! Peers share a difference if the samples of their older versions are equal. A digest would cost
+//! each peer a pass over its file. After a wrong guess, the peer moves to another chain.
 
 use std::time::Duration;
 
@@ -12,20 +12,23 @@ use super::{ReceiverPhase, SupplierPlan, UNREPORTED, Upstream};
 use crate::Digest;
 use crate::protocol::relay::Encodings;
 
-/// Maximum number of differences that the sender computes at once. Each takes an upload and about 50 MiB of memory.
+/// Maximum number of differences that the sender computes at once. Each takes an upload and about
+/// 50 MiB of memory.
 const MAX_DIFFERENCES: usize = 4;
 
-/// Number of times that a receiver can leave its chain for another one. Then it gets the whole content.
+/// Number of times that a receiver can leave its chain for another one. Then it gets the whole
+/// content.
 const MAX_SPLITS: u32 = 3;
 
-/// A difference is not worth an upload of its own if it has more than this number of new bytes, and saves less
-/// than half.
+/// A difference is not worth an upload of its own if it has more than this number of new bytes, and
+/// saves less than half.
 const COSTLY: u64 = 8 << 20;
 
 /// Upper limit of [`SupplierPlan::expansion`].
 const MAX_EXPANSION: u64 = 64;
 
-/// Identifies an older version, as far as the sender knows it. Different files can be equal in this.
+/// Identifies an older version, as far as the sender knows it. Different files can be equal in
+/// this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     sample: Digest,
@@ -42,8 +45,8 @@ pub(super) struct Supplied {
 }
 
 impl SupplierPlan {
-    /// Records what a receiver can decode. `older` is the sample of its older version. The caller does this before
-    /// [`accepted`](Self::accepted).
+    /// Records what a receiver can decode. `older` is the sample of its older version. The caller
+    /// does this before [`accepted`](Self::accepted).
     pub(crate) fn decodes(&mut self, i: usize, decompresses: bool, older: Option<Digest>) {
         self.receivers[i].decompresses = decompresses;
         self.receivers[i].older = older.map(|sample| Version { sample, splits: 0 });
@@ -57,14 +60,16 @@ impl SupplierPlan {
         Encodings { compressed: from.decompresses && to.decompresses, references }
     }
 
-    /// Records that the sender has supplied a block of `len` bytes, of which `new` bytes were no references.
+    /// Records that the sender has supplied a block of `len` bytes, of which `new` bytes were no
+    /// references.
     pub(crate) fn supplied(&mut self, i: usize, len: u64, new: u64) {
         let supplied = &mut self.receivers[i].supplied;
         supplied.content += len;
         supplied.new += new;
     }
 
-    /// Moves the receivers whose supplier has left their chain. Returns them with their new suppliers.
+    /// Moves the receivers whose supplier has left their chain. Returns them with their new
+    /// suppliers.
     pub(crate) fn regroup(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
         let mut moves = Vec::new();
         for i in 0..self.receivers.len() {
@@ -78,18 +83,21 @@ impl SupplierPlan {
         moves
     }
 
-    /// Takes a receiver out of its chain, because a relayed difference has not given the right block. Returns
-    /// `false` if it gets no differences.
+    /// Takes a receiver out of its chain, because a relayed difference has not given the right
+    /// block. Returns `false` if it gets no differences.
     ///
-    /// Receivers that leave the same chain probably have the same file, so they form the next chain.
+    /// Receivers that leave the same chain probably have the same file, so they form the next
+    /// chain.
     pub(super) fn split(&mut self, i: usize) -> bool {
         let Some(Version { sample, splits }) = self.receivers[i].older else { return false };
-        self.receivers[i].older = (splits < MAX_SPLITS).then_some(Version { sample, splits: splits + 1 });
+        self.receivers[i].older =
+            (splits < MAX_SPLITS).then_some(Version { sample, splits: splits + 1 });
         true
     }
 
-    /// Returns the supplier of a receiver with an older version: a receiver of its chain that has about `needed`
-    /// bytes, or the sender. Returns `None` if the receiver must get the whole content.
+    /// Returns the supplier of a receiver with an older version: a receiver of its chain that has
+    /// about `needed` bytes, or the sender. Returns `None` if the receiver must get the whole
+    /// content.
     pub(super) fn supplier_of_difference(
         &mut self,
         i: usize,
@@ -111,20 +119,22 @@ impl SupplierPlan {
         None
     }
 
-    /// Returns the bytes of content for each byte of the difference that `i` gets, or 1. A large distance between two
-    /// receivers then means little traffic.
+    /// Returns the bytes of content for each byte of the difference that `i` gets, or 1. A large
+    /// distance between two receivers then means little traffic.
     pub(super) fn expansion(&self, i: usize) -> u64 {
         let Some(own) = self.receivers[i].older else { return 1 };
-        let related =
-            self.receivers.iter().filter(|other| other.older.is_some_and(|older| older.sample == own.sample));
+        let related = self
+            .receivers
+            .iter()
+            .filter(|other| other.older.is_some_and(|older| older.sample == own.sample));
         let (content, new) = related.fold((0, 1), |(content, new), other| {
             (content + other.supplied.content, new + other.supplied.new)
         });
         (content / new).clamp(1, MAX_EXPANSION)
     }
 
-    /// Moves chains that cost most of an upload behind a chain with another version. Returns their first receivers
-    /// with their new suppliers.
+    /// Moves chains that cost most of an upload behind a chain with another version. Returns their
+    /// first receivers with their new suppliers.
     pub(super) fn merge_costly(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
         let mut heads: Vec<_> = self.heads().collect();
         // Small chains move first.
@@ -143,7 +153,9 @@ impl SupplierPlan {
             let others = (0..self.receivers.len()).filter(|&other| {
                 self.receivers[other].older != older && self.may_supply(other, head, needed, now)
             });
-            let Some(from) = others.min_by_key(|&other| self.supplied_by(other).count()) else { continue };
+            let Some(from) = others.min_by_key(|&other| self.supplied_by(other).count()) else {
+                continue;
+            };
             self.receivers.iter_mut().filter(|r| r.older == older).for_each(|r| r.older = None);
             self.receivers[head].stays_with_sender = true;
             self.supply(head, Upstream::Receiver(from), now);

@@ -1,4 +1,5 @@
-//! Parsed patterns in their order. Those without wildcards are looked up, so a long list of paths costs no more than one.
+//! Parsed patterns in their order. Those without wildcards are looked up, so a long list of paths
+//! costs no more than one.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +43,8 @@ impl Rules {
             self.wildcards.insert(position, pattern);
             return;
         }
-        let is_name = pattern.mode.contains(Mode::NO_SUB_DIR) && !pattern.mode.contains(Mode::ABSOLUTE);
+        let is_name =
+            pattern.mode.contains(Mode::NO_SUB_DIR) && !pattern.mode.contains(Mode::ABSOLUTE);
         let literals = if is_name { &mut self.names } else { &mut self.paths };
         let last = literals.entry(pattern.text.into()).or_default();
         last.for_directory = Some(position);
@@ -62,7 +64,8 @@ impl Rules {
     /// Returns the effect of the last rule that matches a relative path.
     pub(super) fn effect(&self, path: &[u8], is_directory: bool) -> Effect {
         let name_at = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
-        let position = |last: &LastRule| if is_directory { last.for_directory } else { last.for_file };
+        let position =
+            |last: &LastRule| if is_directory { last.for_directory } else { last.for_file };
         let by_name = self.names.get(&path[name_at.unwrap_or(0)..]).and_then(position);
         let by_path = self.paths.get(path).and_then(position);
         let literal = by_name.max(by_path);

@@ -20,10 +20,13 @@ pub enum Depth {
 pub(super) struct Selection(BTreeMap<PathBuf, Depth>);
 
 impl Selection {
-    pub(super) fn new(paths: impl IntoIterator<Item = (PathBuf, Depth)>) -> Result<Self, &'static str> {
+    pub(super) fn new(
+        paths: impl IntoIterator<Item = (PathBuf, Depth)>,
+    ) -> Result<Self, &'static str> {
         let mut listed = BTreeMap::new();
         for (path, depth) in paths {
-            let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
+            let path: PathBuf =
+                path.components().filter(|part| *part != Component::CurDir).collect();
             if !path.components().all(|part| matches!(part, Component::Normal(_))) {
                 return Err(
                     "a listed path is absolute or contains `..`: write it from the directory to send",
@@ -56,8 +59,8 @@ impl Selection {
         path.ancestors().skip(1).any(|above| self.0.get(above) == Some(&Depth::All))
     }
 
-    /// Returns patterns that match everything except the listed content of directories. Only there does a name
-    /// that the sender does not list prove that the source lacks it.
+    /// Returns patterns that match everything except the listed content of directories. Only there
+    /// does a name that the sender does not list prove that the source lacks it.
     pub(super) fn outside(&self) -> Result<String, &'static str> {
         let mut patterns = "*\n".to_owned();
         for (path, depth) in &self.0 {
@@ -65,8 +68,9 @@ impl Selection {
                 continue;
             }
             let text = path.to_str().filter(|text| !text.contains('\n'));
-            let text =
-                text.ok_or("with removal, a listed directory needs a name in UTF-8 without a line break")?;
+            let text = text.ok_or(
+                "with removal, a listed directory needs a name in UTF-8 without a line break",
+            )?;
             patterns.push_str("!/");
             for c in text.chars() {
                 patterns.extend("\\*?[".contains(c).then_some('\\').into_iter().chain([c]));

@@ -16,8 +16,8 @@ pub(crate) struct Buffers {
     in_use: AtomicUsize,
 }
 
-/// Maximum number of free buffers in an idle pool. It keeps one more for each buffer in use, because a search for
-/// differences returns dozens at once, and then takes as many.
+/// Maximum number of free buffers in an idle pool. It keeps one more for each buffer in use,
+/// because a search for differences returns dozens at once, and then takes as many.
 const KEPT: usize = 16;
 
 /// A buffer that returns to its pool when it is dropped, also after [`freeze`](Self::freeze).
@@ -120,7 +120,10 @@ mod tests {
             let mut buffer = buffers.take_aligned(len);
             buffer.as_mut_slice().fill(len as u8 | 1);
             let bytes = buffer.freeze();
-            assert!(bytes.as_ptr().addr().is_multiple_of(ALIGNMENT) && bytes == vec![len as u8 | 1; len]);
+            assert!(
+                bytes.as_ptr().addr().is_multiple_of(ALIGNMENT)
+                    && bytes == vec![len as u8 | 1; len]
+            );
         }
     }
 }

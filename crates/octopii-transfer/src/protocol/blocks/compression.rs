@@ -1,4 +1,5 @@
-//! Compression of blocks with zstd. Each block is a frame of its own, with its content size in the header.
+//! Compression of blocks with zstd. Each block is a frame of its own, with its content size in the
+//! header.
 //!
 //! Compressing and decompressing block the thread.
 
@@ -15,14 +16,15 @@ use zstd_safe::{CCtx, DCtx};
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::tuner::{LinkWait, Tuner};
 
-/// Supported levels. Higher levels take tens of MiB per transfer and do not help with blocks of 1 MiB.
+/// Supported levels. Higher levels take tens of MiB per transfer and do not help with blocks of
+/// 1 MiB.
 pub(crate) const LEVELS: RangeInclusive<i32> = 1..=19;
 
 /// Stands for the level that a [`Tuner`] selects.
 pub(crate) const AUTOMATIC: i32 = i32::MIN;
 
-/// A frame must be smaller than the content by more than one part in `WORTH`. Smaller savings do not justify
-/// the decompression.
+/// A frame must be smaller than the content by more than one part in `WORTH`. Smaller savings do
+/// not justify the decompression.
 const WORTH: usize = 32;
 
 /// Compressor for the blocks of one transfer.
@@ -35,7 +37,8 @@ pub(crate) struct Compressor {
 }
 
 impl Compressor {
-    /// Returns `None` if there is no memory: about 1 MiB for low levels, about 20 MiB for the highest.
+    /// Returns `None` if there is no memory: about 1 MiB for low levels, about 20 MiB for the
+    /// highest.
     pub(crate) fn new(level: i32) -> Option<Self> {
         let tuner = (level == AUTOMATIC).then(Tuner::new);
         Some(Self {
@@ -46,8 +49,8 @@ impl Compressor {
         })
     }
 
-    /// Selects the level for the next `len` bytes on this connection. Returns whether compressing them pays. A fixed
-    /// level always does.
+    /// Selects the level for the next `len` bytes on this connection. Returns whether compressing
+    /// them pays. A fixed level always does.
     pub(crate) fn tune(
         &mut self,
         len: usize,
@@ -72,7 +75,12 @@ impl Compressor {
         // An error means that the frame does not fit.
         let len = self.context.compress(room, content, self.level).ok();
         if let Some(tuner) = &mut self.tuner {
-            tuner.record(self.level, content.len(), len.unwrap_or(content.len()), started.elapsed());
+            tuner.record(
+                self.level,
+                content.len(),
+                len.unwrap_or(content.len()),
+                started.elapsed(),
+            );
         }
         // A copy, because the frame waits for the network. It must not keep the memory of
         // a whole block until then.
@@ -95,9 +103,9 @@ impl Decompressor {
 
     /// Decompresses a frame, given in `parts`.
     ///
-    /// Returns `None` unless the parts are exactly one frame, and the frame states and contains `len` bytes.
-    /// Never writes more than `len` bytes. The output buffer is also the window, so a large window in the
-    /// header takes no memory.
+    /// Returns `None` unless the parts are exactly one frame, and the frame states and contains
+    /// `len` bytes. Never writes more than `len` bytes. The output buffer is also the window, so a
+    /// large window in the header takes no memory.
     pub(crate) fn decompress(&mut self, parts: &[Bytes], len: usize) -> Option<Bytes> {
         let frame = match parts {
             [only] => &only[..],
@@ -158,9 +166,15 @@ mod tests {
                 assert!(compressor.compress(&noise(LEN)).is_none());
                 let frame = compressor.compress(&content).unwrap();
                 assert!(frame.len() < content.len());
-                assert_eq!(small.decompress(std::slice::from_ref(&frame), content.len()).unwrap(), content);
+                assert_eq!(
+                    small.decompress(std::slice::from_ref(&frame), content.len()).unwrap(),
+                    content
+                );
                 let parts: Vec<_> = frame.chunks(700).map(Bytes::copy_from_slice).collect();
-                assert!(small.decompress(&parts[..parts.len() - 1], content.len()).is_none(), "cut");
+                assert!(
+                    small.decompress(&parts[..parts.len() - 1], content.len()).is_none(),
+                    "cut"
+                );
                 assert_eq!(small.decompress(&parts, content.len()).unwrap(), content);
             }
         }
@@ -187,7 +201,10 @@ mod tests {
         let skippable = [&[0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0, 1, 2, 3, 4][..], &frame].concat();
         assert!(small.decompress(&[skippable.into()], LEN).is_none());
         let skippable = [&frame[..], &[0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0, 1, 2, 3, 4]].concat();
-        assert!(small.decompress(&[skippable.into()], LEN).is_none(), "whose end is something else");
+        assert!(
+            small.decompress(&[skippable.into()], LEN).is_none(),
+            "whose end is something else"
+        );
         for garbage in [Bytes::new(), Bytes::from_static(b"\x28\xb5\x2f\xfd"), noise(900).into()] {
             assert!(small.decompress(&[garbage], LEN).is_none());
         }
@@ -206,20 +223,28 @@ mod tests {
         };
         let body: Vec<u8> = (0..32 << 10).flat_map(|n| rle(n == (32 << 10) - 1)).collect();
         // Header: a single segment, with a content size of 8 bytes.
-        let bomb =
-            |told: u64| [&[0x28, 0xb5, 0x2f, 0xfd, 0b1110_0000][..], &told.to_le_bytes(), &body].concat();
+        let bomb = |told: u64| {
+            [&[0x28, 0xb5, 0x2f, 0xfd, 0b1110_0000][..], &told.to_le_bytes(), &body].concat()
+        };
         assert!(small.decompress(&[bomb(4 << 30).into()], LEN).is_none(), "an honest one");
-        assert!(small.decompress(&[bomb(LEN as u64).into()], LEN).is_none(), "one that lies about its size");
+        assert!(
+            small.decompress(&[bomb(LEN as u64).into()], LEN).is_none(),
+            "one that lies about its size"
+        );
         assert!(small.decompress(&[bomb(u64::MAX).into()], LEN).is_none());
         // Header: the largest window, and no content size.
         let silent = [&[0x28, 0xb5, 0x2f, 0xfd, 0, 0xff][..], &body].concat();
         assert!(small.decompress(&[silent.into()], LEN).is_none());
         let block: Vec<u8> = (0..8).flat_map(|n| rle(n == 7)).collect();
         let silent = [&[0x28, 0xb5, 0x2f, 0xfd, 0, 0x50][..], &block].concat();
-        assert!(small.decompress(&[silent.into()], LEN).is_none(), "right, but does not tell its size");
+        assert!(
+            small.decompress(&[silent.into()], LEN).is_none(),
+            "right, but does not tell its size"
+        );
         // The frames above are well-formed: the same encoding of 1 MiB is accepted.
         let honest =
-            [&[0x28, 0xb5, 0x2f, 0xfd, 0b1110_0000][..], &(LEN as u64).to_le_bytes(), &block].concat();
+            [&[0x28, 0xb5, 0x2f, 0xfd, 0b1110_0000][..], &(LEN as u64).to_le_bytes(), &block]
+                .concat();
         assert_eq!(small.decompress(&[honest.into()], LEN).unwrap(), vec![0; LEN]);
     }
 

@@ -1,6 +1,7 @@
 //! A block as a difference from an older version, and the repair of such a block.
 //!
-//! A difference contains offsets, not hashes. Every node with the same older version can therefore decode it.
+//! A difference contains offsets, not hashes. Every node with the same older version can therefore
+//! decode it.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -69,7 +70,8 @@ impl Difference {
         Self { parts, literals: literals.into() }
     }
 
-    /// Returns the difference of a block from a damaged copy, with the [`page_hashes`] of that copy.
+    /// Returns the difference of a block from a damaged copy, with the [`page_hashes`] of that
+    /// copy.
     pub(crate) fn patch(content: &[u8], damaged: &[u64]) -> Self {
         let mut parts = Vec::new();
         for (n, page) in content.chunks(PAGE).enumerate() {
@@ -94,7 +96,8 @@ impl Difference {
         self.literals.len() < self.literal_len()
     }
 
-    /// Writes the block, which has the length of `out`. `read` fills a buffer from an offset of the older version.
+    /// Writes the block, which has the length of `out`. `read` fills a buffer from an offset of the
+    /// older version.
     ///
     /// Returns `None` if `read` does, or if the literals are still compressed.
     pub(crate) fn compose(
@@ -117,8 +120,8 @@ impl Difference {
 
     /// Encodes the parts of the block at `offset`. The literals must follow.
     ///
-    /// A reference states how its distance from the older version differs from that of the previous one. That
-    /// takes one byte for a file that was changed in place.
+    /// A reference states how its distance from the older version differs from that of the previous
+    /// one. That takes one byte for a file that was changed in place.
     pub(crate) fn table(&self, offset: u64) -> Vec<u8> {
         let mut out = Vec::new();
         let mut expected = offset;
@@ -140,7 +143,8 @@ impl Difference {
         out
     }
 
-    /// Decodes the table and the literals of the block at `offset`. The older version has `older_len` bytes.
+    /// Decodes the table and the literals of the block at `offset`. The older version has
+    /// `older_len` bytes.
     pub(crate) fn decode(offset: u64, body: Bytes, older_len: u64) -> Result<Self, Malformed> {
         let mut r = Reader(&body);
         let mut parts = Vec::new();
@@ -148,7 +152,9 @@ impl Difference {
         let mut whole = 0;
         let count = r.varint()?;
         if !(1..=MAX_DIFFERENCE_PARTS as u64).contains(&count) || older_len == 0 {
-            return Err(Malformed("a difference has no parts, too many parts, or no older version"));
+            return Err(Malformed(
+                "a difference has no parts, too many parts, or no older version",
+            ));
         }
         for _ in 0..count {
             let entry = r.varint()?;
@@ -207,7 +213,8 @@ mod tests {
     #[test]
     fn difference_has_the_documented_bytes() {
         let mut parts = Vec::new();
-        let sources = [Source::Older(6), Source::Older(8), Source::Literal, Source::Zeroes, Source::Older(1)];
+        let sources =
+            [Source::Older(6), Source::Older(8), Source::Literal, Source::Zeroes, Source::Older(1)];
         sources.into_iter().for_each(|source| push_part(&mut parts, source, 2));
         let difference = Difference::new(parts, b"6789ab\x00\x0012");
         let body = [&difference.table(5)[..], &difference.literals].concat();

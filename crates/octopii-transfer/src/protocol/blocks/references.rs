@@ -43,7 +43,8 @@ pub(crate) fn decode_parts(
     while !r.0.is_empty() {
         let older = Some(r.u64()?).filter(|&older| older != IN_MESSAGE);
         let part = Part { source: older.map_or(Source::Literal, Source::Older), len: r.u32()? };
-        let is_within = |start: u64| start.checked_add(part.len.into()).is_some_and(|end| end <= older_len);
+        let is_within =
+            |start: u64| start.checked_add(part.len.into()).is_some_and(|end| end <= older_len);
         if !older.is_none_or(is_within) {
             return Err(Malformed("a reference leads out of the older version"));
         }

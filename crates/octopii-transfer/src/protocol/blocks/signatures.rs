@@ -1,7 +1,8 @@
-//! Signatures: the hashes of the pieces of an older version. The sender requests them, and the receiver answers.
+//! Signatures: the hashes of the pieces of an older version. The sender requests them, and the
+//! receiver answers.
 //!
-//! Both sides cut their version into pieces whose ends depend only on the content nearby. A piece without
-//! changes therefore has the same hash in both versions, also at another offset.
+//! Both sides cut their version into pieces whose ends depend only on the content nearby. A piece
+//! without changes therefore has the same hash in both versions, also at another offset.
 
 use std::ops::Range;
 
@@ -15,10 +16,12 @@ use crate::protocol::tags::{MAX_RANGES, MAX_SIGNED_PIECES, Tag};
 /// Maximum number of bytes in the ranges of one request.
 const MAX_SIGNED_BYTES: u64 = 64 << 20;
 
-/// Length of a hash in bytes. A match also needs the same length, and the digest of its block decides.
+/// Length of a hash in bytes. A match also needs the same length, and the digest of its block
+/// decides.
 const HASH_LEN: usize = 6;
 
-/// Average length of pieces, as a power of two. A piece has between a quarter and four times that length.
+/// Average length of pieces, as a power of two. A piece has between a quarter and four times that
+/// length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PieceSize(u8);
 
@@ -28,9 +31,15 @@ impl PieceSize {
     pub(crate) const COARSE: Self = Self(16);
     const LARGEST: Self = Self(19);
 
-    /// Returns the size for the first pass over a file. Larger pieces keep the list of a large file short.
+    /// Returns the size for the first pass over a file. Larger pieces keep the list of a large file
+    /// short.
     pub(crate) fn for_file(len: u64) -> Self {
-        Self(Self::COARSE.0 + u8::from(len > 1 << 30) + u8::from(len > 4 << 30) + u8::from(len > 8 << 30))
+        Self(
+            Self::COARSE.0
+                + u8::from(len > 1 << 30)
+                + u8::from(len > 4 << 30)
+                + u8::from(len > 8 << 30),
+        )
     }
 
     pub(crate) fn average(self) -> u64 {
@@ -56,7 +65,8 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
-    /// Hashes a piece. The hash is not linear: with a CRC, all records that end in their own CRC would be equal.
+    /// Hashes a piece. The hash is not linear: with a CRC, all records that end in their own CRC
+    /// would be equal.
     pub(crate) fn of(at: u64, content: &[u8], seed: u64) -> Self {
         let hash = || xxh3_64_with_seed(content, seed) & ((1 << (8 * HASH_LEN)) - 1);
         Self { at, len: content.len() as u32, hash: (!is_zero(content)).then(hash) }
@@ -115,11 +125,12 @@ impl PieceCutter {
         self.cut(&rest, 1, found);
     }
 
-    /// Cuts as long as `needed` bytes are left, and returns the length of the pieces. With fewer bytes than the longest
-    /// piece, the end is not final.
+    /// Cuts as long as `needed` bytes are left, and returns the length of the pieces. With fewer
+    /// bytes than the longest piece, the end is not final.
     fn cut(&mut self, bytes: &[u8], needed: usize, mut found: impl FnMut(u64, &[u8])) -> usize {
         let [shortest, average, longest] =
-            [self.size.shortest(), self.size.average(), self.size.longest()].map(|len| len as usize);
+            [self.size.shortest(), self.size.average(), self.size.longest()]
+                .map(|len| len as usize);
         let mut ends = FastCDC::new(bytes, shortest, average, longest);
         let mut end = 0;
         while bytes.len() - end >= needed
@@ -139,15 +150,22 @@ pub(crate) struct SignRequest {
     /// Seed of the hashes. It is random, so a false match does not repeat in the next transfer.
     pub(crate) seed: u64,
     pub(crate) size: PieceSize,
-    /// Whether the receiver holds back the last pieces, until an open request continues the last range.
+    /// Whether the receiver holds back the last pieces, until an open request continues the last
+    /// range.
     pub(crate) is_open: bool,
     /// In ascending order, not empty, and without overlaps.
     pub(crate) ranges: Vec<Range<u64>>,
 }
 
 impl SignRequest {
-    /// Creates a request for any ranges. Omits their bytes behind the older version, and beyond the limits.
-    pub(crate) fn new(seed: u64, size: PieceSize, mut wanted: Vec<Range<u64>>, older_len: u64) -> Self {
+    /// Creates a request for any ranges. Omits their bytes behind the older version, and beyond the
+    /// limits.
+    pub(crate) fn new(
+        seed: u64,
+        size: PieceSize,
+        mut wanted: Vec<Range<u64>>,
+        older_len: u64,
+    ) -> Self {
         wanted.iter_mut().for_each(|range| range.end = range.end.min(older_len));
         wanted.retain(|range| !range.is_empty());
         wanted.sort_by_key(|range| range.start);
@@ -170,7 +188,8 @@ impl SignRequest {
     /// Returns the maximum number of pieces in the answer.
     pub(crate) fn max_pieces(&self) -> usize {
         let held_back = if self.is_open { self.size.longest() } else { 0 };
-        let bytes = self.ranges.iter().map(|range| range.end - range.start).sum::<u64>() + held_back;
+        let bytes =
+            self.ranges.iter().map(|range| range.end - range.start).sum::<u64>() + held_back;
         (bytes / self.size.shortest()) as usize + self.ranges.len()
     }
 
@@ -203,7 +222,9 @@ impl SignRequest {
             end = advance(start, r.varint()?, older_len)?;
             bytes += end - start;
             if start == end || ranges.len() == MAX_RANGES || bytes > max_bytes(size) {
-                return Err(Malformed("a request for signatures has an empty range, or is too large"));
+                return Err(Malformed(
+                    "a request for signatures has an empty range, or is too large",
+                ));
             }
             ranges.push(start..end);
         }
@@ -216,10 +237,13 @@ fn max_bytes(size: PieceSize) -> u64 {
 }
 
 fn advance(at: u64, len: u64, older_len: u64) -> Result<u64, Malformed> {
-    at.checked_add(len).filter(|end| *end <= older_len).ok_or(Malformed("a range leaves the older version"))
+    at.checked_add(len)
+        .filter(|end| *end <= older_len)
+        .ok_or(Malformed("a range leaves the older version"))
 }
 
-/// Encodes the answer to a request. The pieces are in ascending order. It omits those with only zeroes.
+/// Encodes the answer to a request. The pieces are in ascending order. It omits those with only
+/// zeroes.
 pub(crate) fn signatures(pieces: &[Piece]) -> Vec<u8> {
     message(Tag::Signatures, |out| {
         let mut end = 0;
@@ -236,7 +260,11 @@ pub(crate) fn signatures(pieces: &[Piece]) -> Vec<u8> {
 }
 
 /// Decodes an answer with at most `most` pieces.
-pub(crate) fn decode_signatures(body: &[u8], most: usize, older_len: u64) -> Result<Vec<Piece>, Malformed> {
+pub(crate) fn decode_signatures(
+    body: &[u8],
+    most: usize,
+    older_len: u64,
+) -> Result<Vec<Piece>, Malformed> {
     let mut r = Reader(body);
     let mut pieces = Vec::new();
     let mut end = 0;
@@ -249,7 +277,9 @@ pub(crate) fn decode_signatures(body: &[u8], most: usize, older_len: u64) -> Res
             continue;
         }
         if !(1..=PieceSize::LARGEST.longest()).contains(&len) || pieces.len() == most {
-            return Err(Malformed("the signatures have too many pieces, or a length that is out of range"));
+            return Err(Malformed(
+                "the signatures have too many pieces, or a length that is out of range",
+            ));
         }
         let mut hash = [0; 8];
         hash[..HASH_LEN].copy_from_slice(r.take(HASH_LEN)?);
@@ -289,20 +319,30 @@ mod tests {
             let shifted = cut(&[&[7; 1000], &content[..]].concat(), size, 1 << 20);
             assert_eq!(shifted[shifted.len() - 15..], pieces[pieces.len() - 15..]);
         }
-        assert_eq!(cut(&content, PieceSize::LARGEST, 1 << 20), cut(&content, PieceSize::LARGEST, 99_999));
-        assert_eq!(cut(&[0; 300_000], PieceSize::COARSE, 1 << 20), [(262_144, None), (37_856, None)]);
+        assert_eq!(
+            cut(&content, PieceSize::LARGEST, 1 << 20),
+            cut(&content, PieceSize::LARGEST, 99_999)
+        );
+        assert_eq!(
+            cut(&[0; 300_000], PieceSize::COARSE, 1 << 20),
+            [(262_144, None), (37_856, None)]
+        );
         assert!(cut(b"", PieceSize::FINE, 1).is_empty());
     }
 
     #[test]
     fn requests_stay_within_the_limits_of_the_receiver() {
-        let request = SignRequest::new(1, PieceSize::FINE, vec![90..200, 5..20, 7..9, 10..30, 40..40], 100);
+        let request =
+            SignRequest::new(1, PieceSize::FINE, vec![90..200, 5..20, 7..9, 10..30, 40..40], 100);
         assert_eq!(request.ranges, [5..30, 90..100]);
         assert!(SignRequest::decode(&request.encode()[HEADER_LEN..], 99).is_err());
         let many = (0..10_000).map(|n| n * 10..n * 10 + 5).collect();
         for ranges in [request.ranges, many, vec![0..1 << 40, 1 << 41..1 << 42]] {
             let mut request = SignRequest::new(1, PieceSize::FINE, ranges, 1 << 50);
-            assert_eq!(SignRequest::decode(&request.encode()[HEADER_LEN..], 1 << 50), Ok(request.clone()));
+            assert_eq!(
+                SignRequest::decode(&request.encode()[HEADER_LEN..], 1 << 50),
+                Ok(request.clone())
+            );
             request.ranges.push(1 << 45..(1 << 45) + (17 << 20));
             assert!(SignRequest::decode(&request.encode()[HEADER_LEN..], 1 << 50).is_err());
         }
@@ -311,8 +351,9 @@ mod tests {
     #[test]
     fn hostile_signatures_are_refused() {
         let piece = |at, len| Piece { at, len, hash: Some(5) };
-        let decode =
-            |pieces: &[Piece], most, len| decode_signatures(&signatures(pieces)[HEADER_LEN..], most, len);
+        let decode = |pieces: &[Piece], most, len| {
+            decode_signatures(&signatures(pieces)[HEADER_LEN..], most, len)
+        };
         let pieces = [piece(9, 100), piece(109, 1), piece(5000, 2 << 20)];
         assert_eq!(decode(&pieces, 3, 5000 + (2 << 20)), Ok(pieces.to_vec()));
         assert!(decode(&pieces, 2, u64::MAX).is_err());

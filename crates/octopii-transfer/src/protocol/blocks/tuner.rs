@@ -1,10 +1,11 @@
 //! Choice of the compression level. Contains decisions only: no clock and no network.
 //!
-//! All times are seconds per byte. The tuner compares the time that the sender waits for the link with the time
-//! that it needs to compress. Both are measured by the clock, so a busy processor makes compression expensive.
+//! All times are seconds per byte. The tuner compares the time that the sender waits for the link
+//! with the time that it needs to compress. Both are measured by the clock, so a busy processor
+//! makes compression expensive.
 //!
-//! The rate of a transfer would mislead, because a slow receiver lowers it too. The sender compresses a block
-//! directly before it sends it, so that a new decision applies at once.
+//! The rate of a transfer would mislead, because a slow receiver lowers it too. The sender
+//! compresses a block directly before it sends it, so that a new decision applies at once.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use std::time::Duration;
 /// Levels, and their typical times as multiples of the first.
 const LEVELS: [(i32, f64); 4] = [(1, 1.0), (3, 1.5), (6, 4.0), (9, 7.0)];
 
-/// Compression must save this multiple of its own time. The receiver needs time too, and the processors can be
-/// the cause of the waiting.
+/// Compression must save this multiple of its own time. The receiver needs time too, and the
+/// processors can be the cause of the waiting.
 const MARGIN: f64 = 1.5;
 
 /// A higher level can take this share of the time in which the link carries its result.
@@ -22,8 +23,8 @@ const HIDDEN: f64 = 0.5;
 /// Share of the link's time for trials, while compression does not pay.
 const TRIALS: f64 = 0.01;
 
-/// A new connection counts as slow enough for the first level, until it has delivered this number of bytes. The
-/// transport queues several MiB at once, which take long on a slow link.
+/// A new connection counts as slow enough for the first level, until it has delivered this number
+/// of bytes. The transport queues several MiB at once, which take long on a slow link.
 const UNKNOWN_BYTES: u64 = 2 << 20;
 const UNKNOWN_WAIT: f64 = 200e-9;
 
@@ -55,7 +56,8 @@ impl LinkWait {
 /// Selects the level for each block of one transfer.
 #[derive(Debug)]
 pub(crate) struct Tuner {
-    /// Recent content in bytes, its compressed size, and the seconds that the first level would have taken.
+    /// Recent content in bytes, its compressed size, and the seconds that the first level would
+    /// have taken.
     content: f64,
     compressed: f64,
     seconds: f64,
@@ -75,7 +77,11 @@ impl Tuner {
     }
 
     /// Returns the level for the next `len` bytes, or `None` to send them as they are.
-    pub(crate) fn level(&mut self, len: usize, LinkWait { measured: wait, feared }: LinkWait) -> Option<i32> {
+    pub(crate) fn level(
+        &mut self,
+        len: usize,
+        LinkWait { measured: wait, feared }: LinkWait,
+    ) -> Option<i32> {
         self.debt = (self.debt - TRIALS * wait * len as f64).max(0.0);
         let cost = self.seconds / self.content;
         let ratio = self.compressed / self.content;
@@ -90,7 +96,8 @@ impl Tuner {
 
     /// Records that `level` has turned `len` bytes into `compressed` bytes.
     pub(crate) fn record(&mut self, level: i32, len: usize, compressed: usize, took: Duration) {
-        let factor = LEVELS.iter().find(|(known, _)| *known == level).map_or(1.0, |(_, factor)| *factor);
+        let factor =
+            LEVELS.iter().find(|(known, _)| *known == level).map_or(1.0, |(_, factor)| *factor);
         // Trials are rare, so the measurements before one are old.
         let kept = 0.5_f64.powf(len as f64 / MEMORY * if self.is_trial { 8.0 } else { 1.0 });
         self.content = kept * self.content + len as f64;
@@ -130,7 +137,12 @@ mod tests {
             let level = tuner.level(BLOCK, wait)?;
             let factor = LEVELS.iter().find(|(known, _)| *known == level).unwrap().1;
             let took = factor * BLOCK as f64 / (rate * 1e6);
-            tuner.record(level, BLOCK, (ratio * BLOCK as f64) as usize, Duration::from_secs_f64(took));
+            tuner.record(
+                level,
+                BLOCK,
+                (ratio * BLOCK as f64) as usize,
+                Duration::from_secs_f64(took),
+            );
             seconds += took;
             Some(level)
         };
@@ -151,8 +163,14 @@ mod tests {
 
     #[test]
     fn useless_compression_takes_about_one_percent() {
-        let cases =
-            [(200.0, TEXT), (300.0, TEXT), (3000.0, TEXT), (25.0, RANDOM), (125.0, RANDOM), (250.0, RANDOM)];
+        let cases = [
+            (200.0, TEXT),
+            (300.0, TEXT),
+            (3000.0, TEXT),
+            (25.0, RANDOM),
+            (125.0, RANDOM),
+            (250.0, RANDOM),
+        ];
         for (rate, content) in cases {
             let (_, seconds) = run(&mut Tuner::new(), 1000, link(rate), content);
             let share = seconds / (1000.0 * BLOCK as f64 / (rate * 1e6));

@@ -1,4 +1,5 @@
-//! Pages of a block that contain only zeroes. Each is sent as one bit, and files with holes omit them.
+//! Pages of a block that contain only zeroes. Each is sent as one bit, and files with holes omit
+//! them.
 
 use std::ops::Range;
 
@@ -24,8 +25,8 @@ pub(crate) fn is_zero(content: &[u8]) -> bool {
 pub(crate) struct ZeroPageMap {
     /// Length of the block in bytes.
     len: usize,
-    /// One bit per page, starting with the lowest bit of the first byte. A page with 0 contains only zeroes,
-    /// or is behind the end of the block.
+    /// One bit per page, starting with the lowest bit of the first byte. A page with 0 contains
+    /// only zeroes, or is behind the end of the block.
     map: [u8; MAX_MAP],
 }
 
@@ -37,8 +38,8 @@ pub(crate) struct Run {
 }
 
 impl ZeroPageMap {
-    /// Finds the pages of zeroes in a block. Returns `None` if there are none. Other pages usually differ in
-    /// their first bytes, so the search is cheap.
+    /// Finds the pages of zeroes in a block. Returns `None` if there are none. Other pages usually
+    /// differ in their first bytes, so the search is cheap.
     pub(crate) fn of(content: &[u8]) -> Option<Self> {
         let mut map = [0; MAX_MAP];
         let mut empty = false;
@@ -51,7 +52,8 @@ impl ZeroPageMap {
         empty.then_some(Self { len: content.len(), map })
     }
 
-    /// Returns the length of the map for a block of `len` bytes, or an error if `len` is out of range.
+    /// Returns the length of the map for a block of `len` bytes, or an error if `len` is out of
+    /// range.
     pub(crate) fn map_len(len: u32) -> Result<usize, Malformed> {
         match len {
             1..=MAX_BLOCK => Ok((len as usize).div_ceil(PAGE).div_ceil(8)),
@@ -112,8 +114,8 @@ impl ZeroPageMap {
 
     /// Returns the content to send.
     ///
-    /// It stays in memory until the peer has received it. If less than half of the block is left, this
-    /// returns a copy, so that the rest of the block can be freed.
+    /// It stays in memory until the peer has received it. If less than half of the block is left,
+    /// this returns a copy, so that the rest of the block can be freed.
     pub(crate) fn slices(&self, content: &Bytes) -> Vec<Bytes> {
         let left = self.content_len();
         if left >= self.len / 2 {
@@ -173,13 +175,20 @@ mod tests {
     #[test]
     fn what_is_left_out_is_put_back() {
         let long = "a.".repeat(128);
-        for pages in [".", "..", ".a", "a.", "a..b", ".ab.", "aaaaaaaa.", "........a", ".......aa.b", &long] {
+        for pages in
+            [".", "..", ".a", "a.", "a..b", ".ab.", "aaaaaaaa.", "........a", ".......aa.b", &long]
+        {
             for cut in [0, 1, PAGE - 1] {
                 let block = block(pages, cut);
                 let found = ZeroPageMap::of(&block).unwrap();
                 assert_eq!(found.len(), block.len());
-                assert_eq!(ZeroPageMap::decode(block.len() as u32, found.map()), Ok(found), "{pages} {cut}");
-                let content: Vec<u8> = found.content().flat_map(|range| block[range].to_vec()).collect();
+                assert_eq!(
+                    ZeroPageMap::decode(block.len() as u32, found.map()),
+                    Ok(found),
+                    "{pages} {cut}"
+                );
+                let content: Vec<u8> =
+                    found.content().flat_map(|range| block[range].to_vec()).collect();
                 assert_eq!(content.len(), found.content_len());
                 assert_eq!(found.runs().map(|run| run.range.len()).sum::<usize>(), block.len());
                 for piece in [1000, PAGE, 100_000] {
@@ -193,9 +202,13 @@ mod tests {
     /// Otherwise, the data that waits for a slow peer would take many times its size.
     #[test]
     fn little_content_keeps_no_block() {
-        for (pages, shares) in
-            [("a.......", false), ("aaa.....", false), ("aaaa....", true), ("a.a.a.a.", true), (".", false)]
-        {
+        for (pages, shares) in [
+            ("a.......", false),
+            ("aaa.....", false),
+            ("aaaa....", true),
+            ("a.a.a.a.", true),
+            (".", false),
+        ] {
             let whole = Bytes::from(block(pages, 0));
             let found = ZeroPageMap::of(&whole).unwrap();
             let slices = found.slices(&whole);

@@ -1,7 +1,7 @@
 //! Journal of a partial file: the blocks that are on the disk, and how to verify them.
 //!
-//! The receiver appends a record after it has synced the content of its blocks. A journal ends before its
-//! first invalid record. `docs/formats/transfer.md` describes the file.
+//! The receiver appends a record after it has synced the content of its blocks. A journal ends
+//! before its first invalid record. `docs/formats/transfer.md` describes the file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,8 +23,8 @@ const ENTRY: usize = HashState::LEN + 4;
 /// Maximum length of a journal in bytes. This covers 1.8 TiB in blocks of 1 MiB.
 const MAX_LEN: u64 = 64 << 20;
 
-/// Upper limit for the length of a record. Blocks have at least [`SMALLEST_BLOCK`] bytes, and the receiver
-/// appends a record every few dozen MiB.
+/// Upper limit for the length of a record. Blocks have at least [`SMALLEST_BLOCK`] bytes, and the
+/// receiver appends a record every few dozen MiB.
 const MAX_RECORD: u64 = 1 << 20;
 
 /// Minimum block size of a journal. With smaller blocks, the journal would be too large in
@@ -78,10 +78,11 @@ impl Journal {
         Ok(Self { about, file, end: header.len() as u64, blocks: 0, unsynced_dir: None })
     }
 
-    /// Opens the journal of an earlier transfer. Returns `None` if it has no content to resume from.
+    /// Opens the journal of an earlier transfer. Returns `None` if it has no content to resume
+    /// from.
     ///
-    /// The resumed content ends at a multiple of [`CHECKPOINT`], within the `stored` bytes of the partial
-    /// file. Blocks the thread.
+    /// The resumed content ends at a multiple of [`CHECKPOINT`], within the `stored` bytes of the
+    /// partial file. Blocks the thread.
     pub(crate) fn resume(
         about: JournalHeader,
         file: FileHandle,
@@ -95,7 +96,8 @@ impl Journal {
         file.read_exact_at(&mut bytes, 0)?;
         let Some((mut entries, end)) = decode(&bytes, &about) else { return Ok(None) };
         let block_size = u64::from(about.block_size);
-        let whole = (entries.len() as u64 * block_size).min(stored).min(about.size.unwrap_or(u64::MAX));
+        let whole =
+            (entries.len() as u64 * block_size).min(stored).min(about.size.unwrap_or(u64::MAX));
         let blocks = whole / CHECKPOINT * CHECKPOINT / block_size;
         if blocks == 0 {
             return Ok(None);
@@ -107,8 +109,8 @@ impl Journal {
         )))
     }
 
-    /// Makes the first [`append`](Self::append) sync `dir` too. A power cut could otherwise lose the names of the
-    /// journal and of its partial file.
+    /// Makes the first [`append`](Self::append) sync `dir` too. A power cut could otherwise lose
+    /// the names of the journal and of its partial file.
     pub(crate) fn in_dir(self, vfs: &Arc<dyn Vfs>, dir: &Path) -> Self {
         Self { unsynced_dir: Some((Arc::clone(vfs), dir.to_owned())), ..self }
     }
@@ -128,8 +130,8 @@ impl Journal {
         self.end >= MAX_LEN - MAX_RECORD
     }
 
-    /// Appends the next blocks and syncs the journal. The caller has already synced the content of the
-    /// blocks. Blocks the thread.
+    /// Appends the next blocks and syncs the journal. The caller has already synced the content of
+    /// the blocks. Blocks the thread.
     pub(crate) fn append(&mut self, entries: &[Entry]) -> io::Result<()> {
         if entries.is_empty() {
             return Ok(());
@@ -151,7 +153,9 @@ impl ResumedContent {
     pub(crate) fn hasher_after(&self, blocks: u64, block_size: u32) -> Option<PrefixHasher> {
         match usize::try_from(blocks).ok()?.checked_sub(1) {
             None => Some(PrefixHasher::default()),
-            Some(last) => PrefixHasher::after(self.entries.get(last)?.chain, blocks * u64::from(block_size)),
+            Some(last) => {
+                PrefixHasher::after(self.entries.get(last)?.chain, blocks * u64::from(block_size))
+            }
         }
     }
 
@@ -159,7 +163,10 @@ impl ResumedContent {
     pub(crate) fn have(&self, block_size: u32) -> Option<(ResumePoint, PrefixHasher)> {
         let blocks = self.entries.len() as u64;
         let hasher = self.hasher_after(blocks, block_size)?;
-        Some((ResumePoint { bytes: blocks * u64::from(block_size), prefix: hasher.prefix() }, hasher))
+        Some((
+            ResumePoint { bytes: blocks * u64::from(block_size), prefix: hasher.prefix() },
+            hasher,
+        ))
     }
 }
 
@@ -189,19 +196,22 @@ pub(crate) fn encode_record(about: &JournalHeader, first: u64, entries: &[Entry]
 /// Decodes a journal. Returns its blocks and the end of the last valid record, or `None` if it
 /// belongs to other content.
 ///
-/// A record can begin before the end of the previous ones, because a resumed transfer drops the blocks behind
-/// the last checkpoint. It then replaces the blocks from there on.
+/// A record can begin before the end of the previous ones, because a resumed transfer drops the
+/// blocks behind the last checkpoint. It then replaces the blocks from there on.
 pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Entry>, usize)> {
     let (header, mut rest) = bytes.split_at_checked(HEADER)?;
     // The source can have grown since.
-    let size = Some(u64::from_le_bytes(*header[24..].first_chunk()?)).filter(|size| *size != UNKNOWN);
+    let size =
+        Some(u64::from_le_bytes(*header[24..].first_chunk()?)).filter(|size| *size != UNKNOWN);
     let size = size.min(about.size);
     if header != encode_header(&JournalHeader { size, ..*about }) {
         return None;
     }
     let mut entries: Vec<Entry> = Vec::new();
     while let Some((first, new, after)) = decode_record(rest, about) {
-        let Some(kept) = usize::try_from(first).ok().filter(|&first| first <= entries.len()) else { break };
+        let Some(kept) = usize::try_from(first).ok().filter(|&first| first <= entries.len()) else {
+            break;
+        };
         entries.truncate(kept);
         entries.extend(new);
         rest = after;
@@ -209,7 +219,10 @@ pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Entry>,
     Some((entries, bytes.len() - rest.len()))
 }
 
-fn decode_record<'a>(bytes: &'a [u8], about: &JournalHeader) -> Option<(u64, Vec<Entry>, &'a [u8])> {
+fn decode_record<'a>(
+    bytes: &'a [u8],
+    about: &JournalHeader,
+) -> Option<(u64, Vec<Entry>, &'a [u8])> {
     let first = u64::from_le_bytes(*bytes.first_chunk()?);
     let count = u32::from_le_bytes(*bytes.get(8..)?.first_chunk()?) as usize;
     let len = count.checked_mul(ENTRY)?.checked_add(RECORD)?;
@@ -279,7 +292,9 @@ mod tests {
         let second = HEADER + RECORD + 2 * ENTRY + CHECKSUM;
         let expect = |bytes: &[u8], damaged_at: usize| match damaged_at {
             at if at < HEADER => assert!(decode(bytes, &about()).is_none(), "{at}"),
-            at if at < second => assert_eq!(decode(bytes, &about()), Some((vec![], HEADER)), "{at}"),
+            at if at < second => {
+                assert_eq!(decode(bytes, &about()), Some((vec![], HEADER)), "{at}")
+            }
             at if at < good.len() => {
                 assert_eq!(decode(bytes, &about()), Some((entries(0..2), second)), "{at}");
             }

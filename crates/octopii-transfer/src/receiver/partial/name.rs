@@ -25,12 +25,14 @@ impl PartialName {
         Self(format!("{TEMPORARY_PREFIX}{:032x}", rand::random::<u128>()))
     }
 
-    /// Returns the name for a single file. Several senders can have partial files for one name in an inbox.
+    /// Returns the name for a single file. Several senders can have partial files for one name in
+    /// an inbox.
     pub(crate) fn of_key(key: ResumeKey) -> Self {
         Self::derive(b"octopii partial", &key.0)
     }
 
-    /// Returns the name for a file of a directory. A new version of the file thus replaces the partial file of the old one.
+    /// Returns the name for a file of a directory. A new version of the file thus replaces the
+    /// partial file of the old one.
     pub(crate) fn of_destination(path: &Path) -> Self {
         Self::derive(b"octopii destination", path.as_os_str().as_bytes())
     }
@@ -57,8 +59,8 @@ impl PartialName {
         dir.join(format!("{}{JOURNAL_SUFFIX}", self.0))
     }
 
-    /// Locks the partial file in `dir`. Fails with `WouldBlock` if a transfer is using it, and with `NotFound` if it is
-    /// missing. Blocks.
+    /// Locks the partial file in `dir`. Fails with `WouldBlock` if a transfer is using it, and with
+    /// `NotFound` if it is missing. Blocks.
     pub(crate) fn lock_in(&self, vfs: &dyn Vfs, dir: &Path) -> io::Result<Box<dyn LockGuard>> {
         let path = self.file_in(dir);
         // The lock would create a missing file.

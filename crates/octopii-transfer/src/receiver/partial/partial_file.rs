@@ -4,8 +4,8 @@
 //! complete, and is removed if the transfer fails. If the transfer can be resumed, the file and its
 //! journal are kept for some time.
 //!
-//! A partial file has one descriptor. Locks on SMB are mandatory. Writes that bypass the cache set `O_DIRECT` on
-//! that descriptor.
+//! A partial file has one descriptor. Locks on SMB are mandatory. Writes that bypass the cache set
+//! `O_DIRECT` on that descriptor.
 
 use std::ffi::OsStr;
 use std::io;
@@ -26,8 +26,8 @@ use crate::{Existing, FailureCode, TransferError};
 /// Maximum number of numbered names that other transfers can take first.
 const NAME_ATTEMPTS: u32 = 1000;
 
-/// A partial file in its destination directory. Dropping it removes the file, unless it is kept for resuming.
-/// All functions block the thread.
+/// A partial file in its destination directory. Dropping it removes the file, unless it is kept for
+/// resuming. All functions block the thread.
 ///
 /// The file is locked as long as this value exists. Therefore, a sweep removes only files of dead
 /// processes, even if it runs in another process.
@@ -45,7 +45,8 @@ pub(crate) struct PartialFile {
     pub(crate) group: Option<Arc<SyncGroup>>,
     /// Once this is set, the file no longer gets its final name.
     pub(crate) abort: AbortFlag,
-    /// Whether the journal stays after the rename. A directory removes it when the file is at its destination.
+    /// Whether the journal stays after the rename. A directory removes it when the file is at its
+    /// destination.
     leaves_journal: bool,
 }
 
@@ -85,7 +86,10 @@ impl PartialFile {
                 // A sweep was faster than the lock. Try another name.
                 Err(e)
                     if attempts < 3
-                        && matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) =>
+                        && matches!(
+                            e.kind(),
+                            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound
+                        ) =>
                 {
                     attempts += 1;
                 }
@@ -103,15 +107,15 @@ impl PartialFile {
         mut self,
         cover: impl FnOnce(FileHandle) -> io::Result<FileHandle>,
     ) -> Result<Self, TransferError> {
-        self.file =
-            cover(Arc::clone(&self.file)).map_err(|e| TransferError::store("writing", &self.path, e))?;
+        self.file = cover(Arc::clone(&self.file))
+            .map_err(|e| TransferError::store("writing", &self.path, e))?;
         Ok(self)
     }
 
     /// Opens the partial file of resumable content with its journal, or creates both.
     ///
-    /// A directory gives its files a name. Also returns the content that an earlier transfer has left. Returns `None` if the
-    /// caller must try again, for example because the file is in use.
+    /// A directory gives its files a name. Also returns the content that an earlier transfer has
+    /// left. Returns `None` if the caller must try again, for example because the file is in use.
     pub(crate) fn open_resumable(
         vfs: &Arc<dyn Vfs>,
         dir: &Path,
@@ -130,7 +134,9 @@ impl PartialFile {
                 return Ok(None);
             }
             // A process has ended after it had given the file a mode that forbids reading.
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && vfs.metadata(&path).is_ok() => {
+            Err(e)
+                if e.kind() == io::ErrorKind::PermissionDenied && vfs.metadata(&path).is_ok() =>
+            {
                 return Ok(None);
             }
             other => other.map_err(failed)?,
@@ -139,7 +145,9 @@ impl PartialFile {
         let mut temporary = temporary.behind(cover)?;
         temporary.leaves_journal = name_in_directory.is_some();
         let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => vfs.open(&journal, OpenMode::CreateNew),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                vfs.open(&journal, OpenMode::CreateNew)
+            }
             other => other,
         }
         .map_err(failed)?;
@@ -151,14 +159,20 @@ impl PartialFile {
             return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
         }
         if !is_new {
-            // The content is useless, and the file can have the metadata of another version. The drop removes it.
+            // The content is useless, and the file can have the metadata of another version. The
+            // drop removes it.
             return Ok(None);
         }
         let journal = Journal::begin(about, journal).map_err(failed)?;
         Ok(Some((temporary, journal.in_dir(vfs, dir), ResumedContent::default())))
     }
 
-    fn open(vfs: &Arc<dyn Vfs>, dir: &Path, path: &Path, journal: Option<PathBuf>) -> io::Result<Self> {
+    fn open(
+        vfs: &Arc<dyn Vfs>,
+        dir: &Path,
+        path: &Path,
+        journal: Option<PathBuf>,
+    ) -> io::Result<Self> {
         let (file, lock) = vfs.open_locked(path)?;
         let vfs = Arc::clone(vfs);
         let dir = dir.to_owned();
@@ -237,7 +251,8 @@ impl PartialFile {
         durable: bool,
     ) -> Result<PathBuf, TransferError> {
         if durable {
-            self.sync(|| self.file.sync_all()).map_err(|e| TransferError::store("syncing", &self.path, e))?;
+            self.sync(|| self.file.sync_all())
+                .map_err(|e| TransferError::store("syncing", &self.path, e))?;
         }
         if self.abort.is_set() {
             self.fate = Retention::default();
@@ -249,7 +264,8 @@ impl PartialFile {
             Existing::KeepBoth => self.rename_to_free_name(name, NAME_ATTEMPTS, latest)?,
             Existing::Skip | Existing::Refuse => {
                 let renamed = self.rename_to_free_name(name, 0, latest);
-                renamed.map_err(|error| if is_taken(&error) { existing.refusal() } else { error })?
+                renamed
+                    .map_err(|error| if is_taken(&error) { existing.refusal() } else { error })?
             }
         };
         self.named = false;
@@ -257,8 +273,9 @@ impl PartialFile {
             self.remove_journal();
         }
         if durable && let Err(e) = self.sync(|| sync_dir_and_name(&*self.vfs, &self.dir)) {
-            // The sender gets an error, so the file must not stay. A file that has replaced another one
-            // stays: otherwise, neither would be left. An error of the removal does not change the result.
+            // The sender gets an error, so the file must not stay. A file that has replaced another
+            // one stays: otherwise, neither would be left. An error of the removal does not change
+            // the result.
             if existing != Existing::Replace {
                 let _ = self.vfs.remove_file(&path);
             }
@@ -297,7 +314,8 @@ impl PartialFile {
         self.file.allocated_bytes().map_err(|e| TransferError::store("looking at", &self.path, e))
     }
 
-    /// Renames the file. If the name exists, tries the next number up to `attempts` times. Each attempt is atomic.
+    /// Renames the file. If the name exists, tries the next number up to `attempts` times. Each
+    /// attempt is atomic.
     fn rename_to_free_name(
         &self,
         name: &OsStr,
@@ -339,19 +357,21 @@ impl Drop for PartialFile {
     }
 }
 
-/// Releases the space that is reserved behind the end of a file. Setting the same length again has this effect.
+/// Releases the space that is reserved behind the end of a file. Setting the same length again has
+/// this effect.
 pub(super) fn release_reserved_space(file: &FileHandle) -> io::Result<()> {
     file.set_len(file.len()?)
 }
 
-/// Syncs a directory, and its name in its parent. Another transfer, or a process that was killed, can have created
-/// it without that sync.
+/// Syncs a directory, and its name in its parent. Another transfer, or a process that was killed,
+/// can have created it without that sync.
 pub(crate) fn sync_dir_and_name(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
     vfs.sync_dir(dir)?;
     create_dir_all_durable(vfs, dir)
 }
 
-/// Creates a missing directory durably. An existing one costs no sync until a file in it must be durable.
+/// Creates a missing directory durably. An existing one costs no sync until a file in it must be
+/// durable.
 fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> Result<(), TransferError> {
     match vfs.metadata(dir) {
         Ok(found) if found.kind != FileKind::File => vfs.create_dir_all(dir),
@@ -372,8 +392,9 @@ pub(crate) fn check_destination_name(name: &str) -> Result<(), TransferError> {
     })
 }
 
-/// Refuses an existing name if the policy does. A file replaces only a regular file: other programs depend on
-/// links, devices, pipes and sockets, and the sender expects that the content reaches their target.
+/// Refuses an existing name if the policy does. A file replaces only a regular file: other programs
+/// depend on links, devices, pipes and sockets, and the sender expects that the content reaches
+/// their target.
 pub(crate) fn check_name_is_free(
     vfs: &dyn Vfs,
     path: &Path,

@@ -1,7 +1,7 @@
 //! Exclusive access to resumable content. The latest transfer of a content replaces the one before.
 //!
-//! After a lost connection, a sender can return before the receiver has detected the loss. With the resume
-//! key, it takes over the partial file as soon as the earlier transfer has released it.
+//! After a lost connection, a sender can return before the receiver has detected the loss. With the
+//! resume key, it takes over the partial file as soon as the earlier transfer has released it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,11 @@ pub(crate) struct ResumeClaim {
 impl ResumeClaims {
     /// Claims a resume key. Asks the current holder to release it, and waits for that.
     /// Returns `None` after `limit`.
-    pub(crate) async fn claim(self: &Arc<Self>, key: ResumeKey, limit: Duration) -> Option<ResumeClaim> {
+    pub(crate) async fn claim(
+        self: &Arc<Self>,
+        key: ResumeKey,
+        limit: Duration,
+    ) -> Option<ResumeClaim> {
         timeout(limit, async {
             loop {
                 let held = {

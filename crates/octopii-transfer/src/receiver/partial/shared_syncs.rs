@@ -1,10 +1,11 @@
 //! Lets the small files that one sender stores in one directory at the same time share their syncs.
 //!
-//! Each file still takes its own steps: sync, rename, sync, acknowledge. One sync of the file system serves all files
-//! that wait at such a step. A lone file neither waits nor syncs the file system, which also has the writes of others.
+//! Each file still takes its own steps: sync, rename, sync, acknowledge. One sync of the file
+//! system serves all files that wait at such a step. A lone file neither waits nor syncs the file
+//! system, which also has the writes of others.
 //!
-//! Names, policies and retries stay those of a lone file. Files overlap only with the consent of the receiver,
-//! because a policy can depend on their order or number.
+//! Names, policies and retries stay those of a lone file. Files overlap only with the consent of
+//! the receiver, because a policy can depend on their order or number.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -67,7 +68,8 @@ impl SyncGroups {
         offer
     }
 
-    /// Returns the group for a file before its first write, if the file system has a reliable sync. Blocks.
+    /// Returns the group for a file before its first write, if the file system has a reliable sync.
+    /// Blocks.
     pub(crate) fn join(
         self: &Arc<Self>,
         vfs: &dyn Vfs,
@@ -99,7 +101,8 @@ impl SyncGroups {
 }
 
 impl SyncGroup {
-    /// Makes the earlier writes of a file durable, with other files or else with its `own` sync. Blocks.
+    /// Makes the earlier writes of a file durable, with other files or else with its `own` sync.
+    /// Blocks.
     pub(crate) fn sync(self: &Arc<Self>, own: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let (is_first, is_shared) = {
             let mut next = self.next.lock();
@@ -111,7 +114,8 @@ impl SyncGroup {
             let _turn = self.turn.lock();
             let mut next = self.next.lock();
             let offers = || self.all.offers.lock().get(&self.sender).map_or(0, Weak::strong_count);
-            let expected = || Some(offers() + Arc::strong_count(self)).filter(|files| *files >= MIN_FILES);
+            let expected =
+                || Some(offers() + Arc::strong_count(self)).filter(|files| *files >= MIN_FILES);
             let mut pauses = 0;
             while pauses < PAUSES && Some(next.files) < expected() {
                 pauses += usize::from(self.joined.wait_for(&mut next, PAUSE).timed_out());
@@ -184,7 +188,8 @@ mod tests {
             };
             let good = std::thread::scope(|scope| {
                 let turn = group.turn.lock();
-                let threads: Vec<_> = (0..files).map(|_| scope.spawn(|| group.sync(sync_own))).collect();
+                let threads: Vec<_> =
+                    (0..files).map(|_| scope.spawn(|| group.sync(sync_own))).collect();
                 while group.next.lock().files < files {
                     std::thread::yield_now();
                 }
@@ -193,7 +198,10 @@ mod tests {
             });
             (good, own.swap(0, Ordering::Relaxed), vfs.1.load(Ordering::Relaxed))
         };
-        assert_eq!([1, 4, 4, 4, 1].map(round), [(1, 1, 0), (4, 0, 1), (0, 0, 2), (0, 0, 3), (0, 0, 3)]);
+        assert_eq!(
+            [1, 4, 4, 4, 1].map(round),
+            [(1, 1, 0), (4, 0, 1), (0, 0, 2), (0, 0, 3), (0, 0, 3)]
+        );
         assert!(!Arc::ptr_eq(&join(), &group));
     }
 }

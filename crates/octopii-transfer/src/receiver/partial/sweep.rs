@@ -1,8 +1,9 @@
-//! Removal of the files that interrupted transfers have left. `directory/receiver/place/leftovers.rs` adds the search
-//! for them in received directories.
+//! Removal of the files that interrupted transfers have left.
+//! `directory/receiver/place/leftovers.rs` adds the search for them in received directories.
 //!
-//! A node sweeps at its start, after an interruption, and regularly. A command *defers* its sweeps until its work is done or
-//! the disk is full, because it has often been started to continue those very files.
+//! A node sweeps at its start, after an interruption, and regularly. A command *defers* its sweeps
+//! until its work is done or the disk is full, because it has often been started to continue those
+//! very files.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,8 +34,8 @@ type Search = Box<dyn FnOnce(&Sweeper) + Send>;
 /// Decides when a service sweeps which directory. Sweeps block the thread.
 pub(crate) struct Sweeper {
     pub(crate) service: Arc<Shared>,
-    /// Held while a received directory is opened, and while a sweep has its lock. Without it, a new transfer could fail
-    /// because of that lock.
+    /// Held while a received directory is opened, and while a sweep has its lock. Without it, a new
+    /// transfer could fail because of that lock.
     pub(crate) opening: Mutex<()>,
     /// Directories that were swept at least once.
     swept: Mutex<BTreeSet<PathBuf>>,
@@ -43,7 +44,8 @@ pub(crate) struct Sweeper {
     is_deferring: AtomicBool,
     /// Searches for partial files that wait for the next sweep.
     deferred: Mutex<Vec<Search>>,
-    /// The partial files that transfers have asked for since sweeps were deferred, or since the last regular sweep.
+    /// The partial files that transfers have asked for since sweeps were deferred, or since the
+    /// last regular sweep.
     wanted: Mutex<BTreeSet<PartialName>>,
 }
 
@@ -91,14 +93,16 @@ impl Sweeper {
         }
     }
 
-    /// Keeps a partial file from the deferred sweeps. If its transfer fails, the next run should continue it.
+    /// Keeps a partial file from the deferred sweeps. If its transfer fails, the next run should
+    /// continue it.
     pub(crate) fn note_wanted(&self, name: PartialName) {
         if self.is_deferring() {
             self.wanted.lock().insert(name);
         }
     }
 
-    /// Sweeps all directories that can contain partial files, also if sweeps are deferred. The `spared` files stay.
+    /// Sweeps all directories that can contain partial files, also if sweeps are deferred. The
+    /// `spared` files stay.
     pub(crate) fn sweep_scheduled(&self, spared: &[PartialName]) {
         let spared = [spared, &Vec::from_iter(self.wanted.lock().iter().cloned())].concat();
         let searches = std::mem::take(&mut *self.deferred.lock());
@@ -125,8 +129,8 @@ impl Sweeper {
     /// Sweeps `dir`, unless it was swept before. The `spared` files stay.
     pub(crate) fn sweep_once(&self, dir: &Path, spared: &[PartialName]) {
         let mut swept = self.swept.lock();
-        // Policies can use a directory per chunk, so the size of the set is limited. A second sweep of the
-        // same directory does no harm.
+        // Policies can use a directory per chunk, so the size of the set is limited. A second sweep
+        // of the same directory does no harm.
         if swept.len() >= MAX_SWEPT {
             swept.clear();
         }
@@ -136,8 +140,8 @@ impl Sweeper {
         }
     }
 
-    /// Removes the abandoned partial files in `dir`, except the `spared` ones and those that are kept for resuming. If sweeps
-    /// are deferred, only schedules the directory.
+    /// Removes the abandoned partial files in `dir`, except the `spared` ones and those that are
+    /// kept for resuming. If sweeps are deferred, only schedules the directory.
     pub(crate) fn sweep(&self, dir: &Path, spared: &[PartialName]) {
         if self.is_deferring() {
             self.schedule(dir);
@@ -152,7 +156,8 @@ impl Sweeper {
         let bytes = options.max_partial_bytes;
         let keeping = RetentionLimits { time: options.partial_file_ttl, count, bytes };
         let swept = sweep(&*self.service.vfs, dir, keeping, SystemTime::now(), spared);
-        // Directories leave the schedule only before their sweep. New partial files are therefore not missed.
+        // Directories leave the schedule only before their sweep. New partial files are therefore
+        // not missed.
         if swept.as_ref().map_or(true, |swept| swept.left > 0) {
             self.schedule(dir);
         }
@@ -192,8 +197,9 @@ pub(crate) struct SweepResult {
 
 /// Removes abandoned partial files from `dir`.
 ///
-/// Keeps the latest files that can be resumed, within the limits of `keeping`. Does not remove files of
-/// running transfers, even in other processes, the `spared` files, or files that do not belong to Octopii.
+/// Keeps the latest files that can be resumed, within the limits of `keeping`. Does not remove
+/// files of running transfers, even in other processes, the `spared` files, or files that do not
+/// belong to Octopii.
 pub(crate) fn sweep(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -214,7 +220,8 @@ pub(crate) fn sweep(
         let path = name.file_in(dir);
         let journal = name.journal_in(dir);
         // If the file system has no times of modification, no file is kept.
-        let modified = if_present(vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified()))?;
+        let modified =
+            if_present(vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified()))?;
         let age = modified.map_or(Duration::MAX, |at| now.duration_since(at).unwrap_or_default());
         let was_there = vfs.metadata(&path).is_ok();
         abandoned.push((age, path, journal, was_there));

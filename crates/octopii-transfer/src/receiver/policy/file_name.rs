@@ -9,26 +9,35 @@ use parking_lot::Mutex;
 
 use crate::protocol::name::MAX_NAME;
 
-/// Describes a name that the file system does not accept. Mentions the first character that some file systems
-/// do not store.
+/// Describes a name that the file system does not accept. Mentions the first character that some
+/// file systems do not store.
 pub(crate) fn unsupported_name(name: &OsStr) -> String {
-    let reason = match name.to_string_lossy().chars().find(|c| c.is_control() || "\\:*?\"<>|".contains(*c)) {
+    let reason = match name
+        .to_string_lossy()
+        .chars()
+        .find(|c| c.is_control() || "\\:*?\"<>|".contains(*c))
+    {
         Some(c) => format!("the character {c:?} in the name"),
         None => "the name".to_owned(),
     };
     format!("the file system there does not accept {reason}; send the file under another name")
 }
 
-/// Returns the `n`th candidate for a file name: the name itself, `name (1).ext`, `name (2).ext` and so on.
+/// Returns the `n`th candidate for a file name: the name itself, `name (1).ext`, `name (2).ext` and
+/// so on.
 pub(crate) fn numbered(name: &OsStr, n: u64) -> OsString {
     let bytes = name.as_bytes();
-    // A leading dot marks a hidden file, not an extension. A very long extension leaves no room for the number.
-    let dot = bytes.iter().rposition(|byte| *byte == b'.').filter(|dot| *dot > 0 && bytes.len() - dot < 200);
+    // A leading dot marks a hidden file, not an extension. A very long extension leaves no room for
+    // the number.
+    let dot = bytes
+        .iter()
+        .rposition(|byte| *byte == b'.')
+        .filter(|dot| *dot > 0 && bytes.len() - dot < 200);
     number_at(name, dot.unwrap_or(bytes.len()), n)
 }
 
-/// Inserts the number `n` at a byte offset, unless it is 0. Shortens the part before it, if the name would become too
-/// long.
+/// Inserts the number `n` at a byte offset, unless it is 0. Shortens the part before it, if the
+/// name would become too long.
 pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     if n == 0 {
         return name.to_owned();
@@ -36,11 +45,13 @@ pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     let (stem, extension) = name.as_bytes().split_at(at);
     let number = format!(" ({n})");
     let room = MAX_NAME.saturating_sub(number.len() + extension.len());
-    let kept = str::from_utf8(stem).map_or(room.min(stem.len()), |stem| stem.floor_char_boundary(room));
+    let kept =
+        str::from_utf8(stem).map_or(room.min(stem.len()), |stem| stem.floor_char_boundary(room));
     OsString::from_vec([&stem[..kept], number.as_bytes(), extension].concat())
 }
 
-/// The latest number that this node has given to each series of names, by the path without a number.
+/// The latest number that this node has given to each series of names, by the path without a
+/// number.
 #[derive(Debug, Default)]
 pub(crate) struct LatestNumbers(Mutex<BTreeMap<PathBuf, u64>>);
 
@@ -48,7 +59,8 @@ impl LatestNumbers {
     /// Maximum number of series. Beyond it, all are removed, which costs each one search.
     const MAX: usize = 1024;
 
-    /// Like [`taken_numbers`], but tests only two names if the series still ends with the latest number.
+    /// Like [`taken_numbers`], but tests only two names if the series still ends with the latest
+    /// number.
     pub(crate) fn taken(&self, series: &Path, mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
         let latest = self.0.lock().get(series).copied();
         match latest {
@@ -65,11 +77,12 @@ impl LatestNumbers {
     }
 }
 
-/// Searches the highest number of a series of names. Returns the taken numbers that it has met, in ascending order.
-/// The number after the last one is free.
+/// Searches the highest number of a series of names. Returns the taken numbers that it has met, in
+/// ascending order. The number after the last one is free.
 ///
-/// Tests the powers of two, and then the lower bits of the highest taken one: 48 names for a million copies. The
-/// first copies can be missing. After a later gap, the series continues in the gap.
+/// Tests the powers of two, and then the lower bits of the highest taken one: 48 names for a
+/// million copies. The first copies can be missing. After a later gap, the series continues in the
+/// gap.
 fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
     /// Consecutive free powers of two that end the search.
     const PATIENCE: u32 = 8;
@@ -117,7 +130,8 @@ mod tests {
     #[test]
     fn hostile_names_do_not() {
         let long = "x".repeat(256);
-        let hostile = ["", ".", "..", "/", "/etc/passwd", "../up", "a/b", "a\0b", ".octopii-0.part", &long];
+        let hostile =
+            ["", ".", "..", "/", "/etc/passwd", "../up", "a/b", "a\0b", ".octopii-0.part", &long];
         for name in hostile {
             assert!(check_file_name(name).is_err(), "{name:?} must be refused");
         }
@@ -131,12 +145,17 @@ mod tests {
         assert_eq!(numbered("noext", 1), "noext (1)");
         assert_eq!(numbered(".bashrc", 1), ".bashrc (1)");
         assert_eq!(numbered(&("日".repeat(83) + ".pdf"), 10), "日".repeat(82) + " (10).pdf");
-        assert_eq!(numbered(&format!("a.{}", "x".repeat(253)), 1), format!("a.{} (1)", "x".repeat(249)));
+        assert_eq!(
+            numbered(&format!("a.{}", "x".repeat(253)), 1),
+            format!("a.{} (1)", "x".repeat(249))
+        );
     }
 
     #[test]
     fn the_last_number_is_found_in_few_steps() {
-        for (first, last) in [(1, 0), (1, 1), (1, 2), (1, 17), (1, 1024), (100, 2000), (1, 1_000_000)] {
+        for (first, last) in
+            [(1, 0), (1, 1), (1, 2), (1, 17), (1, 1024), (100, 2000), (1, 1_000_000)]
+        {
             let mut steps = 0;
             let taken = taken_numbers(|n| {
                 steps += 1;

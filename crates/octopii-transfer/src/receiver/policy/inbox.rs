@@ -3,12 +3,14 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::{AckLevel, Destination, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal};
+use crate::{
+    AckLevel, Destination, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal,
+};
 
 /// Receives files into one directory, under the names that the senders propose.
 ///
-/// Names must pass [`check_file_name`](crate::check_file_name). A chunk without a name is called `chunk-` and
-/// its transfer id.
+/// Names must pass [`check_file_name`](crate::check_file_name). A chunk without a name is called
+/// `chunk-` and its transfer id.
 pub struct InboxPolicy {
     dir: PathBuf,
     existing: Existing,

@@ -15,21 +15,23 @@ use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Tag};
 use crate::receiver::relay::fetch::{FetchRequest, RelayFetch, read_encoded};
-use crate::receiver::write::content_reader::{BLOCK_PATIENCE, read_block, read_offset, size_mismatch};
+use crate::receiver::write::content_reader::{
+    BLOCK_PATIENCE, read_block, read_offset, size_mismatch,
+};
 use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::shared::Shared;
 use crate::{Digest, FailureCode, TransferError};
 
-/// Maximum number of blocks that the sender can vouch for ahead of the verified content. Each takes about 32
-/// bytes. This sender stays within a quarter of the limit.
+/// Maximum number of blocks that the sender can vouch for ahead of the verified content. Each takes
+/// about 32 bytes. This sender stays within a quarter of the limit.
 const MAX_AHEAD: usize = 4096;
 
 /// Maximum number of need messages in one transfer. Both sides count them.
 pub(crate) const MAX_NEEDS: u32 = 1000;
 
-/// Maximum number of suppliers that a sender can name in one transfer. Each can cause a connection to an
-/// address that the sender chooses.
+/// Maximum number of suppliers that a sender can name in one transfer. Each can cause a connection
+/// to an address that the sender chooses.
 const MAX_SUPPLIERS: u32 = 1000;
 
 /// A message from the sender.
@@ -86,14 +88,18 @@ async fn read_order(
     let message = async {
         match header.tag {
             Tag::Vouch => Ok(SenderMessage::Vouch(decode_vouch(&recv.body(header).await?)?)),
-            Tag::Supplier => Ok(SenderMessage::Supplier(decode_supplier(&recv.body(header).await?)?)),
+            Tag::Supplier => {
+                Ok(SenderMessage::Supplier(decode_supplier(&recv.body(header).await?)?))
+            }
             tag if matches!(tag, Tag::Data | Tag::Sparse) || terms.encodings.permit(tag) => {
                 let block = match tag {
                     Tag::Data | Tag::Sparse => read_block(recv, header, 0, activity).await?,
                     _ => read_encoded(recv, header, terms.older_len, activity).await?,
                 };
                 if block.len > terms.block_size as usize {
-                    return Err(TransferError::Protocol("a block is larger than the offered block size"));
+                    return Err(TransferError::Protocol(
+                        "a block is larger than the offered block size",
+                    ));
                 }
                 Ok(SenderMessage::Block(block))
             }
@@ -124,7 +130,8 @@ pub(crate) struct RelayAssembler {
     terms: Terms,
     orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
     needs: mpsc::Sender<Need>,
-    /// Length and digest of the blocks from `vouched_from` on. Verified blocks are removed from the front.
+    /// Length and digest of the blocks from `vouched_from` on. Verified blocks are removed from the
+    /// front.
     vouched: VecDeque<(u32, Digest)>,
     vouched_from: u64,
     vouched_to: u64,
@@ -191,7 +198,10 @@ impl RelayAssembler {
     /// of `arrivals` is dropped.
     ///
     /// If the future is dropped, [`rewind`](Self::rewind) must be called before the next run.
-    pub(crate) async fn run(&mut self, arrivals: mpsc::Sender<ReceivedItem>) -> Result<(), TransferError> {
+    pub(crate) async fn run(
+        &mut self,
+        arrivals: mpsc::Sender<ReceivedItem>,
+    ) -> Result<(), TransferError> {
         loop {
             if self.pending.is_some() {
                 let Ok(room) = arrivals.reserve().await else { return Ok(()) };
@@ -235,7 +245,8 @@ impl RelayAssembler {
         }
     }
 
-    /// Continues from offset `to`, with another supplier, because the block at this offset was damaged.
+    /// Continues from offset `to`, with another supplier, because the block at this offset was
+    /// damaged.
     pub(crate) async fn rewind(&mut self, to: u64) -> Result<(), TransferError> {
         self.next = to;
         self.complete = false;
@@ -256,11 +267,16 @@ impl RelayAssembler {
     }
 
     /// Processes a message of the sender. Returns the item to pass on, if there is one.
-    fn handle_message(&mut self, order: SenderMessage) -> Result<Option<ReceivedItem>, TransferError> {
+    fn handle_message(
+        &mut self,
+        order: SenderMessage,
+    ) -> Result<Option<ReceivedItem>, TransferError> {
         match order {
             SenderMessage::Vouch(block) => {
                 if block.offset != self.vouched_to {
-                    return Err(TransferError::Protocol("the digests of the blocks are not in order"));
+                    return Err(TransferError::Protocol(
+                        "the digests of the blocks are not in order",
+                    ));
                 }
                 self.vouch(block.len, block.prefix)?;
             }
@@ -294,7 +310,9 @@ impl RelayAssembler {
                 } else if self.vouched_at(offset) != Some((block.len as u32, block.prefix))
                     && offset >= self.vouched_from
                 {
-                    return Err(TransferError::Protocol("a block does not match its announced digest"));
+                    return Err(TransferError::Protocol(
+                        "a block does not match its announced digest",
+                    ));
                 }
                 self.drop_feed();
                 // Other blocks were in flight when the supplier changed.
@@ -307,9 +325,13 @@ impl RelayAssembler {
                 return Ok(Some(ReceivedItem::Repair { offset, parts }));
             }
             SenderMessage::Done { size, digest } => {
-                if self.terms.announced.is_some_and(|announced| announced != size) || size != self.vouched_to
+                if self.terms.announced.is_some_and(|announced| announced != size)
+                    || size != self.vouched_to
                 {
-                    return Err(size_mismatch(self.terms.announced.or(Some(size)), self.vouched_to));
+                    return Err(size_mismatch(
+                        self.terms.announced.or(Some(size)),
+                        self.vouched_to,
+                    ));
                 }
                 self.end = Some((size, digest));
             }
@@ -319,9 +341,12 @@ impl RelayAssembler {
 
     fn vouch(&mut self, len: u32, prefix: Digest) -> Result<(), TransferError> {
         self.drop_verified();
-        let last_was_short = self.vouched.back().is_some_and(|(len, _)| *len < self.terms.block_size);
+        let last_was_short =
+            self.vouched.back().is_some_and(|(len, _)| *len < self.terms.block_size);
         if len == 0 || len > self.terms.block_size || last_was_short {
-            return Err(TransferError::Protocol("only the last block may differ from the block size"));
+            return Err(TransferError::Protocol(
+                "only the last block may differ from the block size",
+            ));
         }
         if self.vouched.len() >= MAX_AHEAD {
             return Err(TransferError::Protocol(
@@ -362,10 +387,13 @@ impl RelayAssembler {
         self.drop_feed();
         self.asked += 1;
         if self.asked > MAX_NEEDS {
-            return Err(TransferError::Protocol("no supplier has the content that the sender announced"));
+            return Err(TransferError::Protocol(
+                "no supplier has the content that the sender announced",
+            ));
         }
         let need = Need { offset: self.next, why };
-        // An error means that the stream has failed. Its reader has the cause, which decides whether the partial file stays.
+        // An error means that the stream has failed. Its reader has the cause, which decides
+        // whether the partial file stays.
         let _ = self.needs.send(need).await;
         Ok(())
     }

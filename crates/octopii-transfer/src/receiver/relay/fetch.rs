@@ -24,11 +24,13 @@ const QUEUE: usize = 2;
 /// Time limit for connecting to a relay.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// Time for which a relay that has not answered is not dialled again, and the maximum number of such relays.
+/// Time for which a relay that has not answered is not dialled again, and the maximum number of
+/// such relays.
 const SILENT_FOR: Duration = Duration::from_secs(120);
 const MAX_SILENT: usize = 1024;
 
-/// Stream of unverified blocks from a relay. Their prefix digests have no meaning. Dropping it ends the stream.
+/// Stream of unverified blocks from a relay. Their prefix digests have no meaning. Dropping it ends
+/// the stream.
 #[derive(Debug)]
 pub(crate) struct RelayFetch {
     blocks: mpsc::Receiver<Result<IncomingBlock, FailureCode>>,
@@ -47,7 +49,11 @@ pub(crate) struct FetchRequest {
 }
 
 impl RelayFetch {
-    pub(crate) fn open(shared: &Arc<Shared>, wanted: FetchRequest, activity: &Arc<TransferActivity>) -> Self {
+    pub(crate) fn open(
+        shared: &Arc<Shared>,
+        wanted: FetchRequest,
+        activity: &Arc<TransferActivity>,
+    ) -> Self {
         let (tx, blocks) = mpsc::channel(QUEUE);
         let service = Arc::clone(shared);
         let activity = Arc::clone(activity);
@@ -61,16 +67,20 @@ impl RelayFetch {
         Self { blocks, _fetching: AbortOnDropHandle::new(shared.executor.spawn(fetching)) }
     }
 
-    /// Returns the next block. Returns `None` at the end of the chunk, and a code if the relay cannot deliver
-    /// more. Cancel-safe.
+    /// Returns the next block. Returns `None` at the end of the chunk, and a code if the relay
+    /// cannot deliver more. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Result<IncomingBlock, FailureCode>> {
         self.blocks.recv().await
     }
 }
 
-/// Connects to a relay. Fails at once if it has recently not answered: behind a firewall, every file would wait
-/// for it.
-async fn connect(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectError> {
+/// Connects to a relay. Fails at once if it has recently not answered: behind a firewall, every
+/// file would wait for it.
+async fn connect(
+    shared: &Shared,
+    node: NodeId,
+    addr: SocketAddr,
+) -> Result<Connection, ConnectError> {
     let silent = || {
         let mut silent = shared.silent_relays.lock();
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);

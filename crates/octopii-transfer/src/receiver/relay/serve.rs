@@ -18,7 +18,8 @@ use crate::{FailureCode, Refusal, TransferError};
 /// Blocks per call on a blocking thread.
 const STEP: usize = 4;
 
-/// Sends the content from the requested offset on, as it is verified. Refuses content that this node does not have.
+/// Sends the content from the requested offset on, as it is verified. Refuses content that this
+/// node does not have.
 pub(crate) async fn serve(
     shared: &Shared,
     relay_store: &RelayStore,
@@ -26,14 +27,16 @@ pub(crate) async fn serve(
     send: &mut SendStream,
     fetch: Fetch,
 ) -> Result<(), TransferError> {
-    let held =
-        relay_store.find(fetch.key).filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
+    let held = relay_store
+        .find(fetch.key)
+        .filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
     // A receiver without this right gets the content from the sender.
     let held = held.filter(|_| {
         connection.rights().check(Right::FetchFiles).is_ok() || connection.rights().names_releases()
     });
-    let found =
-        held.ok_or((FailureCode::Rejected, "this node does not have that content")).and_then(|held| {
+    let found = held
+        .ok_or((FailureCode::Rejected, "this node does not have that content"))
+        .and_then(|held| {
             let lent = relay_store
                 .fetch_slots
                 .try_acquire()
@@ -109,7 +112,10 @@ async fn copy(
                 let span = Span { offset: at, len: (until - at).min(block) as u32 };
                 message(&held, span, encodings, compressor.as_mut(), &connection)
             };
-            ((offset..until).step_by(block as usize).map(read).collect::<Result<Vec<_>, _>>(), compressor)
+            (
+                (offset..until).step_by(block as usize).map(read).collect::<Result<Vec<_>, _>>(),
+                compressor,
+            )
         };
         let messages;
         (messages, compressor) = shared.executor.blocking(reading).await;
@@ -120,8 +126,8 @@ async fn copy(
     }
 }
 
-/// Returns the parts of the message for one block: the message with which it has arrived, or else its content from
-/// the file. Blocks the thread.
+/// Returns the parts of the message for one block: the message with which it has arrived, or else
+/// its content from the file. Blocks the thread.
 fn message(
     held: &RelayedChunk,
     Span { offset, len }: Span,
@@ -139,7 +145,9 @@ fn message(
     let pages = ZeroPageMap::of(&bytes);
     let sent = pages.map_or(bytes.len(), |pages| pages.content_len());
     let frame = compressor.and_then(|compressor| {
-        (sent > 0 && compressor.tune(sent, connection, None)).then(|| compressor.compress(&bytes)).flatten()
+        (sent > 0 && compressor.tune(sent, connection, None))
+            .then(|| compressor.compress(&bytes))
+            .flatten()
     });
     let (start, mut parts) = match (frame.filter(|frame| frame.len() < sent), pages) {
         // The other receiver has the digest from the sender.
@@ -147,7 +155,9 @@ fn message(
             let start = protocol::compressed_start(offset, bytes.len(), frame.len());
             (start, vec![frame, Bytes::from_static(&[0; DATA_SUFFIX])])
         }
-        (None, Some(pages)) => (protocol::sparse_content_start(offset, &pages), pages.slices(&bytes)),
+        (None, Some(pages)) => {
+            (protocol::sparse_content_start(offset, &pages), pages.slices(&bytes))
+        }
         (None, None) => (protocol::content_start(offset, bytes.len()), vec![bytes]),
     };
     parts.insert(0, start.into());

@@ -12,15 +12,16 @@ use tokio::sync::{Semaphore, watch};
 use crate::protocol::relay::{Encodings, RelayKey};
 use crate::receiver::write::storage::IncomingBlock;
 
-/// Maximum memory for the encoded blocks of one chunk, in bytes. Each block counts with [`PER_BLOCK`] bytes more.
+/// Maximum memory for the encoded blocks of one chunk, in bytes. Each block counts with
+/// [`PER_BLOCK`] bytes more.
 const MAX_ENCODED: usize = 16 << 20;
 const PER_BLOCK: usize = 128;
 
 /// The relayed chunks of this node, in progress or finished.
 #[derive(Debug)]
 pub(crate) struct RelayStore {
-    /// Permits for serving fetches. Fetches do not use the slots of transfers, so that slow ones do not delay
-    /// transfers.
+    /// Permits for serving fetches. Fetches do not use the slots of transfers, so that slow ones do
+    /// not delay transfers.
     pub(crate) fetch_slots: Semaphore,
     held: Mutex<BTreeMap<RelayKey, Arc<RelayedChunk>>>,
 }
@@ -50,7 +51,8 @@ impl EncodedBlocks {
     fn insert(&mut self, offset: u64, needs: Encodings, message: Bytes) {
         let cost = |message: &Bytes| message.len() + PER_BLOCK;
         self.bytes += cost(&message);
-        self.bytes -= self.messages.insert(offset, (needs, message)).map_or(0, |(_, old)| cost(&old));
+        self.bytes -=
+            self.messages.insert(offset, (needs, message)).map_or(0, |(_, old)| cost(&old));
         while self.bytes > MAX_ENCODED
             && let Some((_, (_, oldest))) = self.messages.pop_first()
         {
@@ -75,8 +77,8 @@ pub(crate) enum Completion {
     GivenUp,
 }
 
-/// Offers a chunk to other receivers. Dropping it ends the offer: current fetches get the content that is
-/// there, and no more.
+/// Offers a chunk to other receivers. Dropping it ends the offer: current fetches get the content
+/// that is there, and no more.
 #[derive(Debug)]
 pub(crate) struct RelayOffer {
     relay_store: Arc<RelayStore>,
@@ -103,8 +105,14 @@ impl RelayStore {
         let mut all = self.held.lock();
         let Entry::Vacant(place) = all.entry(key) else { return None };
         let state = watch::Sender::new(State { verified, end: Completion::Open });
-        let held =
-            Arc::new(RelayedChunk { file, block_size, size, compresses, encoded: Mutex::default(), state });
+        let held = Arc::new(RelayedChunk {
+            file,
+            block_size,
+            size,
+            compresses,
+            encoded: Mutex::default(),
+            state,
+        });
         place.insert(Arc::clone(&held));
         Some(RelayOffer { relay_store: Arc::clone(self), key, held })
     }
@@ -119,7 +127,8 @@ impl RelayedChunk {
         self.state.subscribe()
     }
 
-    /// Returns the message with which the block at `offset` has arrived, if a reader of `encodings` can decode it.
+    /// Returns the message with which the block at `offset` has arrived, if a reader of `encodings`
+    /// can decode it.
     pub(crate) fn encoded(&self, offset: u64, encodings: Encodings) -> Option<Bytes> {
         let encoded = self.encoded.lock();
         let (needs, message) = encoded.messages.get(&offset)?;
@@ -169,7 +178,8 @@ mod tests {
 
     #[test]
     fn oldest_encoded_blocks_make_room() {
-        let (mut encoded, message) = (EncodedBlocks::default(), Bytes::from(vec![0; (1 << 20) - PER_BLOCK]));
+        let (mut encoded, message) =
+            (EncodedBlocks::default(), Bytes::from(vec![0; (1 << 20) - PER_BLOCK]));
         (0..40).for_each(|offset| encoded.insert(offset, Encodings::default(), message.clone()));
         assert!(encoded.messages.into_keys().eq(24..40));
     }
@@ -181,7 +191,10 @@ mod tests {
         let relay_store = RelayStore::new(0);
         let (key, other) = (RelayKey(1), RelayKey(2));
         let relay_offer = relay_store.put(key, Arc::clone(&file), None, 10, false, 0).unwrap();
-        assert!(relay_store.put(key, Arc::clone(&file), None, 10, false, 0).is_none(), "the key is taken");
+        assert!(
+            relay_store.put(key, Arc::clone(&file), None, 10, false, 0).is_none(),
+            "the key is taken"
+        );
         let whole = relay_store.put(other, file, None, 10, false, 20).unwrap();
         let held = relay_store.find(key).unwrap();
         relay_offer.advance(30);

@@ -44,7 +44,8 @@ type Passed = (WriteOutcome, Result<(), TransferError>);
 type Received = Result<(Box<OpenDestination>, Digest), TransferError>;
 
 impl Receiving<'_> {
-    /// Receives all blocks: from the sender, or from the suppliers that it names for a relayed chunk.
+    /// Receives all blocks: from the sender, or from the suppliers that it names for a relayed
+    /// chunk.
     pub(super) async fn run(
         &self,
         mut sink: Box<OpenDestination>,
@@ -52,21 +53,38 @@ impl Receiving<'_> {
         recv: &mut MessageReader,
         Requests { needs, again, pieces }: Requests,
     ) -> Received {
-        let Self { shared, body: &OfferBody { size, block_size, relay, .. }, session, ref activity } = *self;
+        let Self {
+            shared,
+            body: &OfferBody { size, block_size, relay, .. },
+            session,
+            ref activity,
+        } = *self;
         let idle = shared.options.idle_timeout;
         let verified = session.registration.verified();
         let from = sink.have.bytes;
         let required = session.policy.required_digest(&session.offer);
         let older = sink.checker.older.clone();
         let signer = older.clone().filter(|older| older.is_signed).map(|older| {
-            Signer::start(&shared.executor, older, size.unwrap_or(0), Arc::clone(activity), pieces.clone())
+            Signer::start(
+                &shared.executor,
+                older,
+                size.unwrap_or(0),
+                Arc::clone(activity),
+                pieces.clone(),
+            )
         });
         let _listing = older.clone().filter(|older| !older.is_signed).map(|older| {
-            let list =
-                older.list(shared.executor.clone(), from, Arc::clone(verified), Arc::clone(activity), pieces);
+            let list = older.list(
+                shared.executor.clone(),
+                from,
+                Arc::clone(verified),
+                Arc::clone(activity),
+                pieces,
+            );
             AbortOnDropHandle::new(shared.executor.spawn(list))
         });
-        let damage = if relay.is_some() { DamagePolicy::Stop(again) } else { DamagePolicy::Ask(again) };
+        let damage =
+            if relay.is_some() { DamagePolicy::Stop(again) } else { DamagePolicy::Ask(again) };
         let executor = shared.executor.clone();
         let relay_offer = session.relay_offer.clone();
         let mut pipeline = WritePipeline::new(
@@ -80,13 +98,15 @@ impl Receiving<'_> {
         let older_len = sink.checker.older.as_ref().map_or(0, |older| older.len);
         let Some(key) = relay else {
             let expected = Expected { from, size, block_size, compressed, older, signer };
-            let read = async |arrivals| read_arrivals(recv, arrivals, expected, activity, idle).await;
+            let read =
+                async |arrivals| read_arrivals(recv, arrivals, expected, activity, idle).await;
             return self.conclude(self.run_pipeline(pipeline, sink, read).await?, required).await;
         };
         let encodings = Encodings { compressed, references: older_len > 0 };
         let terms = Terms { key, block_size, announced: size, have: from, encodings, older_len };
         let (tx, orders) = mpsc::channel(QUEUE);
-        let mut assembler = RelayAssembler::new(&shared.service, activity, verified, &terms, orders, needs);
+        let mut assembler =
+            RelayAssembler::new(&shared.service, activity, verified, &terms, orders, needs);
         let gathering = async {
             loop {
                 match self
@@ -117,23 +137,29 @@ impl Receiving<'_> {
 
     async fn conclude(&self, (stored, read): Passed, required: Option<Digest>) -> Received {
         match (stored, read) {
-            (WriteOutcome::Whole(sink, digest), _) if required.is_some_and(|other| other != digest) => {
-                let message = format!("the content has the SHA-256 {digest}, which is not the requested one");
+            (WriteOutcome::Whole(sink, digest), _)
+                if required.is_some_and(|other| other != digest) =>
+            {
+                let message =
+                    format!("the content has the SHA-256 {digest}, which is not the requested one");
                 Err(self.abandon(sink, 0, TransferError::DigestMismatch(message)).await)
             }
             // The sender can disconnect after all content has arrived.
-            (WriteOutcome::Whole(sink, digest), Ok(()) | Err(TransferError::Lost(_))) => Ok((sink, digest)),
-            (WriteOutcome::Whole(sink, _), Err(error)) | (WriteOutcome::Mismatch(sink, _, error), _) => {
+            (WriteOutcome::Whole(sink, digest), Ok(()) | Err(TransferError::Lost(_))) => {
+                Ok((sink, digest))
+            }
+            (WriteOutcome::Whole(sink, _), Err(error))
+            | (WriteOutcome::Mismatch(sink, _, error), _) => {
                 Err(self.abandon(sink, 0, error).await)
             }
-            (WriteOutcome::Cut(sink, stored), read) => {
-                Err(self.abandon(sink, stored, read.err().unwrap_or(TransferError::Cancelled)).await)
-            }
+            (WriteOutcome::Cut(sink, stored), read) => Err(self
+                .abandon(sink, stored, read.err().unwrap_or(TransferError::Cancelled))
+                .await),
         }
     }
 
-    /// Passes blocks from `reading` to the sink, until the content is complete, no more blocks arrive, or a
-    /// block is damaged.
+    /// Passes blocks from `reading` to the sink, until the content is complete, no more blocks
+    /// arrive, or a block is damaged.
     async fn run_pipeline(
         &self,
         pipeline: WritePipeline,
@@ -141,12 +167,14 @@ impl Receiving<'_> {
         reading: impl AsyncFnOnce(mpsc::Sender<ReceivedItem>) -> Result<(), TransferError>,
     ) -> Result<Passed, TransferError> {
         let (arrivals, rx) = mpsc::channel(QUEUE);
-        let mut pipeline = AbortOnDropHandle::new(self.shared.executor.spawn(pipeline.run(sink, rx)));
+        let mut pipeline =
+            AbortOnDropHandle::new(self.shared.executor.spawn(pipeline.run(sink, rx)));
         let idle = self.shared.options.idle_timeout;
         let read = tokio::select! {
             biased;
-            // While blocks can still arrive, storing ends in three cases: the content is complete, a block is
-            // damaged, or an error occurred. The sender must get that result now, not with its next block.
+            // While blocks can still arrive, storing ends in three cases: the content is complete,
+            // a block is damaged, or an error occurred. The sender must get that result now, not
+            // with its next block.
             stored = &mut pipeline => {
                 return Ok((stored.map_err(|_| TransferError::ShuttingDown).flatten()?, Ok(())));
             }
@@ -154,8 +182,8 @@ impl Receiving<'_> {
             () = superseded(self.session.claim.as_ref()) => Err(TransferError::Superseded),
             error = self.activity.inactive(idle) => Err(error),
         };
-        // No more blocks arrive. Storing ends after the blocks in the queue. If the content is complete, it
-        // ends after the check of the content from an earlier transfer.
+        // No more blocks arrive. Storing ends after the blocks in the queue. If the content is
+        // complete, it ends after the check of the content from an earlier transfer.
         let stored = tokio::select! {
             biased;
             stored = &mut pipeline => stored.map_err(|_| TransferError::ShuttingDown).flatten()?,
@@ -164,7 +192,8 @@ impl Receiving<'_> {
         Ok((stored, read))
     }
 
-    /// Ends a failed transfer. Keeps the partial file if a later transfer can resume after this error.
+    /// Ends a failed transfer. Keeps the partial file if a later transfer can resume after this
+    /// error.
     async fn abandon(
         &self,
         mut sink: Box<OpenDestination>,
@@ -207,7 +236,9 @@ async fn superseded(claim: Option<&ResumeClaim>) {
 /// Returns [`TransferError::Cancelled`] if the sender has reset or dropped the stream.
 fn abandoned(error: TransferError) -> TransferError {
     match error {
-        TransferError::Lost(StreamError::Reset(_) | StreamError::UnexpectedEnd) => TransferError::Cancelled,
+        TransferError::Lost(StreamError::Reset(_) | StreamError::UnexpectedEnd) => {
+            TransferError::Cancelled
+        }
         other => other,
     }
 }
@@ -220,9 +251,11 @@ pub(super) async fn confirm(
     level: AckLevel,
 ) -> Result<Finished, TransferError> {
     // The sender hashes its whole source first, and sends nothing meanwhile.
-    let limit = shared.options.idle_timeout.saturating_add(Duration::from_secs(file.size / SLOW_DISK));
+    let limit =
+        shared.options.idle_timeout.saturating_add(Duration::from_secs(file.size / SLOW_DISK));
     let confirmed = timeout(limit, read_confirmation(recv)).await;
-    let digest = confirmed.unwrap_or(Err(TransferError::Stalled { idle: limit })).map_err(abandoned)?;
+    let digest =
+        confirmed.unwrap_or(Err(TransferError::Stalled { idle: limit })).map_err(abandoned)?;
     let state = Arc::clone(shared);
     shared.executor.blocking(move || file.finish(digest, level, &state.failed_syncs)).await
 }

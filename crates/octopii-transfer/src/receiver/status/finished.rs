@@ -1,8 +1,9 @@
 //! File of finished transfers. After a restart, the receiver can still answer a sender that lost an
 //! acknowledgement.
 //!
-//! The file is a ring of records for transfers with the level `durable`. `docs/formats/transfer.md` describes
-//! it. Records are not synced: they survive a killed process, but possibly not a power cut.
+//! The file is a ring of records for transfers with the level `durable`. `docs/formats/transfer.md`
+//! describes it. Records are not synced: they survive a killed process, but possibly not a power
+//! cut.
 
 use std::io;
 use std::path::Path;
@@ -40,7 +41,12 @@ pub(crate) struct FinishedFile {
 
 impl FinishedTransfer {
     pub(crate) fn acknowledgement(&self) -> Acknowledgement {
-        Acknowledgement { level: AckLevel::Durable, size: self.size, digest: self.digest, name: None }
+        Acknowledgement {
+            level: AckLevel::Durable,
+            size: self.size,
+            digest: self.digest,
+            name: None,
+        }
     }
 }
 
@@ -50,18 +56,24 @@ impl FinishedFile {
         vfs.create_dir_all(dir)?;
         let path = dir.join(NAME);
         let file = match vfs.open(&path, OpenMode::ReadWrite) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => vfs.open(&path, OpenMode::CreateNew)?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                vfs.open(&path, OpenMode::CreateNew)?
+            }
             other => other?,
         };
         let len = file.len()?.min(SLOTS * RECORD as u64);
         let mut bytes = vec![0; len as usize];
         file.read_exact_at(&mut bytes, 0)?;
         let records = bytes.as_chunks::<RECORD>().0.iter().zip(0..);
-        let mut found: Vec<_> =
-            records.filter_map(|(record, slot)| decode(record).filter(|(n, _)| n % SLOTS == slot)).collect();
+        let mut found: Vec<_> = records
+            .filter_map(|(record, slot)| decode(record).filter(|(n, _)| n % SLOTS == slot))
+            .collect();
         found.sort_by_key(|(number, _)| *number);
         let next = found.last().map_or(0, |(number, _)| number.saturating_add(1));
-        Ok((Self { file, next: Mutex::new(next) }, found.into_iter().map(|(_, outcome)| outcome).collect()))
+        Ok((
+            Self { file, next: Mutex::new(next) },
+            found.into_iter().map(|(_, outcome)| outcome).collect(),
+        ))
     }
 
     /// Adds a record. If the ring is full, replaces the oldest one. Blocks the thread.
@@ -109,7 +121,12 @@ mod tests {
     use octopii_vfs::RealVfs;
 
     fn outcome(n: u64) -> FinishedTransfer {
-        FinishedTransfer { peer: 7, id: TransferId(n.into()), size: n, digest: Digest::of(&n.to_le_bytes()) }
+        FinishedTransfer {
+            peer: 7,
+            id: TransferId(n.into()),
+            size: n,
+            digest: Digest::of(&n.to_le_bytes()),
+        }
     }
 
     #[test]

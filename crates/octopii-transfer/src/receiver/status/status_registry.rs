@@ -17,8 +17,8 @@ type Key = (NodeId, TransferId);
 
 /// Transfers in progress, and the latest that ended.
 ///
-/// Beyond its capacity, the registry removes the oldest entry of the sender with the most entries. A sender
-/// can therefore not displace the entries of others.
+/// Beyond its capacity, the registry removes the oldest entry of the sender with the most entries.
+/// A sender can therefore not displace the entries of others.
 #[derive(Debug)]
 pub(crate) struct Registry {
     entries: Mutex<Entries>,
@@ -29,7 +29,8 @@ pub(crate) struct Registry {
 struct Entries {
     active: BTreeMap<Key, Arc<watch::Sender<u64>>>,
     ended: BTreeMap<Key, Result<Acknowledgement, Refusal>>,
-    // The keys of `ended`, oldest first for each sender. The number gives the order among all senders.
+    // The keys of `ended`, oldest first for each sender. The number gives the order among all
+    // senders.
     order: BTreeMap<NodeId, VecDeque<(u64, TransferId)>>,
     count: u64,
 }
@@ -104,8 +105,11 @@ impl Registry {
 impl Entries {
     fn forget_one(&mut self) {
         // Among senders with the same number of entries, take the one with the oldest entry.
-        let most = |ids: &VecDeque<(u64, TransferId)>| (ids.len(), Reverse(ids.front().map(|(n, _)| *n)));
-        let Some((&peer, ids)) = self.order.iter_mut().max_by_key(|(_, ids)| most(ids)) else { return };
+        let most =
+            |ids: &VecDeque<(u64, TransferId)>| (ids.len(), Reverse(ids.front().map(|(n, _)| *n)));
+        let Some((&peer, ids)) = self.order.iter_mut().max_by_key(|(_, ids)| most(ids)) else {
+            return;
+        };
         let oldest = ids.pop_front();
         if ids.is_empty() {
             self.order.remove(&peer);
@@ -160,7 +164,11 @@ mod tests {
         }
         assert_eq!(registry.status(1, TransferId(0)), TransferStatus::Unknown);
         assert_eq!(registry.status(1, TransferId(2)), TransferStatus::Finished(ack()));
-        assert_eq!(registry.status(2, TransferId(2)), TransferStatus::Unknown, "another peer's transfer");
+        assert_eq!(
+            registry.status(2, TransferId(2)),
+            TransferStatus::Unknown,
+            "another peer's transfer"
+        );
     }
 
     #[test]

@@ -52,8 +52,10 @@ impl ArchiveRules {
     /// Removes the metadata that the sender cannot choose.
     pub(crate) fn admit(self: &Arc<Self>, mut inode: Inode, path: &Path) -> Arc<Archived> {
         if !self.is_privileged && inode.mode & SET_ID != 0 {
-            self.warnings
-                .add(path, "set-id bits were not kept: the receiver lacks the option `--privileged`");
+            self.warnings.add(
+                path,
+                "set-id bits were not kept: the receiver lacks the option `--privileged`",
+            );
             inode.mode &= !SET_ID;
         }
         inode.mode &= self.mode_mask | 0o7000;
@@ -64,7 +66,9 @@ impl ArchiveRules {
                 0o777 => {
                     "some extended attributes were not kept: the receiver lacks the option `--privileged`"
                 }
-                _ => "some extended attributes or ACLs were not kept: the receiver limits permissions",
+                _ => {
+                    "some extended attributes or ACLs were not kept: the receiver limits permissions"
+                }
             };
             self.warnings.add(path, message);
         }
@@ -88,7 +92,9 @@ impl AttributeScope for ArchiveRules {
         match ACLS.iter().any(|acl| name == *acl) {
             // An ACL could grant permissions that the mask forbids.
             true => self.mode_mask == 0o777,
-            false => is_portable(name) && (self.is_privileged || name.as_bytes().starts_with(b"user.")),
+            false => {
+                is_portable(name) && (self.is_privileged || name.as_bytes().starts_with(b"user."))
+            }
         }
     }
 }
@@ -96,7 +102,8 @@ impl AttributeScope for ArchiveRules {
 impl Archived {
     /// Returns whether an existing entry needs no change.
     pub(crate) fn matches(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
-        self.matches_but_for_owner(found, attributes) && (!self.rules.is_privileged || self.has_owner(found))
+        self.matches_but_for_owner(found, attributes)
+            && (!self.rules.is_privileged || self.has_owner(found))
     }
 
     /// Returns whether an existing entry changes. An owner counts only if the receiver can set it.
@@ -106,7 +113,11 @@ impl Archived {
         // Other users than root can only move their own entries into one of their groups.
         let is_own = |(user, group)| {
             found.owner.is_some_and(|(now, _)| [now, user] == [own.as_raw(); 2])
-                && getgroups().into_iter().flatten().chain([getegid()]).any(|own| own.as_raw() == group)
+                && getgroups()
+                    .into_iter()
+                    .flatten()
+                    .chain([getegid()])
+                    .any(|own| own.as_raw() == group)
         };
         !self.matches_but_for_owner(found, attributes)
             || !has_failed
@@ -127,7 +138,8 @@ impl Archived {
         }
     }
 
-    /// Sets the metadata. `path` is for warnings. Returns false if the inode is not accessible. Blocks.
+    /// Sets the metadata. `path` is for warnings. Returns false if the inode is not accessible.
+    /// Blocks.
     pub(crate) fn apply(&self, target: io::Result<Box<dyn VfsInode>>, path: &Path) -> bool {
         let applied = target.and_then(|target| self.apply_to(&*target, path));
         applied.inspect_err(|e| self.warn(path, "owners and extended attributes", e)).is_ok()
@@ -137,7 +149,9 @@ impl Archived {
         let rules = &self.rules;
         let found = target.status()?;
         if !rules.is_privileged && !self.has_owner(&found) {
-            rules.warnings.add(path, "owners were not kept: the receiver lacks the option `--privileged`");
+            rules
+                .warnings
+                .add(path, "owners were not kept: the receiver lacks the option `--privileged`");
         }
         let owner = if rules.is_privileged { self.inode.owner } else { None };
         let mut with_owner = found;
@@ -183,7 +197,9 @@ impl Archived {
                 self.inode.mode | (found.attributes.mode & SET_GROUP_ID)
             }
             // The program would run with the rights of the wrong user.
-            _ if self.inode.owner.is_none() || self.inode.owner != found.owner => self.inode.mode & !SET_ID,
+            _ if self.inode.owner.is_none() || self.inode.owner != found.owner => {
+                self.inode.mode & !SET_ID
+            }
             _ => self.inode.mode,
         }
     }

@@ -53,8 +53,8 @@ pub(crate) async fn read_arrivals(
     let mut done = false;
     let older_len = expected.older.as_ref().map_or(0, |older| older.len);
     loop {
-        // The source of a stream can be silent for any time. The idle timeout of the connection detects a dead
-        // sender meanwhile.
+        // The source of a stream can be silent for any time. The idle timeout of the connection
+        // detects a dead sender meanwhile.
         let awaiting_source = (expected.size.is_none() && !done).then(|| activity.working());
         let header = recv.header().await?;
         drop(awaiting_source);
@@ -93,10 +93,15 @@ pub(crate) async fn read_arrivals(
                 }
                 Tag::Patch => {
                     let older = expected.older.as_ref();
-                    let older = older.ok_or(TransferError::Protocol("a patch was not requested"))?;
+                    let older =
+                        older.ok_or(TransferError::Protocol("a patch was not requested"))?;
                     let offset = read_offset(recv).await?;
-                    let body = recv.parts(header.len - protocol::DATA_PREFIX, activity).await?.concat();
-                    Ok(ReceivedItem::Repair { offset, parts: vec![older.patch(offset, body.into())?] })
+                    let body =
+                        recv.parts(header.len - protocol::DATA_PREFIX, activity).await?.concat();
+                    Ok(ReceivedItem::Repair {
+                        offset,
+                        parts: vec![older.patch(offset, body.into())?],
+                    })
                 }
                 Tag::Done if !done => {
                     let (size, digest) = protocol::decode_done(&recv.body(header).await?)?;
@@ -109,8 +114,9 @@ pub(crate) async fn read_arrivals(
                 _ => Err(TransferError::Protocol("unexpected message between the blocks")),
             }
         };
-        let arrival =
-            timeout(patience, message).await.unwrap_or(Err(TransferError::Stalled { idle: patience }))?;
+        let arrival = timeout(patience, message)
+            .await
+            .unwrap_or(Err(TransferError::Stalled { idle: patience }))?;
         if arrivals.send(arrival).await.is_err() {
             return Ok(());
         }
@@ -118,7 +124,8 @@ pub(crate) async fn read_arrivals(
     }
 }
 
-/// Reads the digest with which the sender confirms that an existing file has the content. Not cancel-safe.
+/// Reads the digest with which the sender confirms that an existing file has the content. Not
+/// cancel-safe.
 pub(crate) async fn read_confirmation(recv: &mut MessageReader) -> Result<Digest, TransferError> {
     loop {
         let header = recv.header().await?;
@@ -131,8 +138,8 @@ pub(crate) async fn read_confirmation(recv: &mut MessageReader) -> Result<Digest
     }
 }
 
-/// Reads a block in any of its encodings, after the header of its message. References must be within the
-/// first `older_len` bytes of the older version. Not cancel-safe.
+/// Reads a block in any of its encodings, after the header of its message. References must be
+/// within the first `older_len` bytes of the older version. Not cancel-safe.
 pub(crate) async fn read_block(
     recv: &mut MessageReader,
     header: Header,
@@ -140,8 +147,11 @@ pub(crate) async fn read_block(
     activity: &TransferActivity,
 ) -> Result<IncomingBlock, TransferError> {
     // A relay sends no digest with its content.
-    let suffix =
-        if matches!(header.tag, Tag::Content | Tag::SparseContent) { 0 } else { protocol::DATA_SUFFIX };
+    let suffix = if matches!(header.tag, Tag::Content | Tag::SparseContent) {
+        0
+    } else {
+        protocol::DATA_SUFFIX
+    };
     let rest = header.len - protocol::DATA_PREFIX - suffix;
     let offset = read_offset(recv).await?;
     let (parts, len, wire_len, encoding) = match header.tag {
@@ -154,16 +164,20 @@ pub(crate) async fn read_block(
             let len = read_length(recv).await? as usize;
             let wire_len = rest - protocol::LENGTH;
             if wire_len >= len {
-                return Err(TransferError::Protocol("a compressed block is not smaller than its content"));
+                return Err(TransferError::Protocol(
+                    "a compressed block is not smaller than its content",
+                ));
             }
             (recv.parts(wire_len, activity).await?, len, wire_len, ReceivedEncoding::Compressed)
         }
         Tag::References | Tag::Difference => {
             let difference = match header.tag {
                 Tag::References => read_references(recv, rest, older_len, activity).await?,
-                _ => {
-                    Difference::decode(offset, recv.parts(rest, activity).await?.concat().into(), older_len)?
-                }
+                _ => Difference::decode(
+                    offset,
+                    recv.parts(rest, activity).await?.concat().into(),
+                    older_len,
+                )?,
             };
             (Vec::new(), difference.len(), rest, ReceivedEncoding::Difference(difference))
         }
@@ -173,12 +187,23 @@ pub(crate) async fn read_block(
     if suffix > 0 {
         recv.read_exact(&mut prefix).await?;
     }
-    Ok(IncomingBlock { offset, parts, len, prefix: Digest(prefix), encoding, wire_len, message: None })
+    Ok(IncomingBlock {
+        offset,
+        parts,
+        len,
+        prefix: Digest(prefix),
+        encoding,
+        wire_len,
+        message: None,
+    })
 }
 
-/// Reads the map of a block without its pages of zeroes. `rest` is the number of bytes between the offset and the
-/// prefix digest. Not cancel-safe.
-async fn read_page_map(recv: &mut MessageReader, rest: usize) -> Result<ZeroPageMap, TransferError> {
+/// Reads the map of a block without its pages of zeroes. `rest` is the number of bytes between the
+/// offset and the prefix digest. Not cancel-safe.
+async fn read_page_map(
+    recv: &mut MessageReader,
+    rest: usize,
+) -> Result<ZeroPageMap, TransferError> {
     let len = read_length(recv).await?;
     let map_len = ZeroPageMap::map_len(len)?;
     let wire_len = rest.checked_sub(protocol::LENGTH + map_len);
@@ -192,7 +217,8 @@ async fn read_page_map(recv: &mut MessageReader, rest: usize) -> Result<ZeroPage
     Ok(pages)
 }
 
-/// Reads a block with references of version 0.1.0, without reading the older version. Not cancel-safe.
+/// Reads a block with references of version 0.1.0, without reading the older version. Not
+/// cancel-safe.
 async fn read_references(
     recv: &mut MessageReader,
     rest: usize,

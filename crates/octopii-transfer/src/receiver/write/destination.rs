@@ -21,8 +21,8 @@ use crate::receiver::write::verifier::BlockVerifier;
 use crate::warnings::Warnings;
 use crate::{Destination, Digest, Existing, Location, TransferError, decode_name};
 
-/// An open destination. Verification and storage are separate, so that one block can be verified while
-/// another is written.
+/// An open destination. Verification and storage are separate, so that one block can be verified
+/// while another is written.
 #[derive(Debug)]
 pub(crate) struct OpenDestination {
     pub(crate) checker: BlockVerifier,
@@ -59,7 +59,8 @@ pub(crate) enum Opened {
 }
 
 impl OpenDestination {
-    /// Opens the destination. With `resume`, continues from the partial file of an earlier transfer.
+    /// Opens the destination. With `resume`, continues from the partial file of an earlier
+    /// transfer.
     pub(crate) fn open(
         with: &Resources,
         to: &Destination,
@@ -78,7 +79,8 @@ impl OpenDestination {
                 let mut temporary = match resume {
                     None => PartialFile::create(&with.vfs, dir)?.behind(cover)?,
                     Some(about) => {
-                        let about = JournalHeader { key: with.layout.resume_key(about.key), ..about };
+                        let about =
+                            JournalHeader { key: with.layout.resume_key(about.key), ..about };
                         let Some((temporary, its_journal, content)) = PartialFile::open_resumable(
                             &with.vfs,
                             dir,
@@ -99,7 +101,8 @@ impl OpenDestination {
                         temporary
                     }
                 };
-                // At the level `received`, the sender has its acknowledgement before the file has its name.
+                // At the level `received`, the sender has its acknowledgement before the file has
+                // its name.
                 if level != AckLevel::Received {
                     temporary.abort = with.abort.clone();
                 }
@@ -109,7 +112,8 @@ impl OpenDestination {
                     .as_deref()
                     .copied()
                     .filter(|_| is_small && have.bytes == 0 && level == AckLevel::Durable);
-                temporary.group = sender.and_then(|sender| with.sync_groups.join(&*with.vfs, sender, dir));
+                temporary.group =
+                    sender.and_then(|sender| with.sync_groups.join(&*with.vfs, sender, dir));
                 let sparse_len = announced
                     .stored
                     .filter(|_| !matches!(with.layout, Layout::Behind(_)))
@@ -155,11 +159,13 @@ impl OpenDestination {
         if bytes > limit {
             return Err(too_large(limit));
         }
-        let reservation = with.memory.reserve(bytes).ok_or_else(|| no_memory(bytes, &with.memory))?;
+        let reservation =
+            with.memory.reserve(bytes).ok_or_else(|| no_memory(bytes, &with.memory))?;
         Ok(Target::Memory { buffer: Vec::new(), limit, announced: size, _reservation: reservation })
     }
 
-    /// Opens a pipe for at most `limit` bytes. With `resume`, continues near the end of its earlier content.
+    /// Opens a pipe for at most `limit` bytes. With `resume`, continues near the end of its earlier
+    /// content.
     pub(crate) fn of_pipe(
         pipe: Pipe,
         limit: u64,
@@ -170,12 +176,16 @@ impl OpenDestination {
         if size.is_some_and(|size| size > limit) {
             return Err(too_large(limit));
         }
-        let (pipe, bytes, hasher) = OpenPipe::open(pipe, resume.map(|about| (about.key, size, block_size)))?;
+        let (pipe, bytes, hasher) =
+            OpenPipe::open(pipe, resume.map(|about| (about.key, size, block_size)))?;
         let have = ResumePoint { bytes, prefix: hasher.prefix() };
         let mut checker = BlockVerifier::new(hasher, bytes, block_size);
         checker.chains = Some(BTreeMap::new());
-        let store =
-            ChunkStorage { target: Target::Pipe { pipe: Box::new(pipe), limit }, cached: false, written: 0 };
+        let store = ChunkStorage {
+            target: Target::Pipe { pipe: Box::new(pipe), limit },
+            cached: false,
+            written: 0,
+        };
         let journal = None;
         let earlier = Arc::default();
         let level = AckLevel::Verified;
@@ -195,11 +205,12 @@ impl OpenDestination {
 
     /// Passes the verified blocks to the pipe. All of them must be stored.
     pub(crate) fn fill_pipe(&mut self) -> Result<(), TransferError> {
-        let verified = ResumePoint { bytes: self.checker.offset(), prefix: self.checker.hasher.prefix() };
+        let verified =
+            ResumePoint { bytes: self.checker.offset(), prefix: self.checker.hasher.prefix() };
         let chains = self.checker.chains.as_mut();
-        self.store
-            .pipe()
-            .map_or(Ok(()), |pipe| pipe.take(verified, chains.map(std::mem::take).unwrap_or_default()))
+        self.store.pipe().map_or(Ok(()), |pipe| {
+            pipe.take(verified, chains.map(std::mem::take).unwrap_or_default())
+        })
     }
 
     /// Returns the digest of the whole content, if it is equal to the sender's.
@@ -214,7 +225,8 @@ impl OpenDestination {
 
     /// Verifies the whole content and publishes the chunk.
     ///
-    /// A file gets its metadata, then its final name. At the level `durable`, it is synced in between.
+    /// A file gets its metadata, then its final name. At the level `durable`, it is synced in
+    /// between.
     pub(crate) fn finish(mut self, expected: Digest) -> Result<Finished, TransferError> {
         let size = self.checker.offset();
         let verified = self.verify(expected);
@@ -223,7 +235,8 @@ impl OpenDestination {
         match self.store.target {
             Target::File { temporary, name, existing, latest_numbers, attributes, .. } => {
                 let level = self.level.max(AckLevel::Verified);
-                let metadata = FileMetadata { attributes, archived: self.archived, warnings: self.warnings };
+                let metadata =
+                    FileMetadata { attributes, archived: self.archived, warnings: self.warnings };
                 let path = temporary.dir().join(&name);
                 if existing == Existing::Replace {
                     metadata.advise(temporary.vfs(), &path);
@@ -232,12 +245,20 @@ impl OpenDestination {
                     }
                 }
                 metadata.apply(&**temporary.file(), &path)?;
-                let path = temporary.publish(&name, existing, &latest_numbers, level == AckLevel::Durable)?;
+                let path = temporary.publish(
+                    &name,
+                    existing,
+                    &latest_numbers,
+                    level == AckLevel::Durable,
+                )?;
                 Ok(Finished { location: Location::File(path), digest, level, size })
             }
-            Target::Pipe { .. } => {
-                Ok(Finished { location: Location::Memory(Bytes::new()), digest, level: self.level, size })
-            }
+            Target::Pipe { .. } => Ok(Finished {
+                location: Location::Memory(Bytes::new()),
+                digest,
+                level: self.level,
+                size,
+            }),
             Target::Memory { buffer, .. } => {
                 let location = Location::Memory(buffer.into());
                 let level = AckLevel::Verified;
@@ -251,8 +272,8 @@ impl OpenDestination {
         self.level == AckLevel::Durable || self.journal.is_some()
     }
 
-    /// Keeps the partial file for a later transfer of the same content, if that can resume. Returns whether
-    /// the file was kept.
+    /// Keeps the partial file for a later transfer of the same content, if that can resume. Returns
+    /// whether the file was kept.
     pub(crate) fn keep(mut self, stored: u64) -> bool {
         let Some(mut journal) = self.journal.take() else { return false };
         let entries = self.new_journal_entries(&journal, stored);

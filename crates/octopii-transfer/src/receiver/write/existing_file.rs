@@ -48,8 +48,8 @@ const COMPARED: u64 = 16;
 
 /// Existing files with a failed sync, by device and inode.
 ///
-/// Linux reports a failed writeback once, and keeps the content in the page cache. A second sync would succeed,
-/// although the content is not on the disk.
+/// Linux reports a failed writeback once, and keeps the content in the page cache. A second sync
+/// would succeed, although the content is not on the disk.
 #[derive(Debug, Default)]
 pub(crate) struct FailedSyncs(Mutex<BTreeSet<(u64, u64)>>);
 
@@ -80,10 +80,11 @@ pub(crate) struct OfferedFile<'a> {
 impl ExistingFile {
     /// Searches and hashes a file with the offered size and sample.
     ///
-    /// The file has the name of the destination. If the receiver keeps both files, it can have a number too.
+    /// The file has the name of the destination. If the receiver keeps both files, it can have a
+    /// number too.
     ///
-    /// Only a file with the same sample is hashed. A sender that knows none of the content therefore gets no
-    /// digest.
+    /// Only a file with the same sample is hashed. A sender that knows none of the content
+    /// therefore gets no digest.
     pub(crate) async fn find(
         executor: &Executor,
         with: &Resources,
@@ -92,8 +93,10 @@ impl ExistingFile {
     ) -> Option<Self> {
         let OfferedFile { dir, name, existing, size, extension: offered, archived } = file;
         let sample = offered.sample?;
-        let stated = FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
-        let metadata = if existing == Existing::Replace { stated.clone() } else { FileMetadata::default() };
+        let stated =
+            FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
+        let metadata =
+            if existing == Existing::Replace { stated.clone() } else { FileMetadata::default() };
         let vfs = Arc::clone(&with.vfs);
         let dir = dir.to_owned();
         let name = name.to_owned();
@@ -106,14 +109,19 @@ impl ExistingFile {
                 vfs.metadata(&path(0)).ok()?;
                 numbers.extend(latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));
                 let last = numbers.last().copied().unwrap_or(0);
-                numbers.extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
+                numbers
+                    .extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
             }
             // The latest file has the highest number.
             let latest = numbers.into_iter().rev().map(path).find_map(|path| {
-                vfs.metadata(&path).ok().filter(|found| found.kind == FileKind::File && found.len == size)?;
+                vfs.metadata(&path)
+                    .ok()
+                    .filter(|found| found.kind == FileKind::File && found.len == size)?;
                 let (file, version) = open_same(&*vfs, &path, size, sample).ok()??;
-                // This policy changes no existing file, so only a further copy can have the sender's mode.
-                let is_other = existing == Existing::KeepBoth && stated.would_differ(&vfs, &*file, &path);
+                // This policy changes no existing file, so only a further copy can have the
+                // sender's mode.
+                let is_other =
+                    existing == Existing::KeepBoth && stated.would_differ(&vfs, &*file, &path);
                 (!is_other).then_some((path, file, version))
             });
             let found = latest.map(|(path, file, version)| Self {
@@ -130,7 +138,8 @@ impl ExistingFile {
             found.filter(|found| found.metadata.matches(&*found.file) || !found.has_other_names())
         };
         let mut found = executor.blocking(searching).await?;
-        // A sample misses most small changes. Differences find them without this pass over both files.
+        // A sample misses most small changes. Differences find them without this pass over both
+        // files.
         let is_older_version = (offered.differences || offered.references && size <= COVERED)
             && found
                 .metadata
@@ -155,7 +164,8 @@ impl ExistingFile {
         Some(found)
     }
 
-    /// Checks the digest of the sender, and that the file has not changed. At the level `durable`, syncs the file.
+    /// Checks the digest of the sender, and that the file has not changed. At the level `durable`,
+    /// syncs the file.
     pub(crate) fn finish(
         self,
         expected: Digest,
@@ -166,12 +176,14 @@ impl ExistingFile {
             return Err(TransferError::Protocol("the sender has confirmed another digest"));
         }
         let failed = |e| TransferError::store("checking", &self.path, e);
-        let is_same = || Ok::<_, io::Error>(self.file.version()? == self.version && self.has_its_name()?);
+        let is_same =
+            || Ok::<_, io::Error>(self.file.version()? == self.version && self.has_its_name()?);
         if !is_same().map_err(failed)? {
             let message = "the existing file changed while it was compared; send it again";
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         }
-        // Setting equal attributes would change the version, and so fail other transfers of the same content.
+        // Setting equal attributes would change the version, and so fail other transfers of the
+        // same content.
         if !self.metadata.matches(&*self.file) {
             self.metadata.advise(&*self.vfs, &self.path);
             self.metadata.apply(&*self.file, &self.path)?;
@@ -191,7 +203,8 @@ impl ExistingFile {
     fn sync(&self) -> Result<(), TransferError> {
         self.file.sync_all().map_err(|e| TransferError::store("syncing", &self.path, e))?;
         let Some(dir) = self.path.parent() else { return Ok(()) };
-        sync_dir_and_name(&*self.vfs, dir).map_err(|e| TransferError::store("syncing the directory", dir, e))
+        sync_dir_and_name(&*self.vfs, dir)
+            .map_err(|e| TransferError::store("syncing the directory", dir, e))
     }
 
     /// Returns whether the path still leads to this file.
@@ -224,7 +237,11 @@ fn open_same(
     Ok(is_same.then_some((file, version)))
 }
 
-fn hash(file: &dyn VfsFile, hasher: &mut PrefixHasher, range: std::ops::Range<u64>) -> io::Result<()> {
+fn hash(
+    file: &dyn VfsFile,
+    hasher: &mut PrefixHasher,
+    range: std::ops::Range<u64>,
+) -> io::Result<()> {
     let mut piece = vec![0; (range.end - range.start).min(PIECE) as usize];
     let mut at = range.start;
     while at < range.end {

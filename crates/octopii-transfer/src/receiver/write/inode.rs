@@ -1,6 +1,8 @@
-//! Writes the owner, the extended attributes, the mode and the time of an entry, in the only order that works.
+//! Writes the owner, the extended attributes, the mode and the time of an entry, in the only order
+//! that works.
 //!
-//! Single files, archives and `octopii rsync` differ in what they want, and in how they report errors. All functions block.
+//! Single files, archives and `octopii rsync` differ in what they want, and in how they report
+//! errors. All functions block.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -58,7 +60,8 @@ pub struct Written {
 }
 
 impl WantedInode<'_> {
-    /// Writes the parts that differ from `found`, the current status of `target`. Fails only if the status cannot be read again.
+    /// Writes the parts that differ from `found`, the current status of `target`. Fails only if the
+    /// status cannot be read again.
     pub fn write(&self, target: &dyn VfsInode, mut found: Status) -> io::Result<Written> {
         let mut written = Written::default();
         // First, because a new owner clears set-id bits and capabilities.
@@ -89,24 +92,30 @@ impl WantedInode<'_> {
 }
 
 impl WantedAttributes<'_> {
-    /// Returns the attributes to remove from an entry that has `present`, and then those to set, with their values.
+    /// Returns the attributes to remove from an entry that has `present`, and then those to set,
+    /// with their values.
     pub fn changes<'a>(
         &'a self,
         present: &'a ExtendedAttributes,
     ) -> impl Iterator<Item = (&'a OsStr, Option<&'a [u8]>)> {
-        let is_wanted =
-            |name: &OsStr| self.values.binary_search_by(|(other, _)| other.as_os_str().cmp(name)).is_ok();
+        let is_wanted = |name: &OsStr| {
+            self.values.binary_search_by(|(other, _)| other.as_os_str().cmp(name)).is_ok()
+        };
         // With SELinux, every file has a label.
-        let is_extra =
-            move |name: &OsStr| self.scope.includes(name) && name != "security.selinux" && !is_wanted(name);
-        let extra = present.iter().filter(move |(name, _)| is_extra(name)).map(|(name, _)| (&**name, None));
-        let missing = self.values.iter().filter(|attribute| present.binary_search(attribute).is_err());
+        let is_extra = move |name: &OsStr| {
+            self.scope.includes(name) && name != "security.selinux" && !is_wanted(name)
+        };
+        let extra =
+            present.iter().filter(move |(name, _)| is_extra(name)).map(|(name, _)| (&**name, None));
+        let missing =
+            self.values.iter().filter(|attribute| present.binary_search(attribute).is_err());
         extra.chain(missing.map(|(name, value)| (&**name, Some(&**value))))
     }
 
     /// Returns whether an entry that has `present` loses an ACL.
     pub(crate) fn removes_acl(&self, present: &ExtendedAttributes) -> bool {
-        self.changes(present).any(|(name, value)| value.is_none() && ACLS.iter().any(|acl| name == *acl))
+        self.changes(present)
+            .any(|(name, value)| value.is_none() && ACLS.iter().any(|acl| name == *acl))
     }
 
     /// Returns whether the entry can have another `mode` afterwards.

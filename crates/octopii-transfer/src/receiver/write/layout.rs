@@ -17,7 +17,8 @@ pub enum Layout {
     OfSource,
     /// The content without its pages of zeroes.
     Sparse,
-    /// What the overlay passes on. Nothing else can read such a file, so only another overlay continues it.
+    /// What the overlay passes on. Nothing else can read such a file, so only another overlay
+    /// continues it.
     Behind(Arc<dyn Overlay>),
 }
 
@@ -26,10 +27,11 @@ pub trait Overlay: Send + Sync + fmt::Debug {
     /// Returns bytes that no other overlay has, for the name of the file.
     fn key(&self) -> &[u8];
 
-    /// Returns the handle that gets all the content, zeroes too. Each offer has its own file. Blocks.
+    /// Returns the handle that gets all the content, zeroes too. Each offer has its own file.
+    /// Blocks.
     ///
-    /// The file is empty, or an earlier overlay has written it. The receiver then continues within the length of the
-    /// handle, and requests the blocks again that it cannot read.
+    /// The file is empty, or an earlier overlay has written it. The receiver then continues within
+    /// the length of the handle, and requests the blocks again that it cannot read.
     fn cover(&self, hidden: FileHandle) -> io::Result<FileHandle>;
 }
 

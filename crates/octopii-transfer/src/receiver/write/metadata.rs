@@ -22,7 +22,8 @@ pub(crate) struct FileMetadata {
 }
 
 impl FileMetadata {
-    /// Sets the metadata of the file for `path`. If the file system cannot store a part, that is only logged.
+    /// Sets the metadata of the file for `path`. If the file system cannot store a part, that is
+    /// only logged.
     pub(crate) fn apply(&self, file: &dyn VfsFile, path: &Path) -> Result<(), TransferError> {
         if self.archived.as_ref().is_some_and(|archived| archived.apply(file.inode(), path)) {
             return Ok(());
@@ -44,7 +45,9 @@ impl FileMetadata {
             return Ok(());
         };
         match vfs.open_dir(dir).and_then(|dir| dir.attributes(name.as_ref())) {
-            Ok(found) if found.kind == EntryKind::File => Self::set(file, path, found.mode & 0o777, None),
+            Ok(found) if found.kind == EntryKind::File => {
+                Self::set(file, path, found.mode & 0o777, None)
+            }
             // Without a known mode, the file stays private.
             _ => Ok(()),
         }
@@ -74,26 +77,34 @@ impl FileMetadata {
         !self.passes(file, |archived, status, attributes| !archived.corrects(status, attributes))
     }
 
-    fn passes(&self, file: &dyn VfsFile, test: fn(&Archived, &Status, &ExtendedAttributes) -> bool) -> bool {
+    fn passes(
+        &self,
+        file: &dyn VfsFile,
+        test: fn(&Archived, &Status, &ExtendedAttributes) -> bool,
+    ) -> bool {
         if let Some(archived) = &self.archived {
-            let read = file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
+            let read =
+                file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
             return read.is_ok_and(|(status, attributes)| test(archived, &status, &attributes));
         }
         self.attributes.is_none_or(|(mode, modified)| {
             file.mode().is_ok_and(|found| found == Some(mode.into()))
-                && file.version().is_ok_and(|found| Timestamp::from_nanos(found.modified_ns) == modified)
+                && file
+                    .version()
+                    .is_ok_and(|found| Timestamp::from_nanos(found.modified_ns) == modified)
         })
     }
 
-    /// Returns whether a new copy beside the file at `path` would have another mode, or in an archive transfer any
-    /// other metadata.
+    /// Returns whether a new copy beside the file at `path` would have another mode, or in an
+    /// archive transfer any other metadata.
     pub(crate) fn would_differ(&self, vfs: &Arc<dyn Vfs>, file: &dyn VfsFile, path: &Path) -> bool {
         let (Some((mode, _)), Some(dir)) = (self.attributes, path.parent()) else { return false };
         let has_mode = || file.mode().is_ok_and(|found| found == Some(mode.into()));
         if if self.archived.is_some() { self.matches(file) } else { has_mode() } {
             return false;
         }
-        // FAT, for example, has one mode for all files. An empty file shows what the file system would store.
+        // FAT, for example, has one mode for all files. An empty file shows what the file system
+        // would store.
         let Ok(probe) = PartialFile::create(vfs, dir) else { return true };
         let probe = &**probe.file();
         self.apply(probe, path).is_err() || self.stored_in(probe).ok() != self.stored_in(file).ok()
@@ -110,7 +121,8 @@ impl FileMetadata {
 
     /// Warns if the existing file at `path` is better protected than its replacement.
     pub(crate) fn advise(&self, vfs: &dyn Vfs, path: &Path) {
-        let (Some((mode, _)), Some(dir), Some(name)) = (self.attributes, path.parent(), path.file_name())
+        let (Some((mode, _)), Some(dir), Some(name)) =
+            (self.attributes, path.parent(), path.file_name())
         else {
             return;
         };
@@ -119,8 +131,10 @@ impl FileMetadata {
         // The sender gets the advice too, and need not learn the directory.
         self.warnings.advise_of_mode(name.as_ref(), &found, mode.into());
         if let Some(archived) = &self.archived {
-            archived
-                .advise_of_acls(name.as_ref(), &dir.extended_attributes(name.as_ref()).unwrap_or_default());
+            archived.advise_of_acls(
+                name.as_ref(),
+                &dir.extended_attributes(name.as_ref()).unwrap_or_default(),
+            );
         }
     }
 }

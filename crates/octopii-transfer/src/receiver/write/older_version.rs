@@ -23,15 +23,16 @@ use crate::{Digest, TransferError};
 /// Bytes that are cut into pieces per call on a blocking thread.
 const STEP: u64 = 4 << 20;
 
-/// The list begins this number of bytes before the content to send. Inserted content up to this length does not
-/// prevent references in a resumed transfer.
+/// The list begins this number of bytes before the content to send. Inserted content up to this
+/// length does not prevent references in a resumed transfer.
 const BEFORE: u64 = 64 << 20;
 
-/// Without a reference in the first bytes of this number, the sender needs no list. It gives up earlier.
+/// Without a reference in the first bytes of this number, the sender needs no list. It gives up
+/// earlier.
 const PATIENCE: u64 = 32 << 20;
 
-/// An older version of an incoming file. The file can change at any time: a block that refers to changed content
-/// is damaged.
+/// An older version of an incoming file. The file can change at any time: a block that refers to
+/// changed content is damaged.
 #[derive(Debug, Clone)]
 pub(crate) struct OlderVersion {
     file: FileHandle,
@@ -82,12 +83,15 @@ impl OlderVersion {
         protocol::sample::sample(self.len, read).ok()
     }
 
-    /// Returns the content of a block, or `None` if the older version cannot be read. Blocks the thread.
+    /// Returns the content of a block, or `None` if the older version cannot be read. Blocks the
+    /// thread.
     pub(crate) fn compose(&self, difference: &Difference) -> Option<Bytes> {
         let len = difference.len();
         self.omitted.fetch_add((len - difference.literal_len()) as u64, Ordering::Relaxed);
         let mut block = self.buffers.take_aligned(len);
-        difference.compose(block.as_mut_slice(), |out, offset| self.file.read_exact_at(out, offset).ok())?;
+        difference.compose(block.as_mut_slice(), |out, offset| {
+            self.file.read_exact_at(out, offset).ok()
+        })?;
         Some(block.freeze())
     }
 
@@ -100,22 +104,29 @@ impl OlderVersion {
     pub(crate) fn keep_damaged(&self, offset: u64, parts: &[Bytes]) {
         if self.is_signed {
             let content = parts.concat();
-            *self.damaged.lock() = Some(Damaged { offset, pages: Some(page_hashes(&content)), content });
+            *self.damaged.lock() =
+                Some(Damaged { offset, pages: Some(page_hashes(&content)), content });
         }
     }
 
-    /// Encodes the request for the wrong pages of a kept block. Returns `None` for a second request, which must
-    /// be for the whole block.
+    /// Encodes the request for the wrong pages of a kept block. Returns `None` for a second
+    /// request, which must be for the whole block.
     pub(crate) fn request_pages(&self, span: Span) -> Option<Vec<u8>> {
-        let pages =
-            self.damaged.lock().as_mut().filter(|damaged| damaged.offset == span.offset)?.pages.take()?;
+        let pages = self
+            .damaged
+            .lock()
+            .as_mut()
+            .filter(|damaged| damaged.offset == span.offset)?
+            .pages
+            .take()?;
         Some(protocol::pages(span, &pages))
     }
 
     /// Applies a patch to the kept block. The result is not verified.
     pub(crate) fn patch(&self, offset: u64, body: Bytes) -> Result<Bytes, TransferError> {
         let damaged = self.damaged.lock().take().filter(|damaged| damaged.offset == offset);
-        let Damaged { content, .. } = damaged.ok_or(TransferError::Protocol("a patch was not requested"))?;
+        let Damaged { content, .. } =
+            damaged.ok_or(TransferError::Protocol("a patch was not requested"))?;
         let patch = Difference::decode(0, body, content.len() as u64)?;
         let mut block = vec![0; patch.len()];
         let read = |out: &mut [u8], at| {
@@ -136,7 +147,8 @@ impl OlderVersion {
     ) -> io::Result<()> {
         let mut buffer = self.buffers.take_aligned(MAX_BLOCK as usize);
         for at in range.clone().step_by(MAX_BLOCK as usize) {
-            let bytes = &mut buffer.as_mut_slice()[..(range.end - at).min(MAX_BLOCK.into()) as usize];
+            let bytes =
+                &mut buffer.as_mut_slice()[..(range.end - at).min(MAX_BLOCK.into()) as usize];
             self.file.read_exact_at(bytes, at)?;
             cutter.push(bytes, &mut found);
             activity.work();
@@ -144,8 +156,8 @@ impl OlderVersion {
         Ok(())
     }
 
-    /// Sends the list of pieces to a sender of version 0.1.0, for a transfer that begins at `from`. Ends early if
-    /// the sender does not use it.
+    /// Sends the list of pieces to a sender of version 0.1.0, for a transfer that begins at `from`.
+    /// Ends early if the sender does not use it.
     pub(crate) async fn list(
         self,
         executor: Executor,

@@ -14,8 +14,8 @@ use crate::receiver::write::older_version::OlderVersion;
 /// Requests that wait for their answer. More stop the reading of the stream.
 const QUEUE: usize = 16;
 
-/// A transfer can have this number of requests, and one more for each [`BYTES_PER_REQUEST`] of its content.
-/// Otherwise, a sender could keep the disk busy forever.
+/// A transfer can have this number of requests, and one more for each [`BYTES_PER_REQUEST`] of its
+/// content. Otherwise, a sender could keep the disk busy forever.
 const FREE_REQUESTS: u64 = 64;
 const BYTES_PER_REQUEST: u64 = 256 << 10;
 
@@ -45,7 +45,8 @@ impl Signer {
             while let Some(request) = queue.recv().await {
                 let older = older.clone();
                 let activity = Arc::clone(&activity);
-                let signing = move || (signatures(&sign(&older, &request, &mut open, &activity)), open);
+                let signing =
+                    move || (signatures(&sign(&older, &request, &mut open, &activity)), open);
                 let answer;
                 (answer, open) = on.blocking(signing).await;
                 // An error means that the transfer has ended.
@@ -62,14 +63,17 @@ impl Signer {
     pub(crate) async fn request(&mut self, body: &[u8]) -> Result<(), TransferError> {
         let request = SignRequest::decode(body, self.older_len)?;
         let left = self.allowed.checked_sub(1);
-        self.allowed = left.ok_or(TransferError::Protocol("the sender requests too many signatures"))?;
-        // An error means that the stream to the sender has failed. The reader of the stream notices that too.
+        self.allowed =
+            left.ok_or(TransferError::Protocol("the sender requests too many signatures"))?;
+        // An error means that the stream to the sender has failed. The reader of the stream notices
+        // that too.
         let _ = self.requests.send(request).await;
         Ok(())
     }
 }
 
-/// Returns the pieces for a request. `open` holds the end of the latest open request. Blocks the thread.
+/// Returns the pieces for a request. `open` holds the end of the latest open request. Blocks the
+/// thread.
 fn sign(
     older: &OlderVersion,
     request: &SignRequest,
@@ -79,10 +83,11 @@ fn sign(
     let mut pieces = Vec::new();
     let mut found = |at, bytes: &[u8]| pieces.push(Piece::of(at, bytes, request.seed));
     for (n, range) in request.ranges.iter().enumerate() {
-        let continued =
-            open.take_if(|open| request.is_open && n == 0 && open.continues(request.size, range.start));
+        let continued = open
+            .take_if(|open| request.is_open && n == 0 && open.continues(request.size, range.start));
         let mut cutter = continued.unwrap_or_else(|| PieceCutter::new(request.size, range.start));
-        // The older version can be unreadable or shorter by now. The sender then sends this content.
+        // The older version can be unreadable or shorter by now. The sender then sends this
+        // content.
         if older.cut(&mut cutter, range.clone(), activity, &mut found).is_err() {
             continue;
         }

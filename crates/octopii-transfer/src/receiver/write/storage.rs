@@ -1,4 +1,5 @@
-//! Storage for the blocks of an incoming chunk: a partial file, memory or a pipe. All functions block the thread.
+//! Storage for the blocks of an incoming chunk: a partial file, memory or a pipe. All functions
+//! block the thread.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,8 +26,8 @@ use crate::receiver::write::layout::Layout;
 use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
-/// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a large
-/// buffer is more expensive than its memory.
+/// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a
+/// large buffer is more expensive than its memory.
 const MEMORY_STEP: usize = 1 << 20;
 const MAX_MEMORY_STEP: usize = 64 << 20;
 
@@ -55,11 +56,13 @@ pub(crate) enum ReceivedEncoding {
     #[default]
     Plain,
     Compressed,
-    /// Some parts of the block are in the older version of the file. The block has no other content.
+    /// Some parts of the block are in the older version of the file. The block has no other
+    /// content.
     Difference(Difference),
 }
 
-/// An item from the network. Blocks come first, then the end. Repairs can come in between and after the end.
+/// An item from the network. Blocks come first, then the end. Repairs can come in between and after
+/// the end.
 #[derive(Debug)]
 pub(crate) enum ReceivedItem {
     Block(IncomingBlock),
@@ -210,7 +213,8 @@ impl ChunkStorage {
                         write_around_holes(file, content, offset, cached, &pages, end)
                     }
                     (end, _) => {
-                        end.iter_mut().for_each(|end| *end = offset.saturating_add(len as u64).max(*end));
+                        end.iter_mut()
+                            .for_each(|end| *end = offset.saturating_add(len as u64).max(*end));
                         write(file, content, offset, cached)
                     }
                 };
@@ -227,9 +231,11 @@ impl ChunkStorage {
                     return Err(too_large(*limit));
                 }
                 if end > buffer.capacity() as u64 {
-                    // Grow with the received content. The announced size alone must not reserve memory.
+                    // Grow with the received content. The announced size alone must not reserve
+                    // memory.
                     let step = buffer.len().clamp(MEMORY_STEP, MAX_MEMORY_STEP) as u64;
-                    let wanted = (end + step).min(announced.unwrap_or(u64::MAX)).min(*limit).max(end);
+                    let wanted =
+                        (end + step).min(announced.unwrap_or(u64::MAX)).min(*limit).max(end);
                     buffer.reserve_exact(wanted as usize - buffer.len());
                 }
                 if start == buffer.len() {
@@ -308,7 +314,8 @@ fn write_around_holes(
     Ok(())
 }
 
-/// Writes into the page cache. There, one large write takes several times as long as many small ones.
+/// Writes into the page cache. There, one large write takes several times as long as many small
+/// ones.
 fn write_in_pieces(file: &dyn VfsFile, content: &[u8], offset: u64) -> io::Result<()> {
     let pieces = content.chunks(PIECE).zip((offset..).step_by(PIECE));
     pieces.into_iter().try_for_each(|(piece, at)| file.write_all_at(piece, at))
@@ -330,8 +337,8 @@ fn gather<'a>(scratch: &'a mut Vec<u8>, parts: &[Bytes], len: usize) -> &'a [u8]
 
 /// Checks the free space and reserves the space for the content, if the file system supports that.
 ///
-/// Returns whether the space is reserved. Files with holes have no reservation, because the positions of the
-/// holes are unknown.
+/// Returns whether the space is reserved. Files with holes have no reservation, because the
+/// positions of the holes are unknown.
 pub(crate) fn reserve_space(
     with: &Resources,
     temporary: &PartialFile,
@@ -366,7 +373,8 @@ pub(crate) fn reserve_space(
 }
 
 pub(crate) fn too_large(limit: u64) -> TransferError {
-    let message = format!("the receiver accepts at most {limit} bytes in memory; send a smaller chunk");
+    let message =
+        format!("the receiver accepts at most {limit} bytes in memory; send a smaller chunk");
     TransferError::unacceptable(FailureCode::TooLarge, message)
 }
 

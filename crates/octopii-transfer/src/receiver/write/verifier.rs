@@ -1,5 +1,5 @@
-//! Verification of incoming blocks. Each byte is hashed once. If a block is damaged, the blocks behind it
-//! wait for its repair.
+//! Verification of incoming blocks. Each byte is hashed once. If a block is damaged, the blocks
+//! behind it wait for its repair.
 //!
 //! All functions block the thread.
 
@@ -18,8 +18,8 @@ use crate::{Digest, TransferError};
 /// Requests for one damaged block before the transfer fails.
 const ATTEMPTS: u32 = 3;
 
-/// Maximum number of bytes that wait behind a damaged block, counted as sent. More than are in flight when
-/// the receiver requests the repair.
+/// Maximum number of bytes that wait behind a damaged block, counted as sent. More than are in
+/// flight when the receiver requests the repair.
 const MAX_WAITING: u64 = 64 << 20;
 
 /// Maximum number of these blocks. Blocks that are short or contain zeroes take few bytes.
@@ -86,8 +86,8 @@ impl BlockVerifier {
 
     /// Verifies the next blocks. Returns the blocks to store, and the first damaged block.
     ///
-    /// With `stop`, drops all blocks behind the damaged one. Otherwise, returns them unverified, and they
-    /// wait for the repair.
+    /// With `stop`, drops all blocks behind the damaged one. Otherwise, returns them unverified,
+    /// and they wait for the repair.
     pub(crate) fn check(
         &mut self,
         blocks: Vec<IncomingBlock>,
@@ -105,7 +105,8 @@ impl BlockVerifier {
                 ReceivedEncoding::Difference(difference) => Some(self.compose(difference)),
             };
             if let Some(content) = decoded {
-                // Treat an invalid block as zeroes: it is then damaged, unless its content is zeroes.
+                // Treat an invalid block as zeroes: it is then damaged, unless its content is
+                // zeroes.
                 block.parts = vec![content.unwrap_or_else(|| vec![0; block.len].into())];
             }
             let span = Span { offset: block.offset, len: block.len as u32 };
@@ -113,7 +114,9 @@ impl BlockVerifier {
             if self.damaged.is_some() {
                 self.waiting_bytes += block.wire_len as u64;
                 if self.waiting_bytes > MAX_WAITING || self.waiting.len() == MAX_WAITING_BLOCKS {
-                    return Err(TransferError::Protocol("the sender did not repeat a damaged block"));
+                    return Err(TransferError::Protocol(
+                        "the sender did not repeat a damaged block",
+                    ));
                 }
                 self.waiting.push_back(waiting);
             } else if !self.advance(waiting, &block.parts) {
@@ -133,15 +136,16 @@ impl BlockVerifier {
     fn compose(&mut self, mut difference: Difference) -> Option<Bytes> {
         if difference.is_compressed() {
             let len = difference.literal_len();
-            difference.literals = self.decompressor.as_mut()?.decompress(&[difference.literals], len)?;
+            difference.literals =
+                self.decompressor.as_mut()?.decompress(&[difference.literals], len)?;
         }
         self.older.as_ref()?.compose(&difference)
     }
 
     /// Verifies a repair of the damaged block and stores it.
     ///
-    /// If the block is still damaged, returns it, and the receiver must request it again. Otherwise,
-    /// [`check_waiting`](Self::check_waiting) must verify the blocks behind it.
+    /// If the block is still damaged, returns it, and the receiver must request it again.
+    /// Otherwise, [`check_waiting`](Self::check_waiting) must verify the blocks behind it.
     pub(crate) fn repair(
         &mut self,
         store: &mut ChunkStorage,
@@ -150,8 +154,16 @@ impl BlockVerifier {
     ) -> Result<Option<Span>, TransferError> {
         let len = parts.iter().map(Bytes::len).sum::<usize>();
         let (waiting, attempts) = match self.damaged.take() {
-            Some(damaged) if (damaged.0.span.offset, damaged.0.span.len as usize) == (offset, len) => damaged,
-            _ => return Err(TransferError::Protocol("the sender repeated a block without a request")),
+            Some(damaged)
+                if (damaged.0.span.offset, damaged.0.span.len as usize) == (offset, len) =>
+            {
+                damaged
+            }
+            _ => {
+                return Err(TransferError::Protocol(
+                    "the sender repeated a block without a request",
+                ));
+            }
         };
         if !self.advance(waiting, &parts) {
             if attempts >= ATTEMPTS {
@@ -169,8 +181,8 @@ impl BlockVerifier {
         self.damaged.is_none() && !self.waiting.is_empty()
     }
 
-    /// Verifies up to `most` of the waiting blocks, read back from `store`. Returns the first damaged block,
-    /// which the receiver must request again.
+    /// Verifies up to `most` of the waiting blocks, read back from `store`. Returns the first
+    /// damaged block, which the receiver must request again.
     pub(crate) fn check_waiting(
         &mut self,
         store: &ChunkStorage,

@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use super::index::{Index, Match};
-use crate::protocol::blocks::difference::{Difference, MAX_DIFFERENCE_PARTS, Part, Source, push_part};
+use crate::protocol::blocks::difference::{
+    Difference, MAX_DIFFERENCE_PARTS, Part, Source, push_part,
+};
 use crate::protocol::blocks::signatures::{Piece, PieceCutter, PieceSize};
 use crate::protocol::blocks::zero_pages::is_zero;
 use crate::sender::encoding::Block;
@@ -45,7 +47,8 @@ struct Side {
 impl Batch {
     /// Returns the gaps with at least `shortest` bytes.
     pub(super) fn gaps(&self, shortest: u64) -> Vec<Gap> {
-        let (Some(shifts), Some(first), Some(last)) = (self.shifts, self.blocks.first(), self.blocks.last())
+        let (Some(shifts), Some(first), Some(last)) =
+            (self.shifts, self.blocks.first(), self.blocks.last())
         else {
             return Vec::new();
         };
@@ -75,8 +78,15 @@ impl Batch {
         gaps
     }
 
-    /// Searches pieces of the older version in the gaps. Returns the number of bytes found. Blocks the thread.
-    pub(super) fn refine(&mut self, gaps: &[Gap], size: PieceSize, seed: u64, older: Vec<Piece>) -> u64 {
+    /// Searches pieces of the older version in the gaps. Returns the number of bytes found. Blocks
+    /// the thread.
+    pub(super) fn refine(
+        &mut self,
+        gaps: &[Gap],
+        size: PieceSize,
+        seed: u64,
+        older: Vec<Piece>,
+    ) -> u64 {
         let mut index = Index::default();
         let mut saved = 0;
         index.extend(older);
@@ -116,7 +126,10 @@ impl Gap {
         let Range { start, end } = self.range;
         let [before, after] = self.sides;
         vec![
-            Self { range: start..start + END, sides: [before, Side { is_adjacent: false, ..before }] },
+            Self {
+                range: start..start + END,
+                sides: [before, Side { is_adjacent: false, ..before }],
+            },
             Self { range: end - END..end, sides: [Side { is_adjacent: false, ..after }, after] },
         ]
     }
@@ -134,7 +147,10 @@ impl Gap {
         let start = first.start;
         let end = second.end;
         if before.is_adjacent && after.is_adjacent && start <= end {
-            return [start..end.min(first.end + slack), start.max(second.start.saturating_sub(slack))..end];
+            return [
+                start..end.min(first.end + slack),
+                start.max(second.start.saturating_sub(slack))..end,
+            ];
         }
         let outer = |side: Side| if side.is_adjacent { 0 } else { slack };
         [
@@ -149,11 +165,14 @@ pub(super) fn cut(blocks: &[Block], range: Range<u64>, size: PieceSize, seed: u6
     let mut cutter = PieceCutter::new(size, range.start);
     let mut pieces = Vec::new();
     let mut found = |at, bytes: &[u8]| pieces.push(Piece::of(at, bytes, seed));
-    for block in blocks.iter().filter(|block| block.offset < range.end && range.start < block.end()) {
+    for block in blocks.iter().filter(|block| block.offset < range.end && range.start < block.end())
+    {
         let start = range.start.max(block.offset);
         let end = range.end.min(block.end());
-        cutter
-            .push(&block.content[(start - block.offset) as usize..(end - block.offset) as usize], &mut found);
+        cutter.push(
+            &block.content[(start - block.offset) as usize..(end - block.offset) as usize],
+            &mut found,
+        );
     }
     cutter.finish(found);
     pieces
@@ -171,7 +190,8 @@ fn difference(block: &Block, matches: &[Match]) -> Option<Difference> {
         at = (end - block.offset) as usize;
     }
     push_literal(&mut parts, &block.content[at..]);
-    if parts.len() > MAX_DIFFERENCE_PARTS || parts.iter().all(|part| part.source == Source::Literal) {
+    if parts.len() > MAX_DIFFERENCE_PARTS || parts.iter().all(|part| part.source == Source::Literal)
+    {
         return None;
     }
     let difference = Difference::new(parts, &block.content);
@@ -182,7 +202,8 @@ fn difference(block: &Block, matches: &[Match]) -> Option<Difference> {
 
 fn push_literal(parts: &mut Vec<Part>, content: &[u8]) {
     for run in content.chunks(ZERO_RUN) {
-        let source = if run.len() == ZERO_RUN && is_zero(run) { Source::Zeroes } else { Source::Literal };
+        let source =
+            if run.len() == ZERO_RUN && is_zero(run) { Source::Zeroes } else { Source::Literal };
         push_part(parts, source, run.len() as u32);
     }
 }

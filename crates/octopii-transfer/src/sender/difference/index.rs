@@ -8,7 +8,8 @@ use super::requests::Answer;
 use crate::protocol::blocks::difference::Source;
 use crate::protocol::blocks::signatures::Piece;
 
-/// Number of pieces at which a catalog begins again. They take about 20 MiB. Unit tests reach a lower limit.
+/// Number of pieces at which a catalog begins again. They take about 20 MiB. Unit tests reach a
+/// lower limit.
 const MAX_PIECES: usize = if cfg!(test) { 1 << 11 } else { 1 << 19 };
 
 /// Content that need not be sent.
@@ -38,11 +39,13 @@ pub(super) struct Index(BTreeSet<(u64, u32, u64)>);
 
 impl Index {
     pub(super) fn extend(&mut self, pieces: Vec<Piece>) {
-        self.0.extend(pieces.into_iter().filter_map(|piece| Some((piece.hash?, piece.len, piece.at))));
+        self.0.extend(
+            pieces.into_iter().filter_map(|piece| Some((piece.hash?, piece.len, piece.at))),
+        );
     }
 
-    /// Searches a piece of the new version. Of equal pieces, it selects the nearest one to this shift, so that
-    /// references to repeated content can be joined.
+    /// Searches a piece of the new version. Of equal pieces, it selects the nearest one to this
+    /// shift, so that references to repeated content can be joined.
     pub(super) fn find(&self, piece: Piece, shift: i64) -> Option<Match> {
         let found = |source| Match { at: piece.at, len: piece.len.into(), source };
         let Some(hash) = piece.hash else { return Some(found(Source::Zeroes)) };
@@ -55,7 +58,8 @@ impl Index {
     }
 }
 
-/// An index that is filled on demand, with one request for each numbered region of the older version.
+/// An index that is filled on demand, with one request for each numbered region of the older
+/// version.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) index: Index,
@@ -66,7 +70,8 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Drops all known pieces if there are too many. The search then requests the regions again that it still needs.
+    /// Drops all known pieces if there are too many. The search then requests the regions again
+    /// that it still needs.
     pub(super) fn limit(&mut self) {
         if self.index.0.len() >= MAX_PIECES {
             self.index.0.clear();
@@ -83,9 +88,11 @@ impl Catalog {
         self.regions.insert(region, self.answered + self.unanswered.len());
     }
 
-    /// Waits for the pieces of these regions, if they were requested. Also adds all others that have arrived.
+    /// Waits for the pieces of these regions, if they were requested. Also adds all others that
+    /// have arrived.
     pub(super) async fn wait_for(&mut self, regions: impl IntoIterator<Item = u64>) {
-        let needed = regions.into_iter().filter_map(|region| self.regions.get(&region).copied()).max();
+        let needed =
+            regions.into_iter().filter_map(|region| self.regions.get(&region).copied()).max();
         while let Some(answer) = self.unanswered.front_mut() {
             let pieces = match answer.try_recv() {
                 Err(TryRecvError::Empty) if Some(self.answered) >= needed => return,

@@ -38,8 +38,14 @@ impl Requests {
     }
 
     /// Requests the signatures of any ranges. Waits only for room in the queue.
-    pub(super) async fn sign(&self, size: PieceSize, ranges: Vec<Range<u64>>, is_open: bool) -> Answer {
-        let request = SignRequest { is_open, ..SignRequest::new(self.seed, size, ranges, self.older_len) };
+    pub(super) async fn sign(
+        &self,
+        size: PieceSize,
+        ranges: Vec<Range<u64>>,
+        is_open: bool,
+    ) -> Answer {
+        let request =
+            SignRequest { is_open, ..SignRequest::new(self.seed, size, ranges, self.older_len) };
         let (waiting, answer) = oneshot::channel();
         if !request.ranges.is_empty()
             && let Ok(permit) = self.messages.reserve().await

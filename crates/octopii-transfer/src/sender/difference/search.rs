@@ -1,9 +1,10 @@
 //! The first pass over the new version, with long pieces.
 //!
-//! The search follows the *shift* of its latest match, and requests the pieces of the older version around it. After
-//! a long miss, it *probes*: it compares about 1 MiB of a batch with short samples from all of the older version.
-//! A hit gives a new shift. Without hits, the search is *lost*, and only probes. A file without matches therefore
-//! costs little, and a match is still found after any length of new content.
+//! The search follows the *shift* of its latest match, and requests the pieces of the older version
+//! around it. After a long miss, it *probes*: it compares about 1 MiB of a batch with short samples
+//! from all of the older version. A hit gives a new shift. Without hits, the search is *lost*, and
+//! only probes. A file without matches therefore costs little, and a match is still found after any
+//! length of new content.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -21,17 +22,19 @@ const PIECES_AT_ONCE: u64 = 128;
 /// The search waits for the pieces up to this number of bytes behind the expected ones.
 const LEAD: u64 = 8 << 20;
 
-/// It requests further pieces without waiting, to hide the round trip and to find content that has moved. The
-/// distance grows with the matched content, between these limits.
+/// It requests further pieces without waiting, to hide the round trip and to find content that has
+/// moved. The distance grows with the matched content, between these limits.
 const AHEAD: RangeInclusive<u64> = 16 << 20..=512 << 20;
 
 /// Bytes without a match after which the search probes.
 const LONG_MISS: u64 = 2 << 20;
 
-/// Bytes without a match after which the search can be lost. They grow with the matched content, between these limits.
+/// Bytes without a match after which the search can be lost. They grow with the matched content,
+/// between these limits.
 const PATIENCE: RangeInclusive<u64> = 6 << 20..=256 << 20;
 
-/// Length of a sample, and distance between two samples, in bytes. A probe is long enough to contain one.
+/// Length of a sample, and distance between two samples, in bytes. A probe is long enough to
+/// contain one.
 const SAMPLE: u64 = 32 << 10;
 const STRIDE: u64 = 1 << 20;
 
@@ -123,8 +126,8 @@ impl<'a> Search<'a> {
         self.position = position;
         self.open.append(&mut blocks);
         self.matches.append(&mut matches);
-        let is_lost =
-            hit.is_none() && position.missed >= within(position.matched.saturating_mul(8), PATIENCE);
+        let is_lost = hit.is_none()
+            && position.missed >= within(position.matched.saturating_mul(8), PATIENCE);
         self.cutter = Some(cutter).filter(|_| !is_lost);
         self.take_batch([first_shift, position.shift])
     }
@@ -133,9 +136,11 @@ impl<'a> Search<'a> {
         self.cutter.is_none()
     }
 
-    /// Continues a lost search, because shorter pieces have matched this number of bytes in the latest batch.
+    /// Continues a lost search, because shorter pieces have matched this number of bytes in the
+    /// latest batch.
     pub(super) fn resume(&mut self, matched: u64) {
-        self.position = Position { missed: 0, matched: self.position.matched + matched, ..self.position };
+        self.position =
+            Position { missed: 0, matched: self.position.matched + matched, ..self.position };
         self.cutter = Some(PieceCutter::new(self.size, self.end));
     }
 
@@ -178,14 +183,16 @@ impl<'a> Search<'a> {
             };
             if let Some(shift) = found.shift() {
                 let anchor = found.end().saturating_add_signed(shift);
-                position = Position { shift, anchor, missed: 0, matched: position.matched + found.len };
+                position =
+                    Position { shift, anchor, missed: 0, matched: position.matched + found.len };
             }
             matches.push(found);
         }
         (matches, position)
     }
 
-    /// Requests the pieces for a range of the new version at this shift. Returns the regions to wait for.
+    /// Requests the pieces for a range of the new version at this shift. Returns the regions to
+    /// wait for.
     async fn request_pieces(&mut self, range: &Range<u64>, shift: i64) -> Range<u64> {
         let len = PIECES_AT_ONCE * self.size.average();
         let older_len = self.requests.older_len;
@@ -195,7 +202,8 @@ impl<'a> Search<'a> {
         let needed = start / len..regions(LEAD);
         let is_new = |region: &u64| !self.pieces.has_requested(*region);
         // The receiver answers in order, so more would delay the refinement.
-        let ahead = (needed.end..regions(within(self.position.matched, AHEAD))).filter(is_new).take(2);
+        let ahead =
+            (needed.end..regions(within(self.position.matched, AHEAD))).filter(is_new).take(2);
         for region in needed.clone().filter(is_new).chain(ahead).collect::<Vec<_>>() {
             let ranges = std::iter::once(region * len..(region + 1) * len).collect();
             self.pieces.expect(region, self.requests.sign(self.size, ranges, true).await);
@@ -206,27 +214,35 @@ impl<'a> Search<'a> {
     /// Searches the samples in a part of these blocks. Returns the shift of a hit.
     async fn probe(&mut self, blocks: &[Block]) -> Option<i64> {
         // Pages of zeroes cannot hit.
-        let end =
-            blocks.iter().max_by_key(|block| block.sent_len()).filter(|_| !self.requests.is_stopped())?.end();
+        let end = blocks
+            .iter()
+            .max_by_key(|block| block.sent_len())
+            .filter(|_| !self.requests.is_stopped())?
+            .end();
         let range = end.saturating_sub(STRIDE + SAMPLE).max(blocks[0].offset)..end;
         let shift = self.position.shift;
         let blocks = blocks.to_vec();
         let seed = self.requests.seed;
         let needed = self.request_samples(end.saturating_add_signed(shift).saturating_sub(1)).await;
-        let pieces = self.executor.blocking(move || cut(&blocks, range, PieceSize::MEDIUM, seed)).await;
+        let pieces =
+            self.executor.blocking(move || cut(&blocks, range, PieceSize::MEDIUM, seed)).await;
         self.samples.wait_for(needed.into_iter().flatten()).await;
-        let hits = pieces.into_iter().filter_map(|piece| self.samples.index.find(piece, shift)?.shift());
+        let hits =
+            pieces.into_iter().filter_map(|piece| self.samples.index.find(piece, shift)?.shift());
         hits.min_by_key(|hit| hit.abs_diff(shift))
     }
 
-    /// Requests the samples of the nearest region that has none. New content can be inserted at the latest match,
-    /// or replace the content up to the `expected` offset. Returns the regions to wait for.
+    /// Requests the samples of the nearest region that has none. New content can be inserted at the
+    /// latest match, or replace the content up to the `expected` offset. Returns the regions to
+    /// wait for.
     async fn request_samples(&mut self, expected: u64) -> [Option<u64>; 3] {
         self.samples.limit();
         let last = self.requests.older_len.saturating_sub(1) / REGION;
         let [anchor, expected] = [self.position.anchor, expected].map(|at| last.min(at / REGION));
         let near = (0..HORIZON).flat_map(|n| [anchor + n, expected + n, anchor.saturating_sub(n)]);
-        let next = near.filter(|region| *region <= last).find(|region| !self.samples.has_requested(*region));
+        let next = near
+            .filter(|region| *region <= last)
+            .find(|region| !self.samples.has_requested(*region));
         if let Some(region) = next {
             let starts = (region * REGION..(region + 1) * REGION).step_by(STRIDE as usize);
             let ranges = starts.map(|at| at..at + SAMPLE).collect();

@@ -37,7 +37,8 @@ struct Cost {
     signed: usize,
 }
 
-/// Encodes and decodes `new`. Both versions begin with `from` zeroes, which the receiver already has.
+/// Encodes and decodes `new`. Both versions begin with `from` zeroes, which the receiver already
+/// has.
 async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
     encode_late(from, old, new, 0).await
 }
@@ -48,9 +49,12 @@ async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
     let turn = Turn { memory: Arc::clone(&memory), mib: 1, period: None };
     let older_len = from + old.len() as u64;
     let (differ, mut requests) = Differ::new(older_len);
-    let ((source, blocks), (encoded, mut sent)) = (mpsc::channel(new.len() / MIB + 1), mpsc::channel(1));
+    let ((source, blocks), (encoded, mut sent)) =
+        (mpsc::channel(new.len() / MIB + 1), mpsc::channel(1));
     for (content, offset) in new.chunks(MIB).zip((from..).step_by(MIB)) {
-        source.try_send(Block::new(offset, Bytes::copy_from_slice(content), Digest([0; 32]))).unwrap();
+        source
+            .try_send(Block::new(offset, Bytes::copy_from_slice(content), Digest([0; 32])))
+            .unwrap();
     }
     drop(source);
     let executor = Executor::new(tokio::runtime::Handle::current());
@@ -184,7 +188,11 @@ async fn random_edits_are_decoded_and_cost_little() {
             let [removed, added] =
                 [(); 2].map(|()| random.random_range(0..1 << 14) >> random.random_range(0..14));
             let at = random.random_range(0..new.len() - removed);
-            let added = if random.random() { noise(seed << 8 | n | 1 << 32, added) } else { vec![0; added] };
+            let added = if random.random() {
+                noise(seed << 8 | n | 1 << 32, added)
+            } else {
+                vec![0; added]
+            };
             most += added.len() + 3000;
             new = [&new[..at], &added, &new[at + removed..]].concat();
         }

@@ -16,11 +16,12 @@ use crate::shared::Shared;
 /// Memory of a search in MiB: its batches and its catalogs. Less content needs only its own length.
 const MEMORY: u64 = 64;
 
-/// A waiting search sends a small request this often within the idle timeout, so that the receiver waits too.
+/// A waiting search sends a small request this often within the idle timeout, so that the receiver
+/// waits too.
 const REQUESTS_PER_TIMEOUT: u32 = 10;
 
-/// It can send this number of them, and one more for each MiB of the content. That leaves three quarters of the
-/// requests that a receiver permits.
+/// It can send this number of them, and one more for each MiB of the content. That leaves three
+/// quarters of the requests that a receiver permits.
 const FREE_REQUESTS: u64 = 16;
 
 /// The claim of a transfer to the memory for its search.
@@ -34,19 +35,25 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    /// Creates the claim for `size` bytes to a single receiver. The blocks wait for the memory, for a limited time.
+    /// Creates the claim for `size` bytes to a single receiver. The blocks wait for the memory, for
+    /// a limited time.
     pub(crate) fn direct(shared: &Shared, size: u64) -> Self {
         let period = Some(shared.options.idle_timeout / REQUESTS_PER_TIMEOUT);
         Self { period, ..Self::relayed(shared, size) }
     }
 
-    /// Creates the claim for the first receiver of a chain. The blocks do not wait, because the other receivers
-    /// would time out.
+    /// Creates the claim for the first receiver of a chain. The blocks do not wait, because the
+    /// other receivers would time out.
     pub(crate) fn relayed(shared: &Shared, size: u64) -> Self {
-        Self { memory: Arc::clone(&shared.search_memory), mib: size.div_ceil(1 << 20), period: None }
+        Self {
+            memory: Arc::clone(&shared.search_memory),
+            mib: size.div_ceil(1 << 20),
+            period: None,
+        }
     }
 
-    /// Waits for the memory, in order of arrival. Blocks that cannot wait pass unchanged, and advance `from`.
+    /// Waits for the memory, in order of arrival. Blocks that cannot wait pass unchanged, and
+    /// advance `from`.
     ///
     /// Returns `None` if the blocks or the transfer end first.
     pub(super) async fn wait(

@@ -25,20 +25,21 @@ use crate::{AckLevel, FailureCode, TransferError, decode_name};
 /// Capacity of the queue for requested repairs. If it is full, the receiver waits.
 const REPAIRS: usize = 2;
 
-/// Messages of unchanged blocks wait for each other, up to this length and this time. A packet for each one would
-/// cost more than its message.
+/// Messages of unchanged blocks wait for each other, up to this length and this time. A packet for
+/// each one would cost more than its message.
 const GATHERED: usize = 2000;
 const GATHERING: Duration = Duration::from_millis(200);
 
-/// Maximum wait for advice. It leaves the receiver together with the acknowledgement and the end of the stream.
+/// Maximum wait for advice. It leaves the receiver together with the acknowledgement and the end of
+/// the stream.
 const ADVICE_WAIT: Duration = Duration::from_millis(50);
 
 /// The start of the message for a repair, and its content.
 type Repair = (Vec<u8>, Bytes);
 
 impl SendSession {
-    /// Transfers the content over a stream, whichever side has opened it. Returns `None` if the receiver has
-    /// other content.
+    /// Transfers the content over a stream, whichever side has opened it. Returns `None` if the
+    /// receiver has other content.
     ///
     /// The offer follows `opening` in the same write.
     pub(super) async fn converse(
@@ -57,13 +58,14 @@ impl SendSession {
             let has_differences = self.adapt_to_peer(&mut offer);
             opening.extend(protocol::offer(&offer));
             let sent = send.write_all(&opening).await;
-            let (accepted, is_corrected) = match read_acceptance(&mut recv, self.addr, &self.activity).await {
-                // The error of the write is more specific, if it failed too.
-                Err(TransferError::Lost(lost)) => {
-                    return Err(TransferError::Lost(sent.err().unwrap_or(lost)));
-                }
-                other => other?,
-            };
+            let (accepted, is_corrected) =
+                match read_acceptance(&mut recv, self.addr, &self.activity).await {
+                    // The error of the write is more specific, if it failed too.
+                    Err(TransferError::Lost(lost)) => {
+                        return Err(TransferError::Lost(sent.err().unwrap_or(lost)));
+                    }
+                    other => other?,
+                };
             self.activity.advance();
             let _in_flight = connection.queue(StreamKind::Transfer).start();
             let have = accepted.have.bytes;
@@ -82,8 +84,8 @@ impl SendSession {
             let Some(feed) = feed? else {
                 send.reset(u32::from(FailureCode::Cancelled.to_u16()));
                 if exists {
-                    // The next offer can have the same id, so the receiver must end this transfer first. Its
-                    // partial file stays valid.
+                    // The next offer can have the same id, so the receiver must end this transfer
+                    // first. Its partial file stays valid.
                     skip_progress(&mut recv).await?;
                 } else {
                     content.renew().await;
@@ -126,7 +128,8 @@ impl SendSession {
         Ok(acknowledged.map(|ack| (ack, send)))
     }
 
-    /// Removes from an offer what the peer has refused before. Returns whether differences are still on offer.
+    /// Removes from an offer what the peer has refused before. Returns whether differences are
+    /// still on offer.
     fn adapt_to_peer(&self, offer: &mut OfferBody) -> bool {
         if self.is_released.load(Ordering::Relaxed) {
             offer.inode = None;
@@ -135,8 +138,10 @@ impl SendSession {
         }
         let has_differences = offer.extension.is_some_and(|extension| extension.differences);
         let relays_compressed = offer.relay.is_some() && offer.compressed;
-        self.has_new_field
-            .store(offer.inode.is_some() || has_differences || relays_compressed, Ordering::Relaxed);
+        self.has_new_field.store(
+            offer.inode.is_some() || has_differences || relays_compressed,
+            Ordering::Relaxed,
+        );
         self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
         offer.extension = match self.is_older.load(Ordering::Relaxed) {
             true => None,
@@ -159,11 +164,15 @@ impl SendSession {
         let have = accepted.have.bytes;
         let is_expected = match accepted.exists {
             true => {
-                Some(have) == self.size && offer.extension.is_some_and(|extension| extension.sample.is_some())
+                Some(have) == self.size
+                    && offer.extension.is_some_and(|extension| extension.sample.is_some())
             }
             false => have <= self.size.unwrap_or(0) && (have == 0 || offer.resume.is_some()),
         };
-        if !is_expected || accepted.lists_older || (accepted.older_len.is_some() && !has_differences) {
+        if !is_expected
+            || accepted.lists_older
+            || (accepted.older_len.is_some() && !has_differences)
+        {
             return Err(TransferError::Protocol("the receiver has content that was not offered"));
         }
         Ok(())
@@ -205,7 +214,8 @@ impl SendSession {
             }
             match header.tag {
                 Tag::Progress => {
-                    let verified = protocol::decode_progress(&body)?.min(self.size.unwrap_or(u64::MAX));
+                    let verified =
+                        protocol::decode_progress(&body)?.min(self.size.unwrap_or(u64::MAX));
                     if verified == 0 && self.verified() > 0 {
                         // The receiver waits for the reader of its pipe, which can take any time.
                         self.activity.advance();
@@ -222,7 +232,9 @@ impl SendSession {
                     self.report(self.phase());
                 }
                 Tag::Again | Tag::Pages if repaired == MAX_REPAIRS => {
-                    return Err(TransferError::Protocol("the receiver requested too many blocks again"));
+                    return Err(TransferError::Protocol(
+                        "the receiver requested too many blocks again",
+                    ));
                 }
                 Tag::Again | Tag::Pages => {
                     repaired += 1;
@@ -232,9 +244,13 @@ impl SendSession {
                     };
                     tracing::warn!(peer = %self.addr, offset = span.offset, "sending a damaged block again");
                     // An error means that `send_content` has failed. Its error is the result.
-                    let _ = repairs.send(repair(span.offset, content.reread(span).await?, &pages)).await;
+                    let _ = repairs
+                        .send(repair(span.offset, content.reread(span).await?, &pages))
+                        .await;
                 }
-                Tag::Warning if self.has_inode.load(Ordering::Relaxed) && warnings < MAX_WARNINGS => {
+                Tag::Warning
+                    if self.has_inode.load(Ordering::Relaxed) && warnings < MAX_WARNINGS =>
+                {
                     warnings += 1;
                     tracing::warn!(peer = %self.addr, "{}", protocol::decode_warning(&body)?);
                 }
@@ -244,7 +260,11 @@ impl SendSession {
                     return Ok(protocol::decode_ack(&body)?);
                 }
                 Tag::Fail => {
-                    return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, true));
+                    return Err(TransferError::from_peer(
+                        self.addr,
+                        protocol::decode_refusal(&body)?,
+                        true,
+                    ));
                 }
                 tag => content.handle(tag, &body)?,
             }
@@ -254,13 +274,16 @@ impl SendSession {
     async fn read_advice(&self, recv: &mut MessageReader) -> Option<()> {
         for _ in 0..MAX_ADVICE {
             let header = recv.header().await.ok().filter(|header| header.tag == Tag::Warning)?;
-            self.plan
-                .report_advice(self.addr, &protocol::decode_warning(&recv.body(header).await.ok()?).ok()?);
+            self.plan.report_advice(
+                self.addr,
+                &protocol::decode_warning(&recv.body(header).await.ok()?).ok()?,
+            );
         }
         Some(())
     }
 
-    /// Sends the content and requested repairs until the future is dropped. `level` is that of the compression.
+    /// Sends the content and requested repairs until the future is dropped. `level` is that of the
+    /// compression.
     async fn send_content(
         &self,
         connection: &Connection,
@@ -288,8 +311,8 @@ impl SendSession {
                     tokio::select! {
                         biased;
                         () = transit.room(block.offset, connection) => {}
-                        // A receiver that waits for an earlier block makes no room. The block is still sent,
-                        // because the feed counts on its digest.
+                        // A receiver that waits for an earlier block makes no room. The block is
+                        // still sent, because the feed counts on its digest.
                         () = feed.redirected() => {}
                     }
                 }
@@ -339,8 +362,8 @@ impl SendSession {
         }
     }
 
-    /// Suppresses the limits for progress while the receiver has verified all of a stream, and its source is
-    /// silent. A silent receiver still ends the transfer.
+    /// Suppresses the limits for progress while the receiver has verified all of a stream, and its
+    /// source is silent. A silent receiver still ends the transfer.
     async fn await_source(&self) -> Infallible {
         let sent = self.sent.load(Ordering::Relaxed);
         // Cannot fail, because the session holds the sender.
@@ -401,14 +424,18 @@ impl SendSession {
     /// Checks that an acknowledgement refers to the content that was sent, at a sufficient level.
     pub(super) fn check(&self, ack: Acknowledgement) -> Result<Acknowledgement, TransferError> {
         match self.whole() {
-            None => Err(TransferError::Protocol("the receiver acknowledged before everything was sent")),
-            Some(own) if own != (ack.size, ack.digest) => Err(TransferError::DigestMismatch(format!(
-                "the sender's SHA-256 is {}, the receiver acknowledged {}",
-                own.1, ack.digest
-            ))),
-            Some(_) if ack.level < self.plan.ack.unwrap_or(AckLevel::Verified) => {
-                Err(TransferError::Protocol("the receiver acknowledged a lower level than requested"))
+            None => {
+                Err(TransferError::Protocol("the receiver acknowledged before everything was sent"))
             }
+            Some(own) if own != (ack.size, ack.digest) => {
+                Err(TransferError::DigestMismatch(format!(
+                    "the sender's SHA-256 is {}, the receiver acknowledged {}",
+                    own.1, ack.digest
+                )))
+            }
+            Some(_) if ack.level < self.plan.ack.unwrap_or(AckLevel::Verified) => Err(
+                TransferError::Protocol("the receiver acknowledged a lower level than requested"),
+            ),
             Some(_) => Ok(ack),
         }
     }

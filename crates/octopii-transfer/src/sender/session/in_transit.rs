@@ -1,10 +1,11 @@
 //! Limits the content between the sender and the disk of the receiver.
 //!
-//! The window of a stream suits long paths. Without this limit, each transfer to a slow disk would fill it, and
-//! with it the memory of the receiver.
+//! The window of a stream suits long paths. Without this limit, each transfer to a slow disk would
+//! fill it, and with it the memory of the receiver.
 //!
-//! Inside quinn, the content would take new memory and be copied again. A directory has no messages about progress,
-//! so it uses the reports of the transport (`octopii-transport/src/connection/credit.rs`).
+//! Inside quinn, the content would take new memory and be copied again. A directory has no messages
+//! about progress, so it uses the reports of the transport
+//! (`octopii-transport/src/connection/credit.rs`).
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,8 @@ use tokio::sync::watch;
 /// Content that a receiver can hold while it verifies and writes.
 const AT_RECEIVER: u64 = 8 << 20;
 
-/// [`AT_RECEIVER`] covers reports at this distance. More content would not fit the receiver's queue, and wait inside quinn.
+/// [`AT_RECEIVER`] covers reports at this distance. More content would not fit the receiver's
+/// queue, and wait inside quinn.
 const USUAL_STEP: u64 = 2 << 20;
 
 /// Blocks that were sent, but that the receiver has not reported as verified.
@@ -48,8 +50,8 @@ impl InTransit {
         }
         loop {
             self.remove_verified();
-            // One window is in flight, and another one waits to be sent. A receiver that reports rarely needs
-            // enough content until its next report.
+            // One window is in flight, and another one waits to be sent. A receiver that reports
+            // rarely needs enough content until its next report.
             if self.bytes <= AT_RECEIVER
                 || self.bytes <= self.limit(connection.stats().congestion_window)
                 || self.verified.changed().await.is_err()

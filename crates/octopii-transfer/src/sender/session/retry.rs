@@ -25,7 +25,8 @@ impl Retry {
         Self { allowed, failures: 0, was_reached: false }
     }
 
-    /// Records whether a failed attempt has reached the peer, and whether the receiver has got new content.
+    /// Records whether a failed attempt has reached the peer, and whether the receiver has got new
+    /// content.
     pub fn record(&mut self, was_reached: bool, has_advanced: bool) {
         self.was_reached |= was_reached;
         if has_advanced {
@@ -33,8 +34,8 @@ impl Retry {
         }
     }
 
-    /// Returns the pause before the next attempt, or `None` if there is no further attempt. A peer that was never
-    /// reached gets none, so that a wrong address is reported at once.
+    /// Returns the pause before the next attempt, or `None` if there is no further attempt. A peer
+    /// that was never reached gets none, so that a wrong address is reported at once.
     pub fn pause(&mut self, is_interruption: bool) -> Option<Duration> {
         (is_interruption && self.was_reached && self.failures < self.allowed).then(|| {
             self.failures += 1;
@@ -44,14 +45,15 @@ impl Retry {
 
     /// Like [`pause`](Self::pause), for the error of a sender.
     pub(crate) fn pause_after(&mut self, error: &TransferError) -> Option<Duration> {
-        // If the caller has chosen the id, the retry can collide with the interrupted attempt, which has not
-        // ended at the receiver yet.
+        // If the caller has chosen the id, the retry can collide with the interrupted attempt,
+        // which has not ended at the receiver yet.
         let meets_itself = self.failures > 0 && code(error) == Some(FailureCode::DuplicateId);
         self.pause(is_interruption(error) || meets_itself)
     }
 }
 
-/// Waits for all attempts of a transfer that began at `started`. The error is the time limit, if that has passed.
+/// Waits for all attempts of a transfer that began at `started`. The error is the time limit, if
+/// that has passed.
 pub(crate) async fn within<F: Future>(
     plan: &TransferPlan,
     started: Instant,
@@ -61,13 +63,17 @@ pub(crate) async fn within<F: Future>(
     timeout(limit.saturating_sub(started.elapsed()), attempts).await.map_err(|_| limit)
 }
 
-/// Returns whether the cause is the connection or the current state of the receiver, not the content.
+/// Returns whether the cause is the connection or the current state of the receiver, not the
+/// content.
 fn is_interruption(error: &TransferError) -> bool {
     match error {
         TransferError::Lost(_) | TransferError::Stalled { .. } => true,
         TransferError::Connect(_) => error.is_retryable(),
         _ => {
-            matches!(code(error), Some(FailureCode::Busy | FailureCode::Stalled | FailureCode::ShuttingDown))
+            matches!(
+                code(error),
+                Some(FailureCode::Busy | FailureCode::Stalled | FailureCode::ShuttingDown)
+            )
         }
     }
 }

@@ -16,7 +16,8 @@ use crate::{FailureCode, Refusal, TransferError, TransferId};
 /// Pause between queries after a lost connection.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Time limit for queries to a receiver that does not answer, and lacked content when the connection was lost.
+/// Time limit for queries to a receiver that does not answer, and lacked content when the
+/// connection was lost.
 const SHORT: Duration = Duration::from_secs(1);
 
 /// Reads the answer to an offer.
@@ -32,8 +33,10 @@ pub(crate) async fn read_acceptance(
         let header = match recv.header().await {
             // The transport resets streams of a kind without an acceptor.
             Err(TransferError::Lost(StreamError::Reset(1))) => {
-                let refusal =
-                    Refusal::new(FailureCode::UnknownPurpose, "the peer does not receive transfers");
+                let refusal = Refusal::new(
+                    FailureCode::UnknownPurpose,
+                    "the peer does not receive transfers",
+                );
                 return Err(TransferError::Refused { peer, refusal });
             }
             other => other?,
@@ -66,7 +69,8 @@ pub(crate) async fn connect(
     }
 }
 
-/// Queries the status of a transfer from the node at `addr`. With a node id, the peer must have this id.
+/// Queries the status of a transfer from the node at `addr`. With a node id, the peer must have
+/// this id.
 pub(crate) async fn status(
     shared: &Shared,
     (addr, node): (SocketAddr, Option<NodeId>),
@@ -84,18 +88,23 @@ pub(crate) async fn status(
         let body = recv.body(header).await?;
         match header.tag {
             Tag::Status => Ok(protocol::decode_status(&body)?),
-            Tag::Refuse => Err(TransferError::from_peer(addr, protocol::decode_refusal(&body)?, false)),
-            _ => Err(TransferError::Protocol("the receiver did not answer a status query with a status")),
+            Tag::Refuse => {
+                Err(TransferError::from_peer(addr, protocol::decode_refusal(&body)?, false))
+            }
+            _ => Err(TransferError::Protocol(
+                "the receiver did not answer a status query with a status",
+            )),
         }
     };
     timeout(limit, asking).await.unwrap_or(Err(TransferError::Stalled { idle: limit }))
 }
 
-/// Queries a receiver, after the connection was lost, until it reports a final status. Returns `None` if it does
-/// not answer, or if its transfer neither advances nor ends.
+/// Queries a receiver, after the connection was lost, until it reports a final status. Returns
+/// `None` if it does not answer, or if its transfer neither advances nor ends.
 ///
-/// The receiver can still get content from others. The queries therefore continue while its content grows, up to
-/// `size` bytes. If it already has everything, it can need the whole idle timeout to store it.
+/// The receiver can still get content from others. The queries therefore continue while its content
+/// grows, up to `size` bytes. If it already has everything, it can need the whole idle timeout to
+/// store it.
 pub(crate) async fn final_status(
     shared: &Shared,
     peer: (SocketAddr, Option<NodeId>),

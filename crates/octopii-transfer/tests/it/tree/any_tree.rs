@@ -1,4 +1,5 @@
-//! Property test: after any edits and interruptions, the copy equals the source, and nothing else has changed.
+//! Property test: after any edits and interruptions, the copy equals the source, and nothing else
+//! has changed.
 //!
 //! `OCTOPII_SEEDS=0..200` runs more seeds. Only root tests owners and devices.
 
@@ -36,8 +37,10 @@ impl Editor {
         let all = paths(root);
         let dirs: Vec<_> = all.iter().filter(|path| is_dir(path)).collect();
         let any = all.choose(&mut self.rng).unwrap().clone();
-        let new =
-            dirs.choose(&mut self.rng).unwrap().join(OsStr::from_bytes(NAMES.choose(&mut self.rng).unwrap()));
+        let new = dirs
+            .choose(&mut self.rng)
+            .unwrap()
+            .join(OsStr::from_bytes(NAMES.choose(&mut self.rng).unwrap()));
         let is_file = fs::symlink_metadata(&any).unwrap().is_file();
         let is_apart = !any.starts_with(&new) && !new.starts_with(&any);
         match self.rng.random_range(0..17) {
@@ -45,12 +48,20 @@ impl Editor {
             3..=5 => fs::create_dir(clear(&new)).unwrap(),
             6 => {
                 let outside = self.outside.to_str().unwrap();
-                let targets =
-                    ["a", "b/", "./a//b", "a/../b", "../../outside", outside, &format!("{outside}/precious")];
+                let targets = [
+                    "a",
+                    "b/",
+                    "./a//b",
+                    "a/../b",
+                    "../../outside",
+                    outside,
+                    &format!("{outside}/precious"),
+                ];
                 symlink(targets.choose(&mut self.rng).unwrap(), clear(&new)).unwrap();
             }
             7 => {
-                let kinds = [SpecialFile::Pipe, SpecialFile::Socket, SpecialFile::CharacterDevice(1, 3)];
+                let kinds =
+                    [SpecialFile::Pipe, SpecialFile::Socket, SpecialFile::CharacterDevice(1, 3)];
                 make_special(clear(&new), *kinds.choose(&mut self.rng).unwrap());
             }
             8 | 9 if is_apart && !is_dir(&any) => fs::hard_link(&any, clear(&new)).unwrap(),
@@ -58,15 +69,20 @@ impl Editor {
             11 if any != root => drop(clear(&any)),
             12 if is_file => self.write(&any),
             13 if !any.is_symlink() => chmod(&any, self.rng.random_range(0..0o10000) | 0o700),
-            14 => drop(lchown(&any, Some(self.rng.random_range(0..3)), Some(self.rng.random_range(0..3)))),
+            14 => drop(lchown(
+                &any,
+                Some(self.rng.random_range(0..3)),
+                Some(self.rng.random_range(0..3)),
+            )),
             15 => {
                 let name = ["user.a", "user.b", "trusted.c"].choose(&mut self.rng).unwrap();
                 let value = content(self.rng.random_range(0..400));
                 set_attribute(&any, name, self.rng.random_bool(0.7).then_some(&value));
             }
             _ => {
-                let name =
-                    ["system.posix_acl_access", "system.posix_acl_default"].choose(&mut self.rng).unwrap();
+                let name = ["system.posix_acl_access", "system.posix_acl_default"]
+                    .choose(&mut self.rng)
+                    .unwrap();
                 let value = acl(self.rng.random_range(5..8));
                 set_attribute(&any, name, self.rng.random_bool(0.7).then_some(&value));
             }
@@ -75,7 +91,11 @@ impl Editor {
 
     fn write(&mut self, path: &Path) {
         self.clock += 1;
-        let len = if self.rng.random_ratio(1, 40) { BLOCK + 1 } else { self.rng.random_range(0..3) * 100 };
+        let len = if self.rng.random_ratio(1, 40) {
+            BLOCK + 1
+        } else {
+            self.rng.random_range(0..3) * 100
+        };
         fs::write(path, vec![self.clock as u8; len]).unwrap();
         // A default ACL can have taken permissions from the owner.
         chmod(path, 0o644);
@@ -111,7 +131,8 @@ async fn run(seed: u64) {
     b.open_trees(|inbox| inbox.delete(true).privileged(true));
     let (copy, outside) = (b.inbox().join("tree"), b.dir.path().join("outside"));
     put(&outside, "precious", b"precious");
-    let mut editor = Editor { rng: StdRng::seed_from_u64(seed), outside: outside.clone(), clock: 1_000_000 };
+    let mut editor =
+        Editor { rng: StdRng::seed_from_u64(seed), outside: outside.clone(), clock: 1_000_000 };
     for round in 0..6 {
         let context = format!("seed {seed}, round {round}");
         (0..if round == 0 { 60 } else { 20 }).for_each(|_| editor.edit(&a.tree()));
@@ -119,13 +140,14 @@ async fn run(seed: u64) {
             // Users of the receiver make changes too, and keep a backup with hard links.
             (0..3).for_each(|_| editor.edit(&copy));
             let files = paths(&copy).into_iter().filter(|path| !is_dir(path)).step_by(3);
-            files
-                .enumerate()
-                .for_each(|(n, path)| fs::hard_link(path, outside.join(format!("{round}-{n}"))).unwrap());
+            files.enumerate().for_each(|(n, path)| {
+                fs::hard_link(path, outside.join(format!("{round}-{n}"))).unwrap()
+            });
         }
         let before = snapshot(&outside);
         if editor.rng.random_bool(0.5) {
-            let (remaining, stop) = (AtomicU32::new(editor.rng.random_range(0..8)), Arc::new(Notify::new()));
+            let (remaining, stop) =
+                (AtomicU32::new(editor.rng.random_range(0..8)), Arc::new(Notify::new()));
             let stopping = Arc::clone(&stop);
             let sending = a.send_archive(&b, |request| {
                 request.options.send.retries = 100;
@@ -142,7 +164,8 @@ async fn run(seed: u64) {
             (0..5).for_each(|_| editor.edit(&a.tree()));
         }
         // Retries wait for the end of an interrupted transfer.
-        let report = a.send_archive(&b, |request| request.options.send.retries = 100).await.expect(&context);
+        let report =
+            a.send_archive(&b, |request| request.options.send.retries = 100).await.expect(&context);
         assert_eq!(report.failures, [], "{context}");
         assert_same(&snapshot(&a.tree()), &snapshot(&copy), &context);
         let again = a.send_archive(&b, |_| ()).await.expect(&context);
@@ -159,7 +182,8 @@ async fn run(seed: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_equals_source_after_any_edits() {
     let seeds = std::env::var("OCTOPII_SEEDS").unwrap_or("0..4".to_owned());
-    let (first, end) = seeds.split_once("..").expect("OCTOPII_SEEDS must be a range such as 0..200");
+    let (first, end) =
+        seeds.split_once("..").expect("OCTOPII_SEEDS must be a range such as 0..200");
     for seed in first.parse().unwrap()..end.parse().unwrap() {
         run(seed).await;
     }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use octopii_transfer::{
-    Existing, FailureReason, InboxPolicy, Links, ReceivedTree, Refusal, SendOptions, TreeDestination,
-    TreeInbox, TreeOffer, TreePolicy, TreeReport,
+    Existing, FailureReason, InboxPolicy, Links, ReceivedTree, Refusal, SendOptions,
+    TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeReport,
 };
 use octopii_vfs::SpecialFile;
 
@@ -48,15 +48,23 @@ async fn dangerous_metadata_needs_privilege() {
     chmod(&tree.join("program"), 0o7755);
 
     let report = a.send_archive(&b, |_| ()).await.unwrap();
-    let refused =
-        [("absolute".to_owned(), FailureReason::Link), ("null".to_owned(), FailureReason::UnsupportedType)];
+    let refused = [
+        ("absolute".to_owned(), FailureReason::Link),
+        ("null".to_owned(), FailureReason::UnsupportedType),
+    ];
     assert_eq!(errors(&report), refused[..=usize::from(has_device)]);
-    assert!(report.warnings().any(|warning| warning.error.message.starts_with("set-id bits")), "{report:?}");
+    assert!(
+        report.warnings().any(|warning| warning.error.message.starts_with("set-id bits")),
+        "{report:?}"
+    );
     let seen = snapshot(&copy);
     let program = &seen[Path::new("program")];
     assert_eq!((program.mode & 0o7777, seen[Path::new("foreign")].owner), (0o1755, own));
     let kept = program.attributes.iter().filter(|(name, _)| name != "security.selinux");
-    assert_eq!(kept.map(|(name, _)| name).collect::<Vec<_>>(), ["user.c"][..usize::from(has_attributes)]);
+    assert_eq!(
+        kept.map(|(name, _)| name).collect::<Vec<_>>(),
+        ["user.c"][..usize::from(has_attributes)]
+    );
     assert_eq!(names(&copy), ["foreign", "pipe", "program"]);
 
     b.open_trees(|inbox| inbox.delete(true).privileged(true));
@@ -72,7 +80,10 @@ async fn acl_does_not_exceed_the_mode_mask() {
     set_attribute(&a.tree().join("f"), ACL, Some(&acl(5)));
     a.send_archive(&b, |_| ()).await.unwrap();
     let seen = &snapshot(&b.inbox().join("tree"))[Path::new("f")];
-    assert!(seen.mode & 0o077 == 0 && seen.attributes.iter().all(|(name, _)| name != ACL), "{seen:?}");
+    assert!(
+        seen.mode & 0o077 == 0 && seen.attributes.iter().all(|(name, _)| name != ACL),
+        "{seen:?}"
+    );
 }
 
 /// A backup with `cp -al` shares its files with the received directory.
@@ -85,10 +96,16 @@ async fn new_mode_does_not_reach_outer_hard_links() {
         a.send_archive(&b, |request| request.archive = archive).await.unwrap();
         let (copy, backup) = (b.inbox().join("tree/f"), b.dir.path().join("backup"));
         fs::hard_link(&copy, &backup).unwrap();
-        assert_eq!(a.send_archive(&b, |request| request.archive = archive).await.unwrap().unchanged, 1);
+        assert_eq!(
+            a.send_archive(&b, |request| request.archive = archive).await.unwrap().unchanged,
+            1
+        );
         chmod(&a.tree().join("f"), 0o644);
         a.send_archive(&b, |request| request.archive = archive).await.unwrap();
-        assert_eq!([copy, backup].map(|path| fs::metadata(path).unwrap().mode() & 0o777), [0o644, 0o600]);
+        assert_eq!(
+            [copy, backup].map(|path| fs::metadata(path).unwrap().mode() & 0o777),
+            [0o644, 0o600]
+        );
     }
 }
 
@@ -146,8 +163,12 @@ async fn many_attributes_arrive() {
 async fn links_arrive_in_any_spelling() {
     let (a, b) = nodes(|inbox| inbox.links(true));
     put(&a.tree(), "d/e/f", b"");
-    let links =
-        [("1", "d/", "d/"), ("2", "./d//e", "./d//e"), ("3", "d/e/../e/f", "d/e/f"), ("d/up", "..", "..")];
+    let links = [
+        ("1", "d/", "d/"),
+        ("2", "./d//e", "./d//e"),
+        ("3", "d/e/../e/f", "d/e/f"),
+        ("d/up", "..", ".."),
+    ];
     for (name, target, _) in links {
         symlink(target, a.tree().join(name)).unwrap();
     }
@@ -159,7 +180,10 @@ async fn links_arrive_in_any_spelling() {
         });
         assert_eq!(errors(&sent.await.unwrap()), [("out".to_owned(), FailureReason::Link)]);
         for (name, _, stored) in links {
-            assert_eq!(fs::read_link(b.inbox().join("tree").join(name)).unwrap().as_os_str(), stored);
+            assert_eq!(
+                fs::read_link(b.inbox().join("tree").join(name)).unwrap().as_os_str(),
+                stored
+            );
         }
     }
 }
@@ -174,9 +198,12 @@ async fn single_file_keeps_its_metadata() {
     set_attribute(&path, ACL, Some(&acl(5)));
     chmod(&path, 0o4750);
     let send = async |privileged| {
-        b.transfer
-            .receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace).privileged(privileged));
-        let mut sent = a.transfer.send_archived(&path, vec![b.addr()], SendOptions::new("file")).await;
+        b.transfer.receive(
+            "file",
+            InboxPolicy::new(b.inbox()).existing(Existing::Replace).privileged(privileged),
+        );
+        let mut sent =
+            a.transfer.send_archived(&path, vec![b.addr()], SendOptions::new("file")).await;
         sent.remove(0).into_result().unwrap().sent_bytes
     };
     let seen = |dir: &Path| snapshot(dir).remove(Path::new("f")).unwrap();
@@ -189,11 +216,15 @@ async fn single_file_keeps_its_metadata() {
     fs::hard_link(b.inbox().join("f"), &backup).unwrap();
     chmod(&path, 0o2755);
     send(true).await;
-    assert_eq!((seen(&b.inbox()), fs::metadata(backup).unwrap().mode() & 0o7777), (seen(&a.tree()), 0o4750));
+    assert_eq!(
+        (seen(&b.inbox()), fs::metadata(backup).unwrap().mode() & 0o7777),
+        (seen(&a.tree()), 0o4750)
+    );
 }
 
 fn hard_link(name: &[u8], first: u64, path: &[u8]) -> Vec<u8> {
-    [&[7, name.len() as u8], name, &first.to_le_bytes(), &(path.len() as u16).to_le_bytes(), path].concat()
+    [&[7, name.len() as u8], name, &first.to_le_bytes(), &(path.len() as u16).to_le_bytes(), path]
+        .concat()
 }
 
 /// Adds the flags of an extended page.
@@ -231,7 +262,8 @@ async fn set_id_bits_need_the_owner() {
     let (a, b) = nodes(|inbox| inbox.privileged(true));
     let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
     let inode = [&0o4755u16.to_le_bytes()[..], &[0; 12], &[0xff; 4], &[0; 6]].concat();
-    hand.extended_page(&[[file(b"f", 1), vec![1], inode].concat(), plain(super::raw_tree::end())]).await;
+    hand.extended_page(&[[file(b"f", 1), vec![1], inode].concat(), plain(super::raw_tree::end())])
+        .await;
     hand.pack(&[super::raw_tree::content(0, b"x")]).await;
     hand.finish_manifest().await;
     hand.expect_done().await;
@@ -245,13 +277,15 @@ async fn attributes_in_progress_are_limited() {
     let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
     let attribute = [&[6][..], b"user.a", &120_000u32.to_le_bytes(), &vec![0; 120_000]].concat();
     for n in 100..171 {
-        let entry = [&file(n.to_string().as_bytes(), 1)[..], &[1], &[0; 22], &[1, 0], &attribute].concat();
+        let entry =
+            [&file(n.to_string().as_bytes(), 1)[..], &[1], &[0; 22], &[1, 0], &attribute].concat();
         hand.write(&message(16, &[&[1, 0][..], &entry].concat())).await;
     }
     hand.expect_fail(7).await;
 }
 
-/// Version 0.1.0 refuses flags that it does not know. It must not get an archive without its metadata.
+/// Version 0.1.0 refuses flags that it does not know. It must not get an archive without its
+/// metadata.
 #[tokio::test(flavor = "multi_thread")]
 async fn older_receiver_refuses_an_archive() {
     let (a, old) = (Node::new(1), Node::new(2));
@@ -274,7 +308,8 @@ async fn hard_links_stay_if_their_owner_cannot_be_set() {
     let (a, b) = nodes(|inbox| inbox.privileged(true));
     for (mode, is_sent) in [(0o644_u16, true), (0o644, false), (0o600, true), (0o600, false)] {
         let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
-        let inode = [&mode.to_le_bytes()[..], &super::raw_tree::time(), &[0xff; 4], &[0; 6]].concat();
+        let inode =
+            [&mode.to_le_bytes()[..], &super::raw_tree::time(), &[0xff; 4], &[0; 6]].concat();
         let first = [file(b"f", 1), vec![1], inode].concat();
         hand.extended_page(&[first, hard_link(b"g", 0, b"f"), plain(super::raw_tree::end())]).await;
         assert_eq!(hand.read().await.1[10..12], [1 + u8::from(is_sent); 2], "{mode:o}");
@@ -313,10 +348,16 @@ impl TreePolicy for Corrections {
 async fn owner_that_cannot_be_set_is_no_correction() {
     let (a, b, count) = (Node::new(1), Node::new(2), Arc::new(AtomicUsize::new(0)));
     b.transfer.receive_trees("tree", Corrections(TreeInbox::new(b.inbox()), Arc::clone(&count)));
-    for (mode, is_sent, corrections) in [(0o644_u16, true, 0), (0o644, false, 0), (0o600, false, 1)] {
+    for (mode, is_sent, corrections) in [(0o644_u16, true, 0), (0o644, false, 0), (0o600, false, 1)]
+    {
         let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
-        let inode = [&mode.to_le_bytes()[..], &super::raw_tree::time(), &[0xff; 4], &[0; 6]].concat();
-        hand.extended_page(&[[file(b"f", 1), vec![1], inode].concat(), plain(super::raw_tree::end())]).await;
+        let inode =
+            [&mode.to_le_bytes()[..], &super::raw_tree::time(), &[0xff; 4], &[0; 6]].concat();
+        hand.extended_page(&[
+            [file(b"f", 1), vec![1], inode].concat(),
+            plain(super::raw_tree::end()),
+        ])
+        .await;
         assert_eq!(hand.read().await.1[10], 1 + u8::from(is_sent));
         if is_sent {
             hand.pack(&[super::raw_tree::content(0, b"x")]).await;
@@ -335,7 +376,8 @@ async fn copies_in_place_of_hard_links_stay() {
     fs::hard_link(a.tree().join("f"), a.tree().join("g")).unwrap();
     assert_eq!(a.send_archive(&b, |_| ()).await.unwrap().stored, 2);
     assert_eq!(fs::metadata(b.inbox().join("tree/g")).unwrap().nlink(), 1);
-    let ids = || ["f", "g"].map(|name| fs::metadata(b.inbox().join("tree").join(name)).unwrap().ino());
+    let ids =
+        || ["f", "g"].map(|name| fs::metadata(b.inbox().join("tree").join(name)).unwrap().ino());
     let before = ids();
     assert_eq!((a.send_archive(&b, |_| ()).await.unwrap().stored, ids()), (0, before));
     put(&a.tree(), "f", b"newer");

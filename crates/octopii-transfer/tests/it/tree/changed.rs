@@ -45,7 +45,8 @@ async fn other_directories_keep_their_content() {
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));
 }
 
-/// The user of the receiver has removed a directory. The sender must send it again before anything is removed.
+/// The user of the receiver has removed a directory. The sender must send it again before anything
+/// is removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_directory_ends_the_transfer() {
     let (a, b) = in_step().await;
@@ -53,8 +54,7 @@ async fn missing_directory_ends_the_transfer() {
     fs::remove_dir_all(tree.join("kept")).unwrap();
     fs::remove_file(a.tree().join("d/e/1")).unwrap();
     let error = send(&a, &b, &["d/e"]).await.unwrap_err();
-    let is_refused =
-        matches!(&error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::Rejected);
+    let is_refused = matches!(&error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::Rejected);
     assert!(is_refused && tree.join("d/e/1").exists(), "{error}");
     a.transfer
         .send_tree(b.addr(), a.tree(), TreeOptions { delete: true, ..TreeOptions::new("tree") })

@@ -10,8 +10,8 @@ use super::raw_tree::{READY, RawTree, results, verdicts};
 use crate::nodes::{Node, endpoint};
 use crate::raw::message;
 
-/// Sends to a receiver that answers the manifest with `answer`, then sends `more` and a done message with
-/// `counts`.
+/// Sends to a receiver that answers the manifest with `answer`, then sends `more` and a done
+/// message with `counts`.
 async fn sent(
     a: &Node,
     delete: bool,
@@ -45,7 +45,8 @@ fn is_protocol_error(sent: Result<TreeReport, TransferError>) -> bool {
     matches!(sent, Err(TransferError::Protocol(_)))
 }
 
-/// Encodes a removed message for one path. `outcome` is 0 for removed, or 1 and an input/output error.
+/// Encodes a removed message for one path. `outcome` is 0 for removed, or 1 and an input/output
+/// error.
 fn removed(path: &[u8], outcome: &[u8]) -> Vec<u8> {
     message(12, &[&[1, 0][..], &(path.len() as u16).to_le_bytes(), path, outcome].concat())
 }
@@ -83,14 +84,19 @@ async fn invalid_removals_are_rejected() {
     put(&a.tree(), "f", b"abc");
     let there = verdicts(0, &[1, 2]);
     // The sender has not requested removal.
-    assert!(is_protocol_error(sent(&a, false, &there, removed(b"x", &[0]), [0, 0, 1, 1, 0, 1]).await));
+    assert!(is_protocol_error(
+        sent(&a, false, &there, removed(b"x", &[0]), [0, 0, 1, 1, 0, 1]).await
+    ));
     // A removal before the verdicts.
     let early = [removed(b"x", &[0]), there.clone()].concat();
     assert!(is_protocol_error(sent(&a, true, &early, Vec::new(), [0, 0, 1, 1, 0, 1]).await));
     // The root itself can fail, but cannot be removed.
-    let report = sent(&a, true, &there, removed(b"", &[1, 5, 0, 0]), [0, 0, 1, 1, 1, 0]).await.unwrap();
+    let report =
+        sent(&a, true, &there, removed(b"", &[1, 5, 0, 0]), [0, 0, 1, 1, 1, 0]).await.unwrap();
     assert_eq!(report.failures.len(), 1);
-    assert!(is_protocol_error(sent(&a, true, &there, removed(b"", &[0]), [0, 0, 1, 1, 0, 1]).await));
+    assert!(is_protocol_error(
+        sent(&a, true, &there, removed(b"", &[0]), [0, 0, 1, 1, 0, 1]).await
+    ));
     let hostile: [&[u8]; 10] =
         [b"/etc", b"..", b"../x", b"x/../y", b"x/..", b"./x", b"x//y", b"x/", b"a\0b", b"/"];
     for path in hostile {

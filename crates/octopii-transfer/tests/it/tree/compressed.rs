@@ -36,7 +36,9 @@ async fn send(a: &Node, b: &Node, options: impl Into<TreeOptions>) -> TreeReport
 /// Creates small files and a large one, all with text. Returns their total size.
 fn create_files(a: &Node) -> u64 {
     let text = text(200 * 20_000);
-    (0..200).zip(text.chunks(20_000)).for_each(|(n, text)| put(&a.tree(), &format!("d{}/{n}", n % 7), text));
+    (0..200)
+        .zip(text.chunks(20_000))
+        .for_each(|(n, text)| put(&a.tree(), &format!("d{}/{n}", n % 7), text));
     put(&a.tree(), "large", &text);
     2 * text.len() as u64
 }
@@ -49,7 +51,11 @@ async fn what_shrinks_travels_smaller() {
     for level in [1, 3, 19] {
         let report = send(&a, &b, SendOptions { compress: Some(level), ..compressing() }).await;
         assert_eq!((report.stored, report.stored_bytes), (201, bytes));
-        assert!(report.sent_bytes > bytes / 20 && report.sent_bytes < bytes / 2, "{}", report.sent_bytes);
+        assert!(
+            report.sent_bytes > bytes / 20 && report.sent_bytes < bytes / 2,
+            "{}",
+            report.sent_bytes
+        );
         std::fs::remove_dir_all(b.inbox().join("tree")).unwrap();
     }
     // Compare with the bytes that the transport has sent.
@@ -91,8 +97,8 @@ async fn a_receiver_need_not_decompress() {
     assert_eq!(agreed, 0);
 }
 
-/// Reads packs without the crate's decoder. The sender uses an uncompressed pack if compression was not
-/// agreed.
+/// Reads packs without the crate's decoder. The sender uses an uncompressed pack if compression was
+/// not agreed.
 #[tokio::test(flavor = "multi_thread")]
 async fn packs_are_frames_of_packs() {
     let a = Node::new(1);
@@ -124,7 +130,8 @@ async fn packs_are_frames_of_packs() {
             assert_eq!(tag, packs);
             let pack = match tag {
                 COMPRESSED => {
-                    let mut pack = vec![0; u32::from_le_bytes(body[..4].try_into().unwrap()) as usize];
+                    let mut pack =
+                        vec![0; u32::from_le_bytes(body[..4].try_into().unwrap()) as usize];
                     assert_eq!(zstd_safe::decompress(&mut pack[..], &body[4..]), Ok(pack.len()));
                     pack
                 }
@@ -171,7 +178,8 @@ async fn invalid_frame_ends_the_transfer() {
     let bomb = frame(&vec![0; 300 * MIB]);
     // The frame header states the size of a valid pack.
     let mut lying = bomb.clone();
-    let at = lying.windows(4).position(|bytes| bytes == ((300 * MIB) as u32).to_le_bytes()).unwrap();
+    let at =
+        lying.windows(4).position(|bytes| bytes == ((300 * MIB) as u32).to_le_bytes()).unwrap();
     lying[at..at + 4].copy_from_slice(&(2 * MIB as u32).to_le_bytes());
     let most = 2 + 4096 * 45 + 2 * MIB;
     let cases = [
@@ -203,8 +211,8 @@ async fn invalid_frame_ends_the_transfer() {
     hand.page(&[file(b"f", text.len() as u64), end()]).await;
     hand.compressed(good.len(), &small).await;
     hand.expect_fail(7).await;
-    // The same frame with agreed compression. In the second frame, one file has a wrong digest. Only this
-    // file fails.
+    // The same frame with agreed compression. In the second frame, one file has a wrong digest.
+    // Only this file fails.
     let (mut hand, _) = RawTree::open_with(&a, &b, OFFERED, 8, "good").await;
     hand.page(&[file(b"f", text.len() as u64), file(b"g", 1000), end()]).await;
     hand.compressed(good.len(), &small).await;
@@ -246,7 +254,8 @@ async fn compressed_transfer_resumes() {
     let rate_limit = NonZeroU64::new(4 * MIB as u64);
     let options = TreeOptions {
         on_entry: Some(Arc::new(move |_, outcome| {
-            if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed) {
+            if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed)
+            {
                 let endpoint = endpoint.clone();
                 tokio::spawn(async move { endpoint.connect(to).await.unwrap().close("cut") });
             }

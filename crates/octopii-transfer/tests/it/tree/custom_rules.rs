@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_transfer::internal::rules::{
-    Action, Content, Conventions, Decision, EntryFailure, Listed, Node as NewNode, Order, Place, RootKind,
-    RuleSet, Rules, SharedRoot,
+    Action, Content, Conventions, Decision, EntryFailure, Listed, Node as NewNode, Order, Place,
+    RootKind, RuleSet, Rules, SharedRoot,
 };
 use octopii_transfer::{ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms};
 use octopii_vfs::DirHandle;

@@ -11,7 +11,8 @@ use super::raw_tree::{READY, RawTree};
 use crate::nodes::{Node, content, endpoint, names};
 use crate::raw::message;
 
-/// The deepest path is too long for a system call as soon as it has the path of the source or the inbox before it.
+/// The deepest path is too long for a system call as soon as it has the path of the source or the
+/// inbox before it.
 #[tokio::test(flavor = "multi_thread")]
 async fn deepest_directory_is_sent_and_removed() {
     let (a, b) = (Node::new(1), Node::new(2));
@@ -24,7 +25,11 @@ async fn deepest_directory_is_sent_and_removed() {
     assert_eq!(path.as_os_str().len(), 4095);
     let files = [("s".repeat(255), content(10)), ("large".to_owned(), content(1_500_000))];
     for (name, content) in &files {
-        source.open(&path.join(name), OpenMode::CreateNew).unwrap().write_all_at(content, 0).unwrap();
+        source
+            .open(&path.join(name), OpenMode::CreateNew)
+            .unwrap()
+            .write_all_at(content, 0)
+            .unwrap();
     }
     let options = || TreeOptions { delete: true, ..TreeOptions::new("tree") };
     let report = a.transfer.send_tree(b.addr(), a.tree(), options()).await.unwrap();

@@ -42,8 +42,7 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
     }
     put(&a.tree(), "large", &content(2_000_000));
     let error = send(&a, &b, true).await.unwrap_err();
-    let is_refused =
-        matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Rejected);
+    let is_refused = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Rejected);
     assert!(is_refused && !b.inbox().exists(), "{error}");
     fs::create_dir(b.inbox()).unwrap();
     for round in 0..3 {
@@ -53,11 +52,15 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
         assert!(received.try_recv().is_err(), "the policy hears of no arrival");
         let (report, done) = send(&a, &b, false).await.unwrap();
         assert_eq!((of_each, counts(&foretold)), (done, counts(&report)), "round {round}");
-        assert_eq!((foretold.stored_bytes, foretold.removed), (report.stored_bytes, report.removed));
+        assert_eq!(
+            (foretold.stored_bytes, foretold.removed),
+            (report.stored_bytes, report.removed)
+        );
         assert_eq!((foretold.manifest, &foretold.name), (report.manifest, &report.name));
         assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()), "round {round}");
         received.try_recv().unwrap();
-        // Prepare the next round: new, changed and removed files, a changed mode, and a read-only directory.
+        // Prepare the next round: new, changed and removed files, a changed mode, and a read-only
+        // directory.
         put(&a.tree(), &format!("new{round}/f"), b"new");
         put(&a.tree(), "b", format!("changed {round}").as_bytes());
         let _ = fs::remove_dir_all(a.tree().join("gone"));
@@ -73,7 +76,8 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
     assert_eq!(foretold.name.to_str(), Some("tree (1)"));
 }
 
-/// A dry run cannot read a directory whose mode forbids it. It must fail, and not assume an empty directory.
+/// A dry run cannot read a directory whose mode forbids it. It must fail, and not assume an empty
+/// directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_run_fails_at_an_unreadable_directory() {
     let vfs = RecordingVfs::default();
@@ -83,7 +87,9 @@ async fn dry_run_fails_at_an_unreadable_directory() {
     put(&a.tree(), "d/f", b"");
     send(&a, &b, false).await.unwrap();
     put(&b.inbox(), "tree/d/extra/x", b"");
-    for (dir, mode) in [("d", 0o000), ("d", 0o300), ("d", 0o600), ("d/extra", 0o000), ("d/extra", 0o600)] {
+    for (dir, mode) in
+        [("d", 0o000), ("d", 0o300), ("d", 0o600), ("d/extra", 0o000), ("d/extra", 0o600)]
+    {
         let dir = b.inbox().join("tree").join(dir);
         chmod(&dir, mode);
         let error = send(&a, &b, true).await.unwrap_err();

@@ -37,8 +37,8 @@ impl TreePolicy for Noting {
     }
 }
 
-/// The receiver must write, sync, rename and sync all files, then report to the policy and to the sender. Any
-/// other order would acknowledge files that are not durable.
+/// The receiver must write, sync, rename and sync all files, then report to the policy and to the
+/// sender. Any other order would acknowledge files that are not durable.
 #[tokio::test(flavor = "multi_thread")]
 async fn ack_follows_the_sync() {
     let small = [Op::TreeWrite];
@@ -73,7 +73,8 @@ async fn ack_follows_the_sync() {
         let committing = [Op::TreeSync, Op::TreeRename, Op::TreeSync, Op::Received];
         let expected = [writing, &committing].concat();
         assert_eq!(files[..expected.len()], expected, "{record:?}");
-        let rest: Vec<_> = files[expected.len()..].iter().filter(|op| **op == Op::Acknowledged).collect();
+        let rest: Vec<_> =
+            files[expected.len()..].iter().filter(|op| **op == Op::Acknowledged).collect();
         assert_eq!(rest.len(), 1, "told once, and only now: {record:?}");
     }
 }
@@ -138,8 +139,7 @@ async fn receiver_waits_briefly_for_the_lock() {
 
     let (held, before) = (lock(), vfs.locked_out());
     let error = a.send_tree(&b).await.unwrap_err();
-    let is_busy =
-        matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Busy);
+    let is_busy = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Busy);
     assert!(is_busy, "{error}");
 
     // A retry after such a refusal does not count as an interruption.
@@ -154,8 +154,8 @@ async fn receiver_waits_briefly_for_the_lock() {
     assert_eq!(sent.unwrap().retries, 0);
 }
 
-/// A slow disk can still rename files after the transfer has timed out. Until then, the directory must remain
-/// locked. Otherwise, these files could replace those of the next transfer.
+/// A slow disk can still rename files after the transfer has timed out. Until then, the directory
+/// must remain locked. Otherwise, these files could replace those of the next transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_is_held_until_pending_renames_end() {
     let vfs = RecordingVfs::default();
@@ -187,7 +187,8 @@ async fn lock_is_held_until_pending_renames_end() {
     // There is only one slot. The first transfer holds it until its timeout.
     try_until(b"other", &|ready, _| ready).await;
     // When the slot is free, only the lock protects the directory.
-    let taken = try_until(b"tree", &|ready, text| ready || text.contains("is being received")).await;
+    let taken =
+        try_until(b"tree", &|ready, text| ready || text.contains("is being received")).await;
     assert!(!taken && vfs.hangs(), "the directory was not locked");
     vfs.release();
     try_until(b"tree", &|ready, _| ready).await;
@@ -199,7 +200,8 @@ async fn complete_directory_does_not_fail() {
     let (a, b) = (Node::new(1), Node::new(2));
     let (entered, entering) = std::sync::mpsc::channel();
     let (leave, leaving) = std::sync::mpsc::channel();
-    let policy = Slow { dir: b.inbox(), entered: Mutex::new(entered), leaving: Mutex::new(leaving) };
+    let policy =
+        Slow { dir: b.inbox(), entered: Mutex::new(entered), leaving: Mutex::new(leaving) };
     b.transfer.receive_trees("tree", policy);
     let mut hand = RawTree::open(&a, &b).await;
     hand.page(&[end()]).await;
@@ -207,7 +209,8 @@ async fn complete_directory_does_not_fail() {
     let told = || entering.try_recv().ok();
     eventually("its arrival", || told() == Some("received")).await;
     drop(hand);
-    // No event shows that the receiver has noticed the end. On a slow machine, the test is less strict.
+    // No event shows that the receiver has noticed the end. On a slow machine, the test is less
+    // strict.
     tokio::time::sleep(Duration::from_millis(200)).await;
     leave.send(()).unwrap();
     let free = || b.lock_tree().is_some();
@@ -314,8 +317,8 @@ async fn a_sender_is_not_given_up_for_a_slow_disk_here() {
     assert_eq!(hand.expect_done().await, [6, 18, 0, 1, 0]);
 }
 
-/// After a failed sync, the state of the written files is unknown. The receiver must not acknowledge them. If
-/// the first sync fails, it must not rename them either.
+/// After a failed sync, the state of the written files is unknown. The receiver must not
+/// acknowledge them. If the first sync fails, it must not rename them either.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_sync_ends_the_directory_transfer() {
     for after in [0, 1] {
@@ -416,7 +419,9 @@ async fn cancelled_directory_keeps_complete_files_only() {
     let free = || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     let complete = read_tree(&a.tree());
-    for name in names(&b.inbox().join("tree")).iter().filter(|name| **name != octopii_vfs::staging_name()) {
+    for name in
+        names(&b.inbox().join("tree")).iter().filter(|name| **name != octopii_vfs::staging_name())
+    {
         let seen = read_tree_entry(&b.inbox().join("tree").join(name));
         assert_eq!(seen, complete[Path::new(name)], "{name}");
     }
@@ -464,11 +469,16 @@ async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
     assert!(cut.is_err(), "{cut:?}");
     let free = || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
-    assert_eq!(names(&b.inbox().join("tree")), [octopii_vfs::staging_name()], "nothing half under its name");
+    assert_eq!(
+        names(&b.inbox().join("tree")),
+        [octopii_vfs::staging_name()],
+        "nothing half under its name"
+    );
 
     meanwhile(&b);
     let again = Node::with(1, octopii_vfs::RealVfs::shared(), options());
-    let report = again.transfer.send_tree(b.addr(), a.tree(), TreeOptions::new("tree")).await.unwrap();
+    let report =
+        again.transfer.send_tree(b.addr(), a.tree(), TreeOptions::new("tree")).await.unwrap();
     assert!(report.is_complete() && report.stored == 1, "{report:?}");
     assert!(report.resumed_bytes >= 16 << 20, "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));

@@ -32,7 +32,8 @@ async fn list_with_crlf_and_bom_keeps_its_patterns() {
     assert_eq!(names(&b.inbox().join("tree")), ["b.key", "b.pem", "sent"]);
 }
 
-/// The type of the entry is unknown. As a file it would be excluded, but the receiver has it as an included directory.
+/// The type of the entry is unknown. As a file it would be excluded, but the receiver has it as an
+/// included directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn unreadable_directory_is_not_taken_for_an_excluded_file() {
     let vfs = RecordingVfs::default();
@@ -54,7 +55,8 @@ async fn unreadable_directory_is_not_taken_for_an_excluded_file() {
 }
 
 const DIRECTORIES: [&str; 4] = ["a", "ab", "b.c", "1"];
-const FILES: [&str; 12] = ["b", "ba", "a.c", ".c", "A2", "a ", "*", "[a]", "!a", "#a", "-", "\u{e4}"];
+const FILES: [&str; 12] =
+    ["b", "ba", "a.c", ".c", "A2", "a ", "*", "[a]", "!a", "#a", "-", "\u{e4}"];
 
 /// Parts of the names in patterns.
 const PIECES: [&str; 24] = [
@@ -91,7 +93,8 @@ fn random_pattern(rng: &mut StdRng) -> String {
         3..6 => (*DIRECTORIES.choose(rng).unwrap()).to_owned(),
         n => (0..1 + n % 2).map(|_| *PIECES.choose(rng).unwrap()).collect(),
     };
-    let names: Vec<String> = (0..*[1, 1, 2, 2, 3].choose(rng).unwrap()).map(|_| name(rng)).collect();
+    let names: Vec<String> =
+        (0..*[1, 1, 2, 2, 3].choose(rng).unwrap()).map(|_| name(rng)).collect();
     let start = ["", "", "", "/", "!", "!/", "#"].choose(rng).unwrap();
     let end = ["", "", "", "/", "  "].choose(rng).unwrap();
     format!("{start}{}{end}{}", names.join("/"), ["\n", "\r\n"].choose(rng).unwrap())
@@ -99,7 +102,9 @@ fn random_pattern(rng: &mut StdRng) -> String {
 
 fn git(dir: &Path) -> Command {
     let mut git = Command::new("git");
-    git.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).env("GIT_CONFIG_NOSYSTEM", "1");
+    git.env_clear()
+        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
+        .env("GIT_CONFIG_NOSYSTEM", "1");
     git.current_dir(dir).args(["-c", "core.ignoreCase=false"]);
     git
 }
@@ -113,11 +118,13 @@ fn random_patterns_match_like_git_check_ignore() {
     let mut dirs = vec![String::new()];
     for depth in 0..3 {
         let deepest = dirs.iter().filter(|dir| dir.matches('/').count() == depth);
-        let below =
-            deepest.flat_map(|dir| DIRECTORIES[..4 - depth].iter().map(move |name| format!("{dir}{name}/")));
+        let below = deepest.flat_map(|dir| {
+            DIRECTORIES[..4 - depth].iter().map(move |name| format!("{dir}{name}/"))
+        });
         dirs.extend(below.collect::<Vec<_>>());
     }
-    let mut paths: Vec<_> = dirs.iter().flat_map(|dir| FILES.map(|name| format!("{dir}{name}"))).collect();
+    let mut paths: Vec<_> =
+        dirs.iter().flat_map(|dir| FILES.map(|name| format!("{dir}{name}"))).collect();
     paths.iter().for_each(|path| put(&repository, path, b""));
     paths.extend(dirs[1..].iter().map(|dir| dir.trim_end_matches('/').to_owned()));
     fs::write(&list, paths.join("\0") + "\0").unwrap();
@@ -130,7 +137,9 @@ fn random_patterns_match_like_git_check_ignore() {
         let text = format!("{bom}{lines}");
         fs::write(repository.join(".gitignore"), &text).unwrap();
         let mut check = git(&repository);
-        check.args(["check-ignore", "--no-index", "--stdin", "-z"]).stdin(fs::File::open(&list).unwrap());
+        check
+            .args(["check-ignore", "--no-index", "--stdin", "-z"])
+            .stdin(fs::File::open(&list).unwrap());
         let output = check.output().unwrap();
         assert!(matches!(output.status.code(), Some(0 | 1)), "{output:?}");
         let expected: BTreeSet<_> =

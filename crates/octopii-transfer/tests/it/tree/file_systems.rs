@@ -26,9 +26,15 @@ async fn refused_attributes_are_one_warning() {
         let (a, b) = nodes(&Limited { refuses: Some(kind), ..Limited::default() });
         let received = b.open_trees(|inbox| inbox);
         let report = a.send_tree(&b).await.unwrap();
-        assert_eq!((counts(&report), report.is_complete(), report.errors().count()), ((2, 0, 2, 0), true, 0));
+        assert_eq!(
+            (counts(&report), report.is_complete(), report.errors().count()),
+            ((2, 0, 2, 0), true, 0)
+        );
         let warnings: Vec<_> = report.warnings().map(|entry| entry.error.message.clone()).collect();
-        assert_eq!(warnings, [format!("the receiver cannot set mode or time: {kind}; also for 3 more")]);
+        assert_eq!(
+            warnings,
+            [format!("the receiver cannot set mode or time: {kind}; also for 3 more")]
+        );
         assert_eq!(received.recv().unwrap().report.failures, report.failures);
         assert_eq!(fs::read(b.inbox().join("tree/d/small")).unwrap(), b"small");
         assert!(fs::read(b.inbox().join("tree/large")).unwrap() == content(1_500_000));
@@ -56,7 +62,10 @@ async fn coarse_times_send_only_changes() {
     set_time(&a, "d/small", 1_700_000_001_500);
     a.send_tree(&b).await.unwrap();
     let dry_run = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
-    assert_eq!(counts(&a.transfer.send_tree(b.addr(), a.tree(), dry_run).await.unwrap()), (0, 3, 2, 0));
+    assert_eq!(
+        counts(&a.transfer.send_tree(b.addr(), a.tree(), dry_run).await.unwrap()),
+        (0, 3, 2, 0)
+    );
     assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 3, 2, 0));
     set_time(&a, "d/small", 1_700_000_002_000);
     assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (1, 2, 2, 0));
@@ -79,15 +88,21 @@ async fn name_in_another_case_does_not_overwrite() {
     let (a, vfs) = (Node::new(1), RecordingVfs::default());
     vfs.set_folding();
     let (folding, exact) = (Node::with(2, vfs.shared(), quick()), Node::new(3));
-    ["README", "Readme", "other", "readme"].iter().for_each(|name| put(&a.tree(), name, name.as_bytes()));
+    ["README", "Readme", "other", "readme"]
+        .iter()
+        .for_each(|name| put(&a.tree(), name, name.as_bytes()));
     folding.open_trees(|inbox| inbox);
     for _ in 0..2 {
-        let expected = ["Readme", "readme"].map(|name| (name.to_owned(), FailureReason::NameConflict));
+        let expected =
+            ["Readme", "readme"].map(|name| (name.to_owned(), FailureReason::NameConflict));
         assert_eq!(failures(&a.send_tree(&folding).await.unwrap()), expected);
         assert_eq!(fs::read(folding.inbox().join("tree/README")).unwrap(), b"README");
     }
     exact.open_trees(|inbox| inbox);
-    assert_eq!((counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)), ((4, 0, 1, 0), vec![]));
+    assert_eq!(
+        (counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)),
+        ((4, 0, 1, 0), vec![])
+    );
 }
 
 /// APFS treats the composed and the decomposed form of a letter as equal.
@@ -105,7 +120,10 @@ async fn names_that_differ_in_normalization_do_not_replace_each_other() {
         assert_eq!(fs::read(folding.inbox().join("tree").join(name)).unwrap(), name.as_bytes());
     }
     exact.open_trees(|inbox| inbox);
-    assert_eq!((counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)), ((4, 0, 1, 0), vec![]));
+    assert_eq!(
+        (counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)),
+        ((4, 0, 1, 0), vec![])
+    );
 }
 
 /// The probe for `A` and `a` fails.

@@ -11,8 +11,8 @@ use octopii_transport::StreamKind;
 
 use super::put;
 use super::raw_tree::{
-    self, FAIL, READY, RawTree, content, content_with, directory, end, file, file_with, link, opening,
-    results, verdicts,
+    self, FAIL, READY, RawTree, content, content_with, directory, end, file, file_with, link,
+    opening, results, verdicts,
 };
 use crate::nodes::{Node, endpoint, impatient, names};
 use crate::raw::message;
@@ -183,7 +183,10 @@ async fn depth_number_and_bytes_are_limited() {
     let verdicts = hand.page(&entries).await;
     assert_eq!(verdicts[..7], [(0, 0), (0, 0), (0, 0), (3, 3), (3, 11), (3, 11), (0, 0)]);
     assert_eq!(verdicts[7..], [(0, 0), (2, 0), (2, 0), (2, 0)]);
-    assert_eq!(hand.page(&[file(b"f", 90), file(b"g", 11), file(b"h", 10)]).await, [(2, 0), (3, 3), (2, 0)]);
+    assert_eq!(
+        hand.page(&[file(b"f", 90), file(b"g", 11), file(b"h", 10)]).await,
+        [(2, 0), (3, 3), (2, 0)]
+    );
     let many: Vec<_> = (0..30).map(|n| file(format!("x{n:02}").as_bytes(), 0)).collect();
     let verdicts = hand.page(&many).await;
     assert_eq!((verdicts[25], verdicts[26]), ((2, 0), (3, 3)), "14 were told before");
@@ -231,7 +234,8 @@ async fn unsettled_entries_are_limited() {
     }
 }
 
-/// Another user creates links in the destination during a transfer. The receiver must not write through them.
+/// Another user creates links in the destination during a transfer. The receiver must not write
+/// through them.
 #[tokio::test(flavor = "multi_thread")]
 async fn links_created_during_transfer_are_not_followed() {
     let (a, b) = nodes_with(|inbox| inbox.existing(Existing::Replace));
@@ -281,7 +285,8 @@ async fn links_created_during_transfer_are_not_followed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn links_must_be_allowed_and_stay_inside() {
     let (a, b) = nodes();
-    let hostile: [&[u8]; 6] = [b"/etc/passwd", b"../outside", b"..", b"d/../../outside", b"", b"a\0b"];
+    let hostile: [&[u8]; 6] =
+        [b"/etc/passwd", b"../outside", b"..", b"d/../../outside", b"", b"a\0b"];
     let targets = |good: &[u8]| -> Vec<_> {
         let all = hostile.iter().copied().chain([good]);
         (0..).zip(all).map(|(n, target): (u32, _)| link(n.to_string().as_bytes(), target)).collect()
@@ -323,7 +328,8 @@ async fn unrequested_large_files_are_refused() {
         let (transfer, addr) = (a.transfer.clone(), b.addr());
         async move { transfer.send(addr, &source, options).await }
     };
-    for (id, entry, len) in [(8, 0, size), (7, 1, 5), (7, 2, size), (7, 9, size), (7, 0, size + 1), (7, 0, 5)]
+    for (id, entry, len) in
+        [(8, 0, size), (7, 1, 5), (7, 2, size), (7, 9, size), (7, 0, size + 1), (7, 0, 5)]
     {
         let error = send(id, entry, len).await.unwrap_err();
         let refused = matches!(&error, TransferError::Refused { refusal, .. }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_vfs::{
-    Attributes, DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Timestamp, Vfs, VfsDir, VfsFile,
-    VfsLayer,
+    Attributes, DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Timestamp, Vfs, VfsDir,
+    VfsFile, VfsLayer,
 };
 
 /// It has no creation times, links and extended attributes.
@@ -30,8 +30,10 @@ struct LimitedFile(FileHandle, Limited);
 
 impl Limited {
     fn stored(&self, time: Option<Timestamp>) -> io::Result<Option<Timestamp>> {
-        let coarse =
-            |time: Timestamp| Timestamp { seconds: (time.seconds & !1).max(315_532_800), nanoseconds: 0 };
+        let coarse = |time: Timestamp| Timestamp {
+            seconds: (time.seconds & !1).max(315_532_800),
+            nanoseconds: 0,
+        };
         match self.refuses {
             Some(kind) => Err(kind.into()),
             None => Ok(time.map(|time| if self.is_coarse { coarse(time) } else { time })),
@@ -62,7 +64,10 @@ impl FileLayer for LimitedFile {
 impl VfsDir for LimitedDir {
     fn attributes(&self, path: &Path) -> io::Result<Attributes> {
         let found = self.0.attributes(path)?;
-        Ok(Attributes { id: (found.id.0, found.id.1 + self.1.inode_offset.load(Ordering::Relaxed)), ..found })
+        Ok(Attributes {
+            id: (found.id.0, found.id.1 + self.1.inode_offset.load(Ordering::Relaxed)),
+            ..found
+        })
     }
 
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
@@ -97,7 +102,12 @@ impl VfsDir for LimitedDir {
         self.0.remove_dir(path)
     }
 
-    fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
+    fn set_attributes(
+        &self,
+        path: &Path,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> io::Result<()> {
         self.0.set_attributes(path, mode, self.1.stored(modified)?)
     }
 

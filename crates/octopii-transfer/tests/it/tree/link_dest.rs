@@ -74,14 +74,17 @@ async fn archive_links_no_file_with_other_attributes_names_or_content() {
     fs::hard_link(a.tree().join("a"), a.tree().join("b")).unwrap();
     a.send_plan(&b, |plan| named(plan, "1", &[]).set_archive(true)).await.unwrap();
     let rewrite = |name: &str, content: &[u8]| {
-        let (path, time) = (a.tree().join(name), a.tree().join(name).metadata().unwrap().modified().unwrap());
+        let (path, time) =
+            (a.tree().join(name), a.tree().join(name).metadata().unwrap().modified().unwrap());
         fs::remove_file(&path).and_then(|()| fs::write(&path, content)).unwrap();
         fs::File::open(path).unwrap().set_modified(time).unwrap();
     };
     rewrite("b", b"old");
     rewrite("rotten", b"new");
     set_attribute(&a.tree().join("attribute"), "user.colour", Some(b"red"));
-    a.send_plan(&b, |plan| named(plan, "2", &["../1"]).set_archive(true).set_checksum(true)).await.unwrap();
+    a.send_plan(&b, |plan| named(plan, "2", &["../1"]).set_archive(true).set_checksum(true))
+        .await
+        .unwrap();
     assert_eq!(snapshot(&b.inbox().join("2")), snapshot(&a.tree()));
     assert!(is_shared(&b, "1/a", "2/a"));
 }
@@ -97,16 +100,22 @@ async fn sender_links_only_from_what_it_could_update() {
     let (outside, before) = (a.tree().to_str().unwrap().to_owned(), names(&b.inbox()));
     let refuses = async |older: &str| {
         let error = a.send_plan(&b, |plan| named(plan, "new", &[older])).await.unwrap_err();
-        let is_refused =
-            matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Rejected);
+        let is_refused = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Rejected);
         assert!(is_refused && error.to_string().contains("cannot link from"), "{older}: {error}");
         assert_eq!(names(&b.inbox()), before);
     };
     refuses("../theirs").await;
     b.open_trees(|inbox| inbox.existing(Existing::Replace));
-    for older in
-        [&outside, "../link", "../link/.", "../..", "..", "../theirs/../..", "theirs", "../.octopii-trees"]
-    {
+    for older in [
+        &outside,
+        "../link",
+        "../link/.",
+        "../..",
+        "..",
+        "../theirs/../..",
+        "theirs",
+        "../.octopii-trees",
+    ] {
         refuses(older).await;
     }
     // Nor does a link inside the older copy lead anywhere.

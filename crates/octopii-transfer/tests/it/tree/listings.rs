@@ -8,14 +8,15 @@ use std::{fs, io};
 
 use octopii_transfer::TreeOptions;
 use octopii_vfs::{
-    Attributes, ChangedDirs, DirHandle, FileHandle, OpenMode, RealVfs, Timestamp, Vfs, VfsDir, VfsLayer,
+    Attributes, ChangedDirs, DirHandle, FileHandle, OpenMode, RealVfs, Timestamp, Vfs, VfsDir,
+    VfsLayer,
 };
 
 use super::{counts, put};
 use crate::nodes::{Node, names, quick};
 
-/// Counts listings. Each has all names twice, as on XFS. The first one misses `saved` while that is replaced, as on
-/// btrfs.
+/// Counts listings. Each has all names twice, as on XFS. The first one misses `saved` while that is
+/// replaced, as on btrfs.
 #[derive(Debug, Clone, Default)]
 struct Listings(Arc<AtomicUsize>);
 
@@ -43,7 +44,8 @@ macro_rules! forward {
 impl VfsDir for ListedDir {
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
         let mut names = self.0.names(path)?;
-        if self.1.0.fetch_add(1, Ordering::Relaxed) == 0 && names.iter().any(|name| name == "saved") {
+        if self.1.0.fetch_add(1, Ordering::Relaxed) == 0 && names.iter().any(|name| name == "saved")
+        {
             names.retain(|name| name != "saved");
             self.0.set_attributes(path, 0o755, Some(Timestamp::default()))?;
         }
@@ -115,7 +117,10 @@ async fn changed_picture_needs_no_search_of_other_directories() {
         listings.store(0, Ordering::Relaxed);
         let report = a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
         // The search lists `d` and `d/m`. The walk lists these and the root.
-        assert_eq!((counts(&report), report.removed, listings.load(Ordering::Relaxed)), ((1, 1, 3, 0), 0, 5));
+        assert_eq!(
+            (counts(&report), report.removed, listings.load(Ordering::Relaxed)),
+            ((1, 1, 3, 0), 0, 5)
+        );
         // Only unchanged directories have pictures now, and those must stay.
         fs::remove_dir_all(a.tree().join("d/m")).unwrap();
         a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
@@ -132,7 +137,9 @@ async fn change_without_a_picture_needs_no_search_below_it() {
         let (a, b, listings) = nodes();
         let copy = b.inbox().join("tree");
         for n in 0..20 {
-            ["plain", "mixed"].iter().for_each(|dir| put(&a.tree(), &format!("{dir}/{n}/1.txt"), b""));
+            ["plain", "mixed"]
+                .iter()
+                .for_each(|dir| put(&a.tree(), &format!("{dir}/{n}/1.txt"), b""));
         }
         put(&a.tree(), "mixed/0/1.jpg", b"");
         a.transfer.send_tree(b.addr(), a.tree(), pictures(delete)).await.unwrap();
@@ -144,8 +151,12 @@ async fn change_without_a_picture_needs_no_search_below_it() {
         fs::set_permissions(a.tree().join("mixed"), fs::Permissions::from_mode(0o710)).unwrap();
         listings.store(0, Ordering::Relaxed);
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
-        // The search and the walk list the two directories and the new ones. The walk also lists the root.
-        assert_eq!((counts(&report), report.removed, listings.load(Ordering::Relaxed)), ((0, 0, 2, 0), 0, 9));
+        // The search and the walk list the two directories and the new ones. The walk also lists
+        // the root.
+        assert_eq!(
+            (counts(&report), report.removed, listings.load(Ordering::Relaxed)),
+            ((0, 0, 2, 0), 0, 9)
+        );
         assert_eq!([names(&copy), names(&copy.join("mixed"))], [["mixed"], ["0"]]);
         assert_eq!(copy.join("mixed").metadata().unwrap().permissions().mode() & 0o777, 0o710);
     }

@@ -32,7 +32,8 @@ async fn uploaded(a: &Node, addrs: &[SocketAddr]) -> u64 {
     sent
 }
 
-/// Creates small files, and some that are too large for a pack. Returns their number and total size.
+/// Creates small files, and some that are too large for a pack. Returns their number and total
+/// size.
 fn create_files(a: &Node) -> (u64, u64) {
     let mut bytes = 0;
     let mut add = |path: String, len: usize| {
@@ -49,7 +50,8 @@ fn create_files(a: &Node) -> (u64, u64) {
 
 /// Four separate transfers would upload four times as much.
 ///
-/// A peer that is some seconds late gets its files directly. With a real clock, load would cause that.
+/// A peer that is some seconds late gets its files directly. With a real clock, load would cause
+/// that.
 #[tokio::test(start_paused = true)]
 async fn directory_is_uploaded_about_once() {
     step_clock();
@@ -71,13 +73,25 @@ async fn directory_is_uploaded_about_once() {
         assert_eq!(peer.hidden(true), [""; 0]);
     }
     assert!(sent * 10 <= bytes * 11, "{bytes} bytes, {sent} were sent");
-    assert!(sent_bytes >= bytes && sent_bytes * 100 <= bytes * 103, "{bytes} bytes, {sent_bytes} sent");
+    assert!(
+        sent_bytes >= bytes && sent_bytes * 100 <= bytes * 103,
+        "{bytes} bytes, {sent_bytes} sent"
+    );
     // Remove different files at some of the peers. Only these files are sent again.
-    for (peer, lost) in
-        [(1, "d/large"), (1, "small/3"), (1, "small/4"), (2, "small/3"), (2, "small/4"), (3, "small/4")]
-    {
+    for (peer, lost) in [
+        (1, "d/large"),
+        (1, "small/3"),
+        (1, "small/4"),
+        (2, "small/3"),
+        (2, "small/4"),
+        (3, "small/4"),
+    ] {
         let lost = peers[peer].inbox().join("tree").join(lost);
-        if lost.is_dir() { fs::remove_dir_all(lost).unwrap() } else { fs::remove_file(lost).unwrap() }
+        if lost.is_dir() {
+            fs::remove_dir_all(lost).unwrap()
+        } else {
+            fs::remove_file(lost).unwrap()
+        }
     }
     let results = a.transfer.send_tree_to_all(a.tree(), to(&addrs)).await;
     let reports: Vec<_> = results.into_iter().map(|result| result.unwrap()).collect();
@@ -90,7 +104,8 @@ async fn directory_is_uploaded_about_once() {
     }
 }
 
-/// A peer stops while it relays files. With the real clock, a busy machine would make other relays look lost too.
+/// A peer stops while it relays files. With the real clock, a busy machine would make other relays
+/// look lost too.
 #[tokio::test(start_paused = true)]
 async fn lost_relay_causes_no_second_upload() {
     step_clock();
@@ -154,15 +169,17 @@ async fn shared_packs_are_compressed() {
         peers_and_options.iter_mut().for_each(|(_, options)| options.send.compress = Some(3));
         let results = a.transfer.send_tree_to_all(a.tree(), peers_and_options).await;
         let sent_bytes: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
-        peers.iter().for_each(|peer| assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree())));
+        peers.iter().for_each(|peer| {
+            assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()))
+        });
         let bytes = text.len() as u64;
         assert_eq!(sent_bytes < bytes / 2, smaller, "{sent_bytes}");
         assert!(sent_bytes < bytes + bytes / 50, "{sent_bytes}");
     }
 }
 
-/// A receiver that requests 100 small files and accepts the chunk of packs, but makes no progress with it.
-/// Ends when the files have arrived directly.
+/// A receiver that requests 100 small files and accepts the chunk of packs, but makes no progress
+/// with it. Ends when the files have arrived directly.
 async fn crawl(mut chunks: Acceptor, mut trees: Acceptor) {
     let direct = async {
         let mut hand = RawTree::accept(&mut trees).await;
@@ -196,8 +213,8 @@ async fn crawl(mut chunks: Acceptor, mut trees: Acceptor) {
     }
 }
 
-/// A peer gets small files directly if it refuses shared packs or is too slow. This also works if no peer
-/// accepts shared packs.
+/// A peer gets small files directly if it refuses shared packs or is too slow. This also works if
+/// no peer accepts shared packs.
 #[tokio::test(flavor = "multi_thread")]
 async fn unsuitable_peers_get_files_directly() {
     let a = Node::new(1);
@@ -208,7 +225,8 @@ async fn unsuitable_peers_get_files_directly() {
         let peers: Vec<_> = (2..5).map(Node::new).collect();
         peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
         for peer in refusing {
-            let refuse = |_: &Offer| Err(Refusal::new(FailureCode::StorageFull, "no room for that"));
+            let refuse =
+                |_: &Offer| Err(Refusal::new(FailureCode::StorageFull, "no room for that"));
             peers[*peer].transfer.receive("octopii.packs", refuse);
         }
         let crawler = endpoint(9);
@@ -220,7 +238,8 @@ async fn unsuitable_peers_get_files_directly() {
         // The acceptors must exist before the transfer starts on other threads.
         let [chunks, trees] =
             [StreamKind::Transfer, StreamKind::Tree].map(|kind| crawler.acceptor(kind).unwrap());
-        let (results, ()) = tokio::join!(a.transfer.send_tree_to_all(a.tree(), to), crawl(chunks, trees));
+        let (results, ()) =
+            tokio::join!(a.transfer.send_tree_to_all(a.tree(), to), crawl(chunks, trees));
         for (peer, result) in peers.iter().zip(&results) {
             assert_eq!(counts(result.as_ref().unwrap()), (100, 0, 1, 0));
             assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
@@ -235,8 +254,8 @@ async fn unsuitable_peers_get_files_directly() {
     }
 }
 
-/// One peer is unreachable, one refuses the directory, and one address occurs twice. The other transfers must
-/// succeed.
+/// One peer is unreachable, one refuses the directory, and one address occurs twice. The other
+/// transfers must succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_peer_has_its_own_result() {
     let (a, b, closed) = (Node::new(1), Node::new(2), Node::new(3));

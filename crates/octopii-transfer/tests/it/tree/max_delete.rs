@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 
-use octopii_transfer::{FailureCode, FailureReason, TransferError, TreeOptions, TreeReport, TreeRequest};
+use octopii_transfer::{
+    FailureCode, FailureReason, TransferError, TreeOptions, TreeReport, TreeRequest,
+};
 use octopii_transport::StreamKind;
 
 use super::raw_tree::{REFUSE, RawTree};
@@ -11,8 +13,14 @@ use crate::nodes::{Node, endpoint, eventually, names, quick};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
 
-async fn send(a: &Node, to: SocketAddr, most: u64, dry_run: bool) -> Result<TreeReport, TransferError> {
-    let mut request = TreeRequest::from(TreeOptions { delete: true, dry_run, ..TreeOptions::new("tree") });
+async fn send(
+    a: &Node,
+    to: SocketAddr,
+    most: u64,
+    dry_run: bool,
+) -> Result<TreeReport, TransferError> {
+    let mut request =
+        TreeRequest::from(TreeOptions { delete: true, dry_run, ..TreeOptions::new("tree") });
     request.options.exclude.add("*.log");
     request.max_delete = Some(most);
     a.transfer.send_tree_with(a.tree(), vec![(to, request)]).await.remove(0)

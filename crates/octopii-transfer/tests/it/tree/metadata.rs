@@ -1,4 +1,5 @@
-//! A file has its owner, mode and time before its name, and the receiver warns when it loses protection.
+//! A file has its owner, mode and time before its name, and the receiver warns when it loses
+//! protection.
 
 use std::fs;
 use std::io;
@@ -22,7 +23,8 @@ fn stored(path: &Path) -> Stored {
     (found.uid(), found.mode() & 0o7777, found.mtime())
 }
 
-/// Records the metadata that a power cut would leave: that of the last full sync, and the name at that time.
+/// Records the metadata that a power cut would leave: that of the last full sync, and the name at
+/// that time.
 #[derive(Debug, Clone, Default)]
 struct Disk {
     synced: Arc<Mutex<Option<(PathBuf, Stored)>>>,
@@ -67,7 +69,9 @@ fn nodes(disk: &Disk, existing: Existing) -> (Node, Node) {
 async fn send(a: &Node, b: &Node, path: &Path, archive: bool) -> Result<Receipt, TransferError> {
     let options = SendOptions::new("file");
     match archive {
-        true => a.transfer.send_archived(path, vec![b.addr()], options).await.remove(0).into_result(),
+        true => {
+            a.transfer.send_archived(path, vec![b.addr()], options).await.remove(0).into_result()
+        }
         false => a.transfer.send(b.addr(), &ChunkSource::File(path.to_owned()), options).await,
     }
 }
@@ -86,7 +90,11 @@ async fn metadata_is_durable_before_the_name() {
         chmod(&path, mode);
         send(&a, &b, &path, archive).await.unwrap();
         let (name, synced) = disk.synced.lock().unwrap().take().unwrap();
-        assert_eq!((name.extension(), synced), (Some("part".as_ref()), stored(&path)), "{archive} {mode:o}");
+        assert_eq!(
+            (name.extension(), synced),
+            (Some("part".as_ref()), stored(&path)),
+            "{archive} {mode:o}"
+        );
 
         // The receiver has the content, and changes only the metadata.
         chmod(&path, 0o700);
@@ -97,7 +105,8 @@ async fn metadata_is_durable_before_the_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_error_while_setting_the_mode_fails_the_file() {
-    let (a, b) = nodes(&Disk { fails: Some(io::ErrorKind::Other), ..Disk::default() }, Existing::Replace);
+    let (a, b) =
+        nodes(&Disk { fails: Some(io::ErrorKind::Other), ..Disk::default() }, Existing::Replace);
     send(&a, &b, &a.source("f", b"content"), false).await.unwrap_err();
     assert_eq!(names(&b.inbox()), [""; 0]);
 }
@@ -105,7 +114,9 @@ async fn disk_error_while_setting_the_mode_fails_the_file() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_mode_is_another_copy_if_the_file_system_has_modes() {
     let without_modes = Disk { fails: Some(io::ErrorKind::Unsupported), ..Disk::default() };
-    for (disk, archive) in [(Disk::default(), false), (Disk::default(), true), (without_modes, false)] {
+    for (disk, archive) in
+        [(Disk::default(), false), (Disk::default(), true), (without_modes, false)]
+    {
         let (a, b) = nodes(&disk, Existing::KeepBoth);
         let path = a.source("f", b"content");
         for (mode, name) in [(0o644, "f"), (0o755, "f (1)"), (0o755, "f (1)"), (0o644, "f")] {
@@ -164,7 +175,9 @@ async fn wider_mode_and_lost_acl_cause_one_warning_on_each_side() {
         let mut send_again = async |mode| {
             if is_changed || version.is_empty() {
                 version.push('x');
-                ["guarded", "guarded too"].iter().for_each(|name| put(&a.tree(), name, version.as_bytes()));
+                ["guarded", "guarded too"]
+                    .iter()
+                    .for_each(|name| put(&a.tree(), name, version.as_bytes()));
             }
             ["guarded", "guarded too"].iter().for_each(|name| chmod(&a.tree().join(name), mode));
             match is_tree {

@@ -89,9 +89,12 @@ pub(crate) fn chmod(path: &Path, mode: u32) {
 }
 
 impl Node {
-    /// Receives directories with the purpose "tree" into the inbox. `adjust` changes the options of the
-    /// inbox.
-    pub(crate) fn open_trees(&self, adjust: impl FnOnce(TreeInbox) -> TreeInbox) -> Receiver<ReceivedTree> {
+    /// Receives directories with the purpose "tree" into the inbox. `adjust` changes the options of
+    /// the inbox.
+    pub(crate) fn open_trees(
+        &self,
+        adjust: impl FnOnce(TreeInbox) -> TreeInbox,
+    ) -> Receiver<ReceivedTree> {
         let (tx, rx) = channel();
         let inbox = adjust(TreeInbox::new(self.inbox())).on_received(move |tree| {
             let _ = tx.send(tree);
@@ -110,8 +113,8 @@ impl Node {
         RealVfs.open_dir(&self.inbox()).unwrap().lock_dir(Path::new("tree")).ok()?
     }
 
-    /// Returns the names of Octopii's own files and directories in the inbox, at any depth. Omits the staging
-    /// directories themselves unless `with_dirs` is set.
+    /// Returns the names of Octopii's own files and directories in the inbox, at any depth. Omits
+    /// the staging directories themselves unless `with_dirs` is set.
     pub(crate) fn hidden(&self, with_dirs: bool) -> Vec<String> {
         let (mut todo, mut found) = (vec![(self.inbox(), false)], Vec::new());
         while let Some((dir, is_inside)) = todo.pop() {
@@ -121,7 +124,9 @@ impl Node {
                 if entry.metadata.kind == octopii_vfs::FileKind::Directory {
                     todo.push((dir.join(&entry.name), is_own));
                 }
-                found.extend(Some(name).filter(|name| is_own && (with_dirs || *name != staging_name())));
+                found.extend(
+                    Some(name).filter(|name| is_own && (with_dirs || *name != staging_name())),
+                );
             }
         }
         found.sort();
@@ -146,5 +151,9 @@ pub(crate) fn counts(report: &TreeReport) -> (u64, u64, u64, u64) {
 
 /// Returns the paths and reasons of failed entries.
 pub(crate) fn failures(report: &TreeReport) -> Vec<(String, octopii_transfer::FailureReason)> {
-    report.failures.iter().map(|u| (octopii_transfer::display_path(&u.path), u.error.reason)).collect()
+    report
+        .failures
+        .iter()
+        .map(|u| (octopii_transfer::display_path(&u.path), u.error.reason))
+        .collect()
 }

@@ -28,7 +28,11 @@ async fn renamed_files_and_directories_do_not_travel() {
     a.send_tree(&b).await.unwrap();
     for (from, to) in [("m", "a"), ("a", "z"), ("large", "z/0/renamed")] {
         fs::rename(a.tree().join(from), a.tree().join(to)).unwrap();
-        assert_eq!(a.send_plan(&b, |plan| plan.set_delete(true)).await.unwrap().sent_bytes, 0, "{from}");
+        assert_eq!(
+            a.send_plan(&b, |plan| plan.set_delete(true)).await.unwrap().sent_bytes,
+            0,
+            "{from}"
+        );
         assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
     }
     // The old name stays, and a change of one file must not reach the other.
@@ -83,7 +87,8 @@ async fn search_reads_no_excluded_entry() {
 async fn swapped_rotated_and_overwritten_names_do_not_travel() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
-    let files = [("x", 100), ("y", 100), ("log", 2 * BLOCK), ("log.1", 2 * BLOCK), ("sub/new", 2 * BLOCK)];
+    let files =
+        [("x", 100), ("y", 100), ("log", 2 * BLOCK), ("log.1", 2 * BLOCK), ("sub/new", 2 * BLOCK)];
     for (n, (name, size)) in (1..).zip(files) {
         put(&a.tree(), name, &content(size, n));
         set_time(&a.tree().join(name), n.into());
@@ -146,7 +151,9 @@ async fn new_snapshot_takes_moved_files_from_the_older_one() {
     }
     a.send_plan(&b, |plan| plan.set_name(Some("1".into()))).await.unwrap();
     let before = read_tree(&b.inbox().join("1"));
-    for (from, to) in [("x", "t"), ("y", "x"), ("t", "y"), ("d/log", "log.1"), ("private/key", "key")] {
+    for (from, to) in
+        [("x", "t"), ("y", "x"), ("t", "y"), ("d/log", "log.1"), ("private/key", "key")]
+    {
         fs::rename(a.tree().join(from), a.tree().join(to)).unwrap();
     }
     fs::remove_dir(a.tree().join("private")).unwrap();

@@ -44,8 +44,14 @@ async fn replaced_directory_counts_for_the_limit() {
     put(&a.tree(), "new", b"");
     let error = a.send_archive(&b, |request| request.max_delete = Some(3)).await.unwrap_err();
     assert!(error.to_string().contains("nothing was removed"), "{error}");
-    assert_eq!((names(&copy), names(&copy.join("d")).len()), (["a", "d", "new"].map(String::from).into(), 2));
-    assert_eq!(a.send_archive(&b, |request| request.max_delete = Some(4)).await.unwrap().removed, 4);
+    assert_eq!(
+        (names(&copy), names(&copy.join("d")).len()),
+        (["a", "d", "new"].map(String::from).into(), 2)
+    );
+    assert_eq!(
+        a.send_archive(&b, |request| request.max_delete = Some(4)).await.unwrap().removed,
+        4
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

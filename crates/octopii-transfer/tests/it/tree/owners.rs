@@ -1,4 +1,5 @@
-//! The record of a directory's source: the same command updates the same directory, and no other one does.
+//! The record of a directory's source: the same command updates the same directory, and no other
+//! one does.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -26,7 +27,9 @@ fn with_state(id: u64, vfs: Arc<dyn Vfs>, state: &Path) -> Node {
 }
 
 async fn mirror(a: &Node, path: &Path, b: &Node) -> Result<TreeReport, TransferError> {
-    a.transfer.send_tree(b.addr(), path, TreeOptions { delete: true, ..TreeOptions::new("tree") }).await
+    a.transfer
+        .send_tree(b.addr(), path, TreeOptions { delete: true, ..TreeOptions::new("tree") })
+        .await
 }
 
 /// Each transfer has a new receiver with another id.
@@ -176,8 +179,8 @@ async fn directory_is_recognized_by_its_content_after_a_new_mount() {
     assert_eq!(a.send_tree(&b).await.unwrap().name, Path::new("tree (1)"));
 }
 
-/// `octopii send /srv/tree` of 6830065 has caused this record. Only the creation time is that of this directory:
-/// the inode is another one, as after a new mount.
+/// `octopii send /srv/tree` of 6830065 has caused this record. Only the creation time is that of
+/// this directory: the inode is another one, as after a new mount.
 #[tokio::test(flavor = "multi_thread")]
 async fn record_of_6830065_matches_and_moves_into_the_state() {
     let (a, state) =
@@ -220,7 +223,8 @@ async fn sources_are_those_of_6830065() {
         let mut request = octopii_transfer::TreeRequest::from(TreeOptions::new("tree"));
         request.is_node_id_temporary = is_temporary;
         a.transfer.send_tree_with(a.tree(), vec![(b.addr(), request)]).await.remove(0).unwrap();
-        let record = RealVfs.open_dir(&b.inbox()).unwrap().note(Path::new("tree")).unwrap().unwrap();
+        let record =
+            RealVfs.open_dir(&b.inbox()).unwrap().note(Path::new("tree")).unwrap().unwrap();
         assert_eq!(record[22..54], Digest::of(text.as_bytes()).0);
     }
 }
@@ -230,10 +234,12 @@ async fn longest_name_gets_a_number_too() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     let name = format!("{}x", "\u{e9}".repeat(127));
-    for (parent, expected) in [("1", name.clone()), ("2", format!("{} (1)", "\u{e9}".repeat(125)))] {
+    for (parent, expected) in [("1", name.clone()), ("2", format!("{} (1)", "\u{e9}".repeat(125)))]
+    {
         let source = a.dir.path().join(parent).join(&name);
         put(&source, "f", b"");
-        let report = a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
+        let report =
+            a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
         assert_eq!(report.name, Path::new(&expected));
     }
 }
@@ -255,13 +261,15 @@ impl VfsLayer for Counting {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn numbered_directories_of_other_sources_are_not_examined() {
-    let (a, state, vfs) = (Node::new(1), tempfile::tempdir().unwrap(), Arc::new(Counting::default()));
+    let (a, state, vfs) =
+        (Node::new(1), tempfile::tempdir().unwrap(), Arc::new(Counting::default()));
     let b = with_state(2, Arc::clone(&vfs) as Arc<dyn Vfs>, state.path());
     let _trees = b.open_trees(|inbox| inbox);
     let send = async |n: usize| {
         let source = a.dir.path().join(format!("{n}/conf"));
         put(&source, "f", n.to_string().as_bytes());
-        let report = a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
+        let report =
+            a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
         assert_eq!(
             report.name,
             PathBuf::from(if n == 0 { "conf".to_owned() } else { format!("conf ({n})") })

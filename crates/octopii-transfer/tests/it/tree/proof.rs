@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use octopii_transfer::{
-    Digest, EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError, TreeDestination,
-    TreeInbox, TreeOffer, TreeOptions, TreePolicy, TreeReport, TreeRequest,
+    Digest, EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError,
+    TreeDestination, TreeInbox, TreeOffer, TreeOptions, TreePolicy, TreeReport, TreeRequest,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
@@ -37,7 +37,8 @@ async fn mirrored(a: &Node, b: &Node, paths: &[&str]) -> PathBuf {
     b.inbox().join("tree")
 }
 
-/// Renames an entry of the source when the offer arrives. The sender has then listed its root, and nothing else.
+/// Renames an entry of the source when the offer arrives. The sender has then listed its root, and
+/// nothing else.
 struct Renaming {
     inbox: TreeInbox,
     from: PathBuf,
@@ -58,7 +59,10 @@ impl TreePolicy for Renaming {
 }
 
 fn rename_after_listing(b: &Node, from: PathBuf, to: PathBuf) {
-    b.transfer.receive_trees("tree", Renaming { inbox: TreeInbox::new(b.inbox()).delete(true), from, to });
+    b.transfer.receive_trees(
+        "tree",
+        Renaming { inbox: TreeInbox::new(b.inbox()).delete(true), from, to },
+    );
 }
 
 /// The listing lacks the new name, so the copy under the old name is the only one.
@@ -74,10 +78,13 @@ async fn entry_that_moves_after_the_listing_keeps_its_copy() {
     assert!(copy.join("drafts/thesis").exists());
 }
 
-/// No listing has the entry: it leaves a directory before its listing, and enters the root after its listing.
+/// No listing has the entry: it leaves a directory before its listing, and enters the root after
+/// its listing.
 #[tokio::test(flavor = "multi_thread")]
 async fn entry_that_moves_behind_the_walk_keeps_its_copy() {
-    for (strict, moved) in [(false, "drafts/thesis"), (false, "drafts/old"), (true, "drafts/thesis")] {
+    for (strict, moved) in
+        [(false, "drafts/thesis"), (false, "drafts/old"), (true, "drafts/thesis")]
+    {
         let (a, b) = (Node::new(1), Node::new(2));
         let copy = mirrored(&a, &b, &["drafts/old/notes", "drafts/thesis", "gone"]).await;
         fs::remove_file(a.tree().join("gone")).unwrap();
@@ -97,7 +104,8 @@ struct Logging(TreeInbox, PathBuf);
 
 impl TreePolicy for Logging {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        // The new files must have times after the start, although the clock of the file system lags.
+        // The new files must have times after the start, although the clock of the file system
+        // lags.
         std::thread::sleep(std::time::Duration::from_millis(20));
         ["new.log", "new/1.log", "logs/3.log", "logs/2.log"]
             .iter()
@@ -140,7 +148,10 @@ async fn directory_that_only_its_listing_cannot_find_fails() {
     let copy = mirrored(&a, &b, &["odd/photo"]).await;
     vfs.fail(Op::TreeList, 1, 1, io::ErrorKind::NotFound);
     let report = send(&a, &b).await;
-    assert_eq!((failures(&report), report.omitted), (vec![("odd".to_owned(), FailureReason::Unreadable)], 0));
+    assert_eq!(
+        (failures(&report), report.omitted),
+        (vec![("odd".to_owned(), FailureReason::Unreadable)], 0)
+    );
     assert!(copy.join("odd/photo").exists());
 }
 
@@ -202,7 +213,11 @@ async fn nothing_is_removed_after_a_failure_of_the_disk() {
             _ => vfs.fail(Op::TreeWrite, 0, 2, io::ErrorKind::Other),
         }
         let report = send(&a, &b).await;
-        assert_eq!((report.removed, &failures(&report)[0]), (0, &(String::new(), reason)), "{report:?}");
+        assert_eq!(
+            (report.removed, &failures(&report)[0]),
+            (0, &(String::new(), reason)),
+            "{report:?}"
+        );
         assert!(copy.join("old/photo").exists() && copy.join("replaced/photo").exists());
         vfs.set_free(u64::MAX);
         assert_eq!(send(&a, &b).await.removed, 4);
@@ -242,11 +257,18 @@ async fn limit_shows_its_entries_in_a_dry_run_and_leaves_no_hidden_files() {
         let mut request = TreeRequest::from(TreeOptions { dry_run, ..mirror() });
         request.max_delete = Some(1);
         request.options.on_entry = Some(Arc::new(move |path, outcome| {
-            noting.lock().unwrap().extend((*outcome == EntryOutcome::Removed).then(|| path.to_owned()));
+            noting
+                .lock()
+                .unwrap()
+                .extend((*outcome == EntryOutcome::Removed).then(|| path.to_owned()));
         }));
         put(&a.tree(), &format!("new{run}"), b"");
-        let error =
-            a.transfer.send_tree_with(a.tree(), vec![(b.addr(), request)]).await.remove(0).unwrap_err();
+        let error = a
+            .transfer
+            .send_tree_with(a.tree(), vec![(b.addr(), request)])
+            .await
+            .remove(0)
+            .unwrap_err();
         assert!(error.to_string().contains("over the limit of 1"), "{error}");
         assert_eq!(*removed.lock().unwrap(), ["d/3", "d", "1", "2"].map(Path::new));
         assert_eq!(b.hidden(true), [""; 0]);
@@ -274,9 +296,12 @@ async fn source_in_the_destination_is_refused() {
     std::os::unix::fs::symlink(tree.join("build/deep"), a.dir.path().join("link")).unwrap();
     let named = TreeOptions { source: Some("site".to_owned()), ..mirror() };
     for source in [tree.clone(), tree.join("build"), a.dir.path().join("link")] {
-        for options in
-            [mirror(), named.clone(), TreeOptions { dry_run: true, ..mirror() }, TreeOptions::new("tree")]
-        {
+        for options in [
+            mirror(),
+            named.clone(),
+            TreeOptions { dry_run: true, ..mirror() },
+            TreeOptions::new("tree"),
+        ] {
             let error = send_over(&a, &b, &source, options).await.unwrap_err();
             assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
         }
@@ -357,10 +382,13 @@ async fn destination_behind_a_bind_mount_is_found_in_the_source() {
     let mut missing = TreeOptions { dry_run: true, ..mirror() };
     missing.send.name = Some("missing".to_owned());
     for options in [missing, TreeOptions { dry_run: true, ..mirror() }, mirror()] {
-        let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err().to_string();
+        let error =
+            a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err().to_string();
         assert!(error.contains("the destination is backup"), "{error}");
     }
-    assert!(a.tree().join("backup/tree/kept").exists() && !a.tree().join("backup/tree/file").exists());
+    assert!(
+        a.tree().join("backup/tree/kept").exists() && !a.tree().join("backup/tree/file").exists()
+    );
 }
 
 /// Such a receiver takes the greeting for a comment, and removes without a question.
@@ -379,8 +407,10 @@ async fn earlier_receiver_gets_no_manifest_if_its_destination_holds_the_source()
     };
     let mut options = mirror();
     options.send.idle_timeout = std::time::Duration::from_secs(5);
-    let (sent, _held) =
-        tokio::join!(a.transfer.send_tree(b.local_addr(), a.tree().join("build"), options), receiving);
+    let (sent, _held) = tokio::join!(
+        a.transfer.send_tree(b.local_addr(), a.tree().join("build"), options),
+        receiving
+    );
     let error = sent.unwrap_err().to_string();
     assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
 }
@@ -390,7 +420,8 @@ async fn lock_above_the_source_is_no_overlap() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
     put(&a.tree(), "tree/index", b"");
-    let _lock = RealVfs.open_dir(a.tree().parent().unwrap()).unwrap().lock_dir(Path::new("tree")).unwrap();
+    let _lock =
+        RealVfs.open_dir(a.tree().parent().unwrap()).unwrap().lock_dir(Path::new("tree")).unwrap();
     a.transfer.send_tree(b.addr(), a.tree().join("tree"), mirror()).await.unwrap();
     assert!(b.inbox().join("tree/index").exists());
 }
@@ -403,7 +434,8 @@ async fn source_of_an_earlier_sender_is_not_removed() {
     ["tree/build/index", "tree/stale/index"].iter().for_each(|path| put(&b.inbox(), path, b""));
     let source = fs::metadata(b.inbox().join("tree/build")).unwrap();
     let created = source.created().unwrap().duration_since(std::time::UNIX_EPOCH).unwrap();
-    let text = format!("octopii origin {} {} {}", source.ino(), created.as_secs(), created.subsec_nanos());
+    let text =
+        format!("octopii origin {} {} {}", source.ino(), created.as_secs(), created.subsec_nanos());
     let origin = [&[1; 32], &Digest::of(text.as_bytes()).0[..16], &[1; 16]].concat();
     // With the flags for removal and for an origin.
     let body = [&[2 | 128], &opening(7, b"tree")[7..], &origin].concat();

@@ -1,5 +1,5 @@
-//! Directory format by hand. The messages follow `docs/formats/tree.md` and do not use the encoders and
-//! decoders of the crate.
+//! Directory format by hand. The messages follow `docs/formats/tree.md` and do not use the encoders
+//! and decoders of the crate.
 
 use octopii_transfer::{Digest, TransferId};
 use octopii_transport::{Acceptor, Endpoint, StreamKind};
@@ -38,13 +38,24 @@ impl RawTree {
     }
 
     /// Opens a transfer with these flags. Returns the flags of the answer.
-    pub(crate) async fn open_with(from: &Node, to: &Node, flags: u8, id: u128, name: &str) -> (Self, u8) {
+    pub(crate) async fn open_with(
+        from: &Node,
+        to: &Node,
+        flags: u8,
+        id: u128,
+        name: &str,
+    ) -> (Self, u8) {
         let mut hand = Self::silent(&from.endpoint, to).await;
         let mut opening = opening(id, name.as_bytes());
         opening[6] = flags;
         hand.write(&opening).await;
         let (tag, body) = hand.read().await;
-        assert_eq!((tag, &body[2..]), (READY, name.as_bytes()), "{}", String::from_utf8_lossy(&body));
+        assert_eq!(
+            (tag, &body[2..]),
+            (READY, name.as_bytes()),
+            "{}",
+            String::from_utf8_lossy(&body)
+        );
         (hand, body[0])
     }
 
@@ -69,7 +80,9 @@ impl RawTree {
     /// Returns the next message, except alive messages and the greeting.
     pub(crate) async fn read(&mut self) -> (u8, Vec<u8>) {
         match self.raw.read_but(ALIVE).await {
-            (EXCLUDE, body) if body.starts_with(b"#octopii:source ") => self.raw.read_but(ALIVE).await,
+            (EXCLUDE, body) if body.starts_with(b"#octopii:source ") => {
+                self.raw.read_but(ALIVE).await
+            }
             other => other,
         }
     }
@@ -170,7 +183,9 @@ impl RawTree {
             assert_eq!(tag, DONE, "{}", String::from_utf8_lossy(&body));
             assert_eq!(body[40..48], [0; 8], "nothing was to be removed");
             assert_eq!(body[48..], Digest::of(&self.manifest).0);
-            return std::array::from_fn(|n| u64::from_le_bytes(body[n * 8..n * 8 + 8].try_into().unwrap()));
+            return std::array::from_fn(|n| {
+                u64::from_le_bytes(body[n * 8..n * 8 + 8].try_into().unwrap())
+            });
         }
     }
 }
@@ -205,9 +220,16 @@ fn told(rest: &mut &[u8], with_reason: u8) -> Told {
 
 /// Encodes the version and an open message. The source is always the same.
 pub(crate) fn opening(id: u128, name: &[u8]) -> Vec<u8> {
-    let body =
-        [&[0][..], &id.to_le_bytes(), &[9; 32], &[4, name.len() as u8], &0u32.to_le_bytes(), b"tree", name]
-            .concat();
+    let body = [
+        &[0][..],
+        &id.to_le_bytes(),
+        &[9; 32],
+        &[4, name.len() as u8],
+        &0u32.to_le_bytes(),
+        b"tree",
+        name,
+    ]
+    .concat();
     [&[1][..], &message(1, &body)].concat()
 }
 
@@ -246,7 +268,8 @@ pub(crate) fn content(entry: u64, content: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn content_with(entry: u64, content: &[u8], digest: Digest) -> Vec<u8> {
-    [&entry.to_le_bytes()[..], &[0], &digest.0, &(content.len() as u32).to_le_bytes(), content].concat()
+    [&entry.to_le_bytes()[..], &[0], &digest.0, &(content.len() as u32).to_le_bytes(), content]
+        .concat()
 }
 
 /// Encodes verdicts. `first` is the number of the first entry.
@@ -256,7 +279,8 @@ pub(crate) fn verdicts(first: u64, verdicts: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn results(entries: &[u64]) -> Vec<u8> {
-    let records: Vec<u8> = entries.iter().flat_map(|n| [&n.to_le_bytes()[..], &[0]].concat()).collect();
+    let records: Vec<u8> =
+        entries.iter().flat_map(|n| [&n.to_le_bytes()[..], &[0]].concat()).collect();
     message(RESULTS, &[&(entries.len() as u16).to_le_bytes()[..], &records].concat())
 }
 

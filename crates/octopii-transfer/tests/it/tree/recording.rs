@@ -25,7 +25,8 @@ impl RecordingDir {
         }
         path.iter().fold(PathBuf::new(), |dir, name| {
             let names = self.0.names(&dir).unwrap_or_default();
-            let folded = |name: &OsStr| name.to_string_lossy().to_lowercase().replace("e\u{301}", "\u{e9}");
+            let folded =
+                |name: &OsStr| name.to_string_lossy().to_lowercase().replace("e\u{301}", "\u{e9}");
             let same = names.into_iter().find(|there| folded(there) == folded(name));
             dir.join(same.unwrap_or_else(|| name.to_owned()))
         })
@@ -85,7 +86,11 @@ impl VfsDir for RecordingDir {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
-        Ok(Arc::new(RecordingFile(self.0.open(&self.spelled(path), mode)?, self.1.clone(), path.to_owned())))
+        Ok(Arc::new(RecordingFile(
+            self.0.open(&self.spelled(path), mode)?,
+            self.1.clone(),
+            path.to_owned(),
+        )))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -108,7 +113,8 @@ impl VfsDir for RecordingDir {
             return Err(io::Error::other("a power cut could leave this name without its content"));
         }
         self.name_changed(to);
-        self.1.run(Op::TreeRename, || self.0.rename(&self.spelled(from), &self.spelled(to), replace))
+        self.1
+            .run(Op::TreeRename, || self.0.rename(&self.spelled(from), &self.spelled(to), replace))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -122,7 +128,12 @@ impl VfsDir for RecordingDir {
         Ok(())
     }
 
-    fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
+    fn set_attributes(
+        &self,
+        path: &Path,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> io::Result<()> {
         self.1.perhaps_fail(Op::TreeAttributes)?;
         self.1.set_synced(path, false);
         self.0.set_attributes(&self.spelled(path), mode, modified)

@@ -34,7 +34,10 @@ async fn send_with(
         delete: true,
         on_entry: Some(Arc::new(move |path, outcome| {
             if *outcome == EntryOutcome::Removed {
-                assert!(telling.lock().unwrap().insert(path.to_str().unwrap().to_owned()), "told twice");
+                assert!(
+                    telling.lock().unwrap().insert(path.to_str().unwrap().to_owned()),
+                    "told twice"
+                );
             }
         })),
         ..TreeOptions::new("tree")
@@ -111,9 +114,12 @@ async fn excluded_files_are_neither_sent_nor_removed() {
     symlink("../../cache", tree.join("d/cache")).unwrap();
     fs::remove_dir_all(a.tree().join("gone")).unwrap();
     let (foretold, _) =
-        send_with(&a, &b, |options| TreeOptions { dry_run: true, ..excluding(options) }).await.unwrap();
+        send_with(&a, &b, |options| TreeOptions { dry_run: true, ..excluding(options) })
+            .await
+            .unwrap();
     let (report, removed) = send_with(&a, &b, excluding).await.unwrap();
-    let expected = ["d/cache.txt", "gone/x/1", "gone/x/2", "gone/x/more", "gone/y"].map(str::to_owned).into();
+    let expected =
+        ["d/cache.txt", "gone/x/1", "gone/x/2", "gone/x/more", "gone/y"].map(str::to_owned).into();
     assert_eq!((removed, report.failed), (expected, 0));
     assert_eq!((foretold.removed, foretold.failed), (report.removed, 0));
     assert_eq!(names(&tree), ["a", "b", "d", "gone", "keep", "there.log"]);
@@ -123,7 +129,9 @@ async fn excluded_files_are_neither_sent_nor_removed() {
     fs::remove_file(tree.join("d/cache")).unwrap();
     // Without the patterns, the receiver removes these files.
     let (report, _) =
-        send_with(&a, &b, |options| TreeOptions { links: Links::KeepInside, ..options }).await.unwrap();
+        send_with(&a, &b, |options| TreeOptions { links: Links::KeepInside, ..options })
+            .await
+            .unwrap();
     assert_eq!(failures(&report), [("link.log".to_owned(), FailureReason::Link)]);
     fs::remove_file(a.tree().join("link.log")).unwrap();
     send(&a, &b).await.unwrap();
@@ -148,7 +156,9 @@ async fn other_file_system_removes_nothing() {
 async fn failed_entry_protects_only_its_own_content() {
     let (a, b) = nodes();
     send(&a, &b).await.unwrap();
-    b.open_trees(|inbox| inbox.delete(true).limits(TreeLimits { depth: 1, ..TreeLimits::default() }));
+    b.open_trees(|inbox| {
+        inbox.delete(true).limits(TreeLimits { depth: 1, ..TreeLimits::default() })
+    });
     for path in ["b", "gone/x/1", "gone/y"] {
         fs::remove_file(a.tree().join(path)).unwrap();
     }
@@ -160,7 +170,8 @@ async fn failed_entry_protects_only_its_own_content() {
     assert!(["d/1", "gone/x/1"].iter().all(|path| b.inbox().join("tree").join(path).exists()));
 }
 
-/// The sender marks a directory that was replaced while it was read. Senders of version 0.1.0 omit an entry.
+/// The sender marks a directory that was replaced while it was read. Senders of version 0.1.0 omit
+/// an entry.
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_listing_removes_nothing() {
     for is_extended in [true, false] {
@@ -171,8 +182,12 @@ async fn incomplete_listing_removes_nothing() {
             RawTree::open_with(&a, &b, if is_extended { 0b10_0010 } else { 0b10 }, 7, "tree").await;
         match is_extended {
             true => {
-                hand.extended_page(&[directory(b"d"), [end(), vec![2]].concat(), [end(), vec![0]].concat()])
-                    .await;
+                hand.extended_page(&[
+                    directory(b"d"),
+                    [end(), vec![2]].concat(),
+                    [end(), vec![0]].concat(),
+                ])
+                .await;
             }
             false => hand.tell(&[directory(b"d"), end(), vec![5, 1, b'e', 7, 0], end()]).await,
         }
@@ -192,8 +207,7 @@ async fn removal_needs_both_sides() {
     assert_eq!((plain.removed, plain.failed), (0, 0));
     b.open_trees(|inbox| inbox);
     let error = send(&a, &b).await.unwrap_err();
-    let is_refused =
-        matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Rejected);
+    let is_refused = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == FailureCode::Rejected);
     assert!(is_refused, "{error}");
     let now = read_tree(&b.inbox().join("tree"));
     assert_eq!(now.keys().collect::<Vec<_>>(), before.keys().collect::<Vec<_>>());
@@ -234,7 +248,8 @@ async fn mount_points_are_not_removed() {
     }
     vfs.mount("tree/mounted");
     // A dry run reports the same outcomes.
-    let (foretold, _) = send_with(&a, &b, |options| TreeOptions { dry_run: true, ..options }).await.unwrap();
+    let (foretold, _) =
+        send_with(&a, &b, |options| TreeOptions { dry_run: true, ..options }).await.unwrap();
     let (report, removed) = send(&a, &b).await.unwrap();
     assert_eq!(failures(&report), [("mounted".to_owned(), FailureReason::NameConflict)]);
     assert_eq!((foretold.failures, foretold.removed), (report.failures, report.removed));
@@ -242,8 +257,8 @@ async fn mount_points_are_not_removed() {
     assert!(b.inbox().join("tree/mounted/precious").exists());
 }
 
-/// On this file system, names are not case-sensitive. After a rename at the source, the receiver still lists
-/// the old name. Removing it would delete the renamed file.
+/// On this file system, names are not case-sensitive. After a rename at the source, the receiver
+/// still lists the old name. Removing it would delete the renamed file.
 #[tokio::test(flavor = "multi_thread")]
 async fn case_insensitive_rename_removes_nothing() {
     let vfs = RecordingVfs::default();
@@ -274,15 +289,16 @@ fn is_refused(sent: Result<(TreeReport, BTreeSet<String>), TransferError>) -> bo
     matches!(sent, Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Rejected)
 }
 
-/// A sender chooses its source, but not its node id. Another node that names the same source gets a directory
-/// of its own.
+/// A sender chooses its source, but not its node id. Another node that names the same source gets a
+/// directory of its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_creator_and_operators_update_directory() {
     let (a, b, liar) = (Node::new(1), Node::new(2), Node::new(3));
     let operator = Node::on(operators_endpoint(4), octopii_vfs::RealVfs::shared(), quick());
     b.open_trees(|inbox| inbox.delete(true));
     let claimed = |options| TreeOptions { source: Some("photos".to_owned()), ..options };
-    let fill = || ["1", "2", "3", "4"].iter().for_each(|name| put(&a.tree(), name, name.as_bytes()));
+    let fill =
+        || ["1", "2", "3", "4"].iter().for_each(|name| put(&a.tree(), name, name.as_bytes()));
     let there = || names(&b.inbox().join("tree"));
     fill();
     send_with(&a, &b, claimed).await.unwrap();
@@ -291,14 +307,19 @@ async fn only_creator_and_operators_update_directory() {
     let mut options = claimed(TreeOptions::new("tree"));
     for dry_run in [true, false] {
         (options.delete, options.dry_run) = (true, dry_run);
-        let error = liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap_err();
+        let error =
+            liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap_err();
         assert!(error.to_string().contains("it came from another node"), "{error}");
         assert_eq!(names(&b.inbox()), ["tree"]);
     }
     for (delete, dry_run) in [(false, true), (false, false), (true, true), (true, false)] {
         (options.delete, options.dry_run) = (delete, dry_run);
         let report = liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap();
-        assert_eq!((report.name.to_str(), report.removed), (Some("tree (1)"), 0), "{delete} {dry_run}");
+        assert_eq!(
+            (report.name.to_str(), report.removed),
+            (Some("tree (1)"), 0),
+            "{delete} {dry_run}"
+        );
     }
     assert_eq!(fs::read(b.inbox().join("tree/1")).unwrap(), b"1");
     assert_eq!(there(), ["1", "2", "3", "4"]);
@@ -332,7 +353,8 @@ async fn update_does_not_change_the_owner() {
     assert_eq!(names(&b.inbox().join("tree")), ["f", "precious"]);
 }
 
-/// Without creation times, a directory with the same inode and nothing else in common can be a new one.
+/// Without creation times, a directory with the same inode and nothing else in common can be a new
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn removal_requires_more_than_the_inode() {
     let vfs = RecordingVfs::default();
@@ -363,8 +385,8 @@ async fn unrestored_directory_time_is_reported() {
     put(&a.tree(), "f", b"");
     send(&a, &b).await.unwrap();
     put(&b.inbox(), "tree/gone", b"");
-    // Modes and times of the root are set first when it is complete, and again after the removal. The second
-    // call fails.
+    // Modes and times of the root are set first when it is complete, and again after the removal.
+    // The second call fails.
     vfs.fail(Op::TreeAttributes, 1, 1, ErrorKind::Other);
     let (report, removed) = send(&a, &b).await.unwrap();
     assert_eq!(failures(&report), [(String::new(), FailureReason::Io)]);
@@ -395,16 +417,20 @@ async fn interrupted_removal_continues() {
             });
         }
     };
-    let mut options = TreeOptions { delete: true, on_entry: Some(Arc::new(cut)), ..TreeOptions::new("tree") };
+    let mut options =
+        TreeOptions { delete: true, on_entry: Some(Arc::new(cut)), ..TreeOptions::new("tree") };
     options.send.retries = 5;
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert!(report.retries >= 1 && report.is_complete(), "{report:?}");
-    assert!(report.removed_before >= 1024 && report.removed + report.removed_before <= 1102, "{report:?}");
+    assert!(
+        report.removed_before >= 1024 && report.removed + report.removed_before <= 1102,
+        "{report:?}"
+    );
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
 }
 
-/// The receiver changes the mode of the directory to remove its content. One entry cannot be removed, so the
-/// mode must be restored.
+/// The receiver changes the mode of the directory to remove its content. One entry cannot be
+/// removed, so the mode must be restored.
 #[tokio::test(flavor = "multi_thread")]
 async fn mode_is_restored_after_failed_removal() {
     let vfs = RecordingVfs::default();

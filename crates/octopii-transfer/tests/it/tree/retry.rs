@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, EntryOutcome, Existing, SendOptions, SourceError, TransferError, TransferId, TreeInbox,
-    TreeOptions,
+    ChunkSource, EntryOutcome, Existing, SendOptions, SourceError, TransferError, TransferId,
+    TreeInbox, TreeOptions,
 };
 
 use super::raw_tree::{RawTree, content, end, file, file_with, large_meta, opening};
@@ -18,14 +18,16 @@ use crate::recording::{Op, RecordingVfs};
 
 const MIB: u64 = 1 << 20;
 
-/// Returns options that call `act` when the receiver has stored the first file. A large file is still in
-/// transfer then.
+/// Returns options that call `act` when the receiver has stored the first file. A large file is
+/// still in transfer then.
 fn once_stored(retries: u32, act: impl Fn() + Send + Sync + 'static) -> TreeOptions {
     let done = AtomicBool::new(false);
-    let send = SendOptions { retries, rate_limit: NonZeroU64::new(12 * MIB), ..SendOptions::new("tree") };
+    let send =
+        SendOptions { retries, rate_limit: NonZeroU64::new(12 * MIB), ..SendOptions::new("tree") };
     TreeOptions {
         on_entry: Some(Arc::new(move |_, outcome| {
-            if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed) {
+            if matches!(outcome, EntryOutcome::Stored { .. }) && !done.swap(true, Ordering::Relaxed)
+            {
                 act();
             }
         })),
@@ -60,7 +62,8 @@ async fn directory_transfer_resumes_after_lost_connection() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     long_source(&a);
-    let error = a.transfer.send_tree(b.addr(), a.tree(), once_stored(0, cut(&a, &b))).await.unwrap_err();
+    let error =
+        a.transfer.send_tree(b.addr(), a.tree(), once_stored(0, cut(&a, &b))).await.unwrap_err();
     assert!(matches!(error, TransferError::Lost(_)), "{error}");
     // A new name, so that all files are sent again.
     let mut options = once_stored(3, cut(&a, &b));
@@ -74,8 +77,8 @@ async fn directory_transfer_resumes_after_lost_connection() {
     assert_eq!(names(&b.inbox()), ["second", "tree"], "a second directory was created");
 }
 
-/// An open handle to a removed directory lists no names. With this listing, the next attempt would remove all
-/// files at the receiver.
+/// An open handle to a removed directory lists no names. With this listing, the next attempt would
+/// remove all files at the receiver.
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_source_removes_nothing() {
     let (a, b) = (Node::new(1), Node::new(2));
@@ -117,8 +120,8 @@ async fn time_limit_includes_all_attempts() {
     assert!(matches!(error, TransferError::Timeout { .. }), "{error}");
 }
 
-/// A sender can start again before the receiver has noticed the lost connection. The new attempt must end the
-/// old one, but no other transfer.
+/// A sender can start again before the receiver has noticed the lost connection. The new attempt
+/// must end the old one, but no other transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_attempt_replaces_previous_one() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
@@ -148,9 +151,9 @@ async fn new_attempt_replaces_previous_one() {
     assert_eq!(third.expect_done().await, [0, 0, 0, 1, 0]);
 }
 
-/// The connection is lost while the receiver syncs a large file. The file then changes, but keeps its size.
-/// The next attempt sends the new time, and must not combine it with the old content. Later transfers would
-/// report the file as unchanged.
+/// The connection is lost while the receiver syncs a large file. The file then changes, but keeps
+/// its size. The next attempt sends the new time, and must not combine it with the old content.
+/// Later transfers would report the file as unchanged.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_chunk_is_not_stored_as_newer_version() {
     let vfs = RecordingVfs::default();
@@ -161,7 +164,8 @@ async fn late_chunk_is_not_stored_as_newer_version() {
         file_with(b"large", old.len() as u64, 0o644, [seconds, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
     };
     let send = |content: &[u8]| {
-        let options = SendOptions { meta: large_meta(TransferId(7), 0), ..SendOptions::new("octopii.tree") };
+        let options =
+            SendOptions { meta: large_meta(TransferId(7), 0), ..SendOptions::new("octopii.tree") };
         let (transfer, addr, chunk) =
             (a.transfer.clone(), b.addr(), ChunkSource::Memory(content.to_vec().into()));
         tokio::spawn(async move { transfer.send(addr, &chunk, options).await })
@@ -179,16 +183,20 @@ async fn late_chunk_is_not_stored_as_newer_version() {
     send(&new).await.unwrap().expect("the second attempt still waits for its own version");
     second.finish_manifest().await;
     assert_eq!(second.expect_done().await, [1, new.len() as u64, 0, 1, 0]);
-    assert!(fs::read(b.inbox().join("tree/large")).unwrap() == new, "the old content has the new time");
+    assert!(
+        fs::read(b.inbox().join("tree/large")).unwrap() == new,
+        "the old content has the new time"
+    );
 }
 
-/// The sender loses the last acknowledgement. Its next attempt updates the complete directory. For another
-/// transfer, the name is not available.
+/// The sender loses the last acknowledgement. Its next attempt updates the complete directory. For
+/// another transfer, the name is not available.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_after_lost_ack_updates_same_directory() {
     for existing in [Existing::Refuse, Existing::Skip] {
         let (a, b) = (Node::new(1), Node::new(2));
-        let (endpoint, addr, runtime) = (a.endpoint.clone(), b.addr(), tokio::runtime::Handle::current());
+        let (endpoint, addr, runtime) =
+            (a.endpoint.clone(), b.addr(), tokio::runtime::Handle::current());
         let is_cut = AtomicBool::new(false);
         let inbox = TreeInbox::new(b.inbox()).existing(existing).on_received(move |_| {
             if !is_cut.swap(true, Ordering::Relaxed) {

@@ -15,23 +15,35 @@ use octopii_transfer::{
 use super::{chmod, counts, failures, put, read_tree};
 use crate::nodes::{Node, content, names};
 
-/// Creates files with sizes around the limits, empty directories, and unusual names, modes and times. Returns
-/// the number of files.
+/// Creates files with sizes around the limits, empty directories, and unusual names, modes and
+/// times. Returns the number of files.
 fn create_files(node: &Node) -> usize {
     let tree = node.tree();
     let sizes = [0, 1, 4096, (1 << 20) - 1, 1 << 20, (1 << 20) + 1, 3_000_000];
     for (i, size) in sizes.into_iter().enumerate() {
         put(&tree, &format!("sizes/{i}"), &content(size));
     }
-    let odd =
-        ["a b", "-rf", "a:b", "back\\slash", "..a", "\u{e9}\u{4e16}", "%s", "*", ".hidden", "\u{202e}exe"];
+    let odd = [
+        "a b",
+        "-rf",
+        "a:b",
+        "back\\slash",
+        "..a",
+        "\u{e9}\u{4e16}",
+        "%s",
+        "*",
+        ".hidden",
+        "\u{202e}exe",
+    ];
     for name in odd {
         put(&tree.join("odd"), name, name.as_bytes());
     }
     fs::write(tree.join("odd").join(OsStr::from_bytes(b"\xff\xfe")), "not text").unwrap();
     fs::write(tree.join("odd").join("x".repeat(255)), "long").unwrap();
     fs::create_dir_all(tree.join("empty/in/empty")).unwrap();
-    for (name, mode) in [("m0", 0o600), ("m1", 0o755), ("m2", 0o4755), ("m3", 0o1777), ("m4", 0o444)] {
+    for (name, mode) in
+        [("m0", 0o600), ("m1", 0o755), ("m2", 0o4755), ("m3", 0o1777), ("m4", 0o444)]
+    {
         put(&tree, &format!("modes/{name}"), b"x");
         chmod(&tree.join("modes").join(name), mode);
     }
@@ -63,8 +75,8 @@ async fn directory_arrives_unchanged_and_is_sent_once() {
     assert_eq!(TreeReport { duration, sent_bytes, ..theirs.report }, report);
     assert_eq!(sent_bytes, report.stored_bytes);
 
-    // Repeat the transfer without changes. Then change the content of one file and the mode of another, and
-    // add a file.
+    // Repeat the transfer without changes. Then change the content of one file and the mode of
+    // another, and add a file.
     let again = a.send_tree(&b).await.unwrap();
     assert_eq!((counts(&again), again.stored_bytes), ((0, files, 7, 0), 0));
     assert_eq!(again.manifest, report.manifest);
@@ -108,7 +120,10 @@ async fn many_small_files_arrive() {
     let stored = |(_, outcome): &&(_, EntryOutcome)| matches!(outcome, EntryOutcome::Stored { .. });
     assert_eq!(seen.iter().filter(stored).count(), 3000);
     let last = *progress.lock().unwrap().last().unwrap();
-    assert_eq!((last.peer, last.phase, last.total), (b.addr(), Phase::Finishing, Some(last.verified)));
+    assert_eq!(
+        (last.peer, last.phase, last.total),
+        (b.addr(), Phase::Finishing, Some(last.verified))
+    );
     let last = last.tree.unwrap();
     assert!(last.complete && (last.found, last.settled) == (3000, 3000), "{last:?}");
     assert_eq!(last.found_bytes, last.settled_bytes);
@@ -173,8 +188,8 @@ async fn what_cannot_be_read_ends_the_tree_only_if_asked() {
     assert!(matches!(error, TransferError::Source(SourceError::Unreadable { .. })), "{error}");
 }
 
-/// With checksums, the receiver detects changes that keep size and time. If only the time differs, the file
-/// is not sent.
+/// With checksums, the receiver detects changes that keep size and time. If only the time differs,
+/// the file is not sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn checksums_detect_changes_with_equal_times() {
     let (a, b) = (Node::new(1), Node::new(2));
@@ -220,11 +235,13 @@ async fn only_directories_of_the_same_source_are_updated() {
     assert_eq!(a.send_tree(&b).await.unwrap().name.to_str(), Some("tree (3)"));
     assert_eq!(names(&b.inbox().join("tree (1)")), ["theirs"]);
 
-    for (existing, code) in [(Existing::Skip, FailureCode::Skipped), (Existing::Refuse, FailureCode::Exists)]
+    for (existing, code) in
+        [(Existing::Skip, FailureCode::Skipped), (Existing::Refuse, FailureCode::Exists)]
     {
         b.open_trees(|inbox| inbox.existing(existing));
         let error = a.send_tree(&b).await.unwrap_err();
-        let is_refused = matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == code);
+        let is_refused =
+            matches!(&error, TransferError::Refused { refusal, .. } if refusal.code == code);
         assert!(is_refused, "{existing}: {error}");
     }
     b.open_trees(|inbox| inbox.existing(Existing::Replace));
@@ -259,7 +276,8 @@ async fn only_directories_are_trees_and_somebody_must_take_them() {
     let options = || SendOptions::new("tree");
     let error = a.transfer.send_tree(b.addr(), &file, options()).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotADirectory(_))), "{error}");
-    let error = a.transfer.send_tree(b.addr(), file.with_file_name("no"), options()).await.unwrap_err();
+    let error =
+        a.transfer.send_tree(b.addr(), file.with_file_name("no"), options()).await.unwrap_err();
     assert!(matches!(error, TransferError::Source(SourceError::NotFound(_))), "{error}");
     let named = SendOptions { name: Some("other".to_owned()), ..options() };
     let report = a.transfer.send_tree(b.addr(), a.tree(), named).await.unwrap();
@@ -292,16 +310,20 @@ async fn progress_moves_within_a_large_file() {
     let _open = [&b, &c].map(|peer| peer.open_trees(|inbox| inbox));
     put(&a.tree(), "model", &content(4 << 20));
     for (name, peers) in [("alone", vec![b.addr()]), ("relayed", vec![b.addr(), c.addr()])] {
-        let (mut plan, seen) = (octopii_transfer::TransferPlan::push(), Arc::new(Mutex::new(Vec::new())));
+        let (mut plan, seen) =
+            (octopii_transfer::TransferPlan::push(), Arc::new(Mutex::new(Vec::new())));
         let told = Arc::clone(&seen);
-        plan.set_purpose("tree".into()).set_name(Some(name.into())).set_rate_limit(2_000_000.try_into().ok());
+        plan.set_purpose("tree".into())
+            .set_name(Some(name.into()))
+            .set_rate_limit(2_000_000.try_into().ok());
         plan.on_progress(Arc::new(move |now| told.lock().unwrap().push(now)));
         for sent in a.transfer.execute(a.tree().into(), peers.clone(), plan).await {
             sent.unwrap();
         }
         for peer in peers {
             let seen = seen.lock().unwrap();
-            let bytes: Vec<_> = seen.iter().filter(|it| it.peer == peer).map(|it| it.verified).collect();
+            let bytes: Vec<_> =
+                seen.iter().filter(|it| it.peer == peer).map(|it| it.verified).collect();
             assert!(bytes.is_sorted() && bytes.last() == Some(&(4 << 20)), "{name}: {bytes:?}");
             assert!(bytes.iter().any(|it| (1..4 << 20).contains(it)), "{name}: {bytes:?}");
         }

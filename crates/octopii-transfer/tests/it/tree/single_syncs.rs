@@ -23,7 +23,11 @@ fn nodes() -> (Node, Node, RecordingVfs) {
 
 /// Returns the unsynced paths, except the receiver's hidden files.
 fn unsynced(vfs: &RecordingVfs) -> Vec<PathBuf> {
-    vfs.unsynced().unwrap().into_iter().filter(|path| !path.to_string_lossy().contains(".octopii-")).collect()
+    vfs.unsynced()
+        .unwrap()
+        .into_iter()
+        .filter(|path| !path.to_string_lossy().contains(".octopii-"))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -94,8 +94,13 @@ pub(crate) fn set_time(path: &Path, seconds: i64) {
 
 /// Encodes an ACL that lets one further user read.
 pub(crate) fn acl(user: u32) -> Vec<u8> {
-    let entries =
-        [(1u16, 7u16, u32::MAX), (2, 4, user), (4, 5, u32::MAX), (16, 5, u32::MAX), (32, 0, u32::MAX)];
+    let entries = [
+        (1u16, 7u16, u32::MAX),
+        (2, 4, user),
+        (4, 5, u32::MAX),
+        (16, 5, u32::MAX),
+        (32, 0, u32::MAX),
+    ];
     let encode = |(tag, bits, id): (u16, u16, u32)| {
         [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat()
     };
@@ -109,7 +114,8 @@ impl Node {
         to: &Node,
         adjust: impl FnOnce(&mut TreeRequest),
     ) -> Result<TreeReport, TransferError> {
-        let mut request = TreeRequest::from(TreeOptions { delete: true, ..TreeOptions::new("tree") });
+        let mut request =
+            TreeRequest::from(TreeOptions { delete: true, ..TreeOptions::new("tree") });
         request.archive = true;
         adjust(&mut request);
         self.transfer.send_tree_with(self.tree(), vec![(to.addr(), request)]).await.remove(0)

@@ -18,8 +18,8 @@ use crate::recording::RecordingVfs;
 const PACK: u8 = 6;
 const END: u8 = 8;
 
-/// Another user replaces a file or directory of the source by a link, after the sender has listed it. The
-/// sender must not send the target, even if its size and time are equal.
+/// Another user replaces a file or directory of the source by a link, after the sender has listed
+/// it. The sender must not send the target, even if its size and time are equal.
 #[tokio::test(flavor = "multi_thread")]
 async fn target_of_a_new_link_is_not_sent() {
     for (len, of_directory) in [(10, true), (10, false), (3_000_000, true), (3_000_000, false)] {
@@ -32,7 +32,8 @@ async fn target_of_a_new_link_is_not_sent() {
         };
         aged(&a.tree(), "d/f", 1);
         aged(&secret, "f", 2);
-        // The sender lists these directories later. It therefore opens `d` again when it sends the file.
+        // The sender lists these directories later. It therefore opens `d` again when it sends the
+        // file.
         put(&a.tree(), "x/f", b"");
         put(&a.tree(), "y/f", b"");
         let mut acceptor = b.acceptor(StreamKind::Tree).unwrap();
@@ -111,8 +112,8 @@ async fn large_file_changed_after_walk_is_reported() {
     assert_eq!(counts(&report), (0, 0, 1, 1));
 }
 
-/// Some file systems support names and link targets that are too long for the format. The sender reports them
-/// and sends the rest.
+/// Some file systems support names and link targets that are too long for the format. The sender
+/// reports them and sends the rest.
 #[tokio::test(flavor = "multi_thread")]
 async fn too_long_name_is_reported() {
     let odd = RecordingVfs::default();
@@ -142,7 +143,8 @@ async fn too_long_name_is_reported() {
     b.open_trees(|inbox| inbox.delete(true).links(true));
     put(&b.inbox(), "tree/d/theirs", b"");
     for dry_run in [true, false] {
-        let options = TreeOptions { delete: true, links: Links::Skip, dry_run, ..TreeOptions::new("tree") };
+        let options =
+            TreeOptions { delete: true, links: Links::Skip, dry_run, ..TreeOptions::new("tree") };
         fs::remove_file(a.tree().join("l")).unwrap_or(());
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         assert_eq!((report.removed, report.failed), (1, 2), "{report:?}");

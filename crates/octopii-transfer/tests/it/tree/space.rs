@@ -62,7 +62,11 @@ async fn update_needs_room_for_one_file() {
         let (a, b, disk) = nodes(capacity);
         for version in [1, 2] {
             for (n, size) in sizes.into_iter().enumerate() {
-                put(&a.tree(), &n.to_string(), &vec![version; size as usize + usize::from(version)]);
+                put(
+                    &a.tree(),
+                    &n.to_string(),
+                    &vec![version; size as usize + usize::from(version)],
+                );
             }
             let dry_run = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
             if version == 2 {

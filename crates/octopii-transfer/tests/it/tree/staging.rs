@@ -13,7 +13,8 @@ use crate::recording::{Op, RecordingVfs};
 
 const PART: &str = ".octopii-00000000000000000000000000000007.part";
 
-/// Creates the files of a killed receiver, also in a read-only directory that the source does not have.
+/// Creates the files of a killed receiver, also in a read-only directory that the source does not
+/// have.
 fn leave_files(b: &Node) {
     let tree = b.inbox().join("tree");
     for dir in ["", "d", "gone"].map(|dir| tree.join(dir)) {
@@ -79,11 +80,15 @@ async fn file_is_written_in_its_own_directory() {
     let (tree, own) = (b.inbox().join("tree"), staging_name());
     let looking = async {
         let has_small = || names(&tree.join("d")).iter().any(|name| name.ends_with(".new"));
-        eventually("both files", || has_small() && !names(&tree.join("e").join(&own)).is_empty()).await;
+        eventually("both files", || has_small() && !names(&tree.join("e").join(&own)).is_empty())
+            .await;
         vfs.release();
     };
     let (sent, ()) = tokio::join!(a.send_tree(&b), looking);
-    assert_eq!((counts(&sent.unwrap()), names(&b.inbox())), ((2, 0, 3, 0), vec!["tree".to_owned()]));
+    assert_eq!(
+        (counts(&sent.unwrap()), names(&b.inbox())),
+        ((2, 0, 3, 0), vec!["tree".to_owned()])
+    );
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));
 }
 
@@ -108,7 +113,10 @@ async fn shared_directory_keeps_its_bits_and_its_parent_is_untouched() {
 async fn second_receiver_is_locked_out() {
     let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
     b.open_trees(|inbox| inbox);
-    c.transfer.receive_trees("tree", octopii_transfer::TreeInbox::new(b.inbox()).existing(Existing::Replace));
+    c.transfer.receive_trees(
+        "tree",
+        octopii_transfer::TreeInbox::new(b.inbox()).existing(Existing::Replace),
+    );
     let mut hand = RawTree::open(&a, &b).await;
     hand.page(&[directory(b"d"), file(b"f", 1)]).await;
     let error = a.send_tree(&c).await.unwrap_err();
@@ -142,7 +150,8 @@ async fn own_files_in_the_source_are_ignored() {
     assert_eq!((counts(&report), report.removed, b.hidden(true)), ((0, 1, 2, 0), 1, vec![]));
 }
 
-/// With `max_incoming: 1`, the directory takes the only slot. Its large files must not need another one.
+/// With `max_incoming: 1`, the directory takes the only slot. Its large files must not need another
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_and_its_files_share_a_slot() {
     let options = TransferOptions { max_incoming: 1, ..quick() };

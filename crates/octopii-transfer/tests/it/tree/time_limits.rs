@@ -12,8 +12,8 @@ use crate::nodes::{Node, endpoint, eventually, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 use crate::recording::RecordingVfs;
 
-/// If checksums are compared, the receiver reads all files of a page before it answers. Meanwhile it holds
-/// the lock of the directory. It must stop when the sender disconnects.
+/// If checksums are compared, the receiver reads all files of a page before it answers. Meanwhile
+/// it holds the lock of the directory. It must stop when the sender disconnects.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_sender_releases_lock() {
     let vfs = RecordingVfs::default();
@@ -34,8 +34,8 @@ async fn lost_sender_releases_lock() {
     // The same sender starts again.
     let (mut second, _) = RawTree::open_with(&a, &b, 1, 7, "tree").await;
     second.tell(&entries).await;
-    // These messages exceed the capacity of the queue. The busy receiver therefore does not read the end of
-    // the stream.
+    // These messages exceed the capacity of the queue. The busy receiver therefore does not read
+    // the end of the stream.
     for n in 0..8 {
         second.tell(&[[&file(format!("a{n}").as_bytes(), 1)[..], &[0; 32]].concat()]).await;
     }
@@ -52,14 +52,15 @@ async fn lost_sender_releases_lock() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    let mut third = timeout(Duration::from_secs(12), following).await.expect("the tree is still locked");
+    let mut third =
+        timeout(Duration::from_secs(12), following).await.expect("the tree is still locked");
     third.page(&[end()]).await;
     third.finish_manifest().await;
     third.expect_done().await;
 }
 
-/// The receiver repeats its progress and reports that it works, but has no result. The test takes some
-/// seconds, because it waits for both limits.
+/// The receiver repeats its progress and reports that it works, but has no result. The test takes
+/// some seconds, because it waits for both limits.
 #[tokio::test(flavor = "multi_thread")]
 async fn receiver_without_results_times_out() {
     let a = Node::new(1);
@@ -95,7 +96,8 @@ async fn receiver_without_results_times_out() {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        let options = SendOptions { idle_timeout: Duration::from_millis(400), ..SendOptions::new("tree") };
+        let options =
+            SendOptions { idle_timeout: Duration::from_millis(400), ..SendOptions::new("tree") };
         let sent = tokio::select! {
             sent = timeout(Duration::from_secs(60), a.transfer.send_tree(c.local_addr(), a.tree(), options)) => sent,
             ((), ()) = async { tokio::join!(tree, chunk) } => unreachable!("neither ends"),

@@ -3,9 +3,13 @@
 use std::fs;
 use std::time::Duration;
 
-use octopii_transfer::{ChunkSource, Digest, FailureCode, Receipt, SendOptions, TransferError, TransferId};
+use octopii_transfer::{
+    ChunkSource, Digest, FailureCode, Receipt, SendOptions, TransferError, TransferId,
+};
 
-use super::raw_tree::{RawTree, content, content_with, end, file, given_up, large_meta, packs, unpack};
+use super::raw_tree::{
+    RawTree, content, content_with, end, file, given_up, large_meta, packs, unpack,
+};
 use crate::compressed::frame;
 use crate::nodes::{Node, names};
 use crate::raw::message;
@@ -19,11 +23,18 @@ fn nodes() -> (Node, Node) {
 }
 
 /// Sends a chunk of packs for the directory transfer with the id `tree`.
-async fn ship(a: &Node, b: &Node, tree: u128, number: u64, chunk: Vec<u8>) -> Result<Receipt, TransferError> {
+async fn ship(
+    a: &Node,
+    b: &Node,
+    tree: u128,
+    number: u64,
+    chunk: Vec<u8>,
+) -> Result<Receipt, TransferError> {
     let meta = large_meta(TransferId(tree), number);
     // Also limits the time for which a refused chunk is offered again.
     let idle_timeout = Duration::from_secs(2);
-    let options = SendOptions { meta, resume: false, idle_timeout, ..SendOptions::new("octopii.packs") };
+    let options =
+        SendOptions { meta, resume: false, idle_timeout, ..SendOptions::new("octopii.packs") };
     a.transfer.send(b.addr(), &ChunkSource::Memory(chunk.into()), options).await
 }
 
@@ -43,7 +54,8 @@ fn beside(b: &Node) -> Vec<String> {
 async fn unpack_assigns_files_to_entries() {
     let (a, b) = nodes();
     let (mut hand, _) = RawTree::open_with(&a, &b, 8, 7, "tree").await;
-    let told = [file(b"a", 3), file(b"b", 3), file(b"c", 1000), file(b"d", 3), file(b"e", 3), end()];
+    let told =
+        [file(b"a", 3), file(b"b", 3), file(b"c", 1000), file(b"d", 3), file(b"e", 3), end()];
     hand.page(&told).await;
     // The second pack is compressed. This receiver needs no file of the third one.
     let first = packs(&[content(0, b"one"), content(1, b"not"), content(2, b"two")]);
@@ -84,7 +96,8 @@ async fn unrequested_packs_are_refused() {
     assert_eq!(refused(ship(&c, &b, 7, 1, chunk.clone()).await), rejected, "of somebody else");
     assert_eq!(refused(ship(&a, &b, 8, 1, chunk.clone()).await), rejected, "of another tree");
     assert_eq!(refused(ship(&a, &b, 7, 1, vec![0; 32 * MIB + 1]).await), FailureCode::TooLarge);
-    let endless = SendOptions { meta: large_meta(TransferId(7), 1), ..SendOptions::new("octopii.packs") };
+    let endless =
+        SendOptions { meta: large_meta(TransferId(7), 1), ..SendOptions::new("octopii.packs") };
     let stream = a.transfer.send_stream(b.addr(), std::io::Cursor::new(chunk.clone()), endless);
     assert_eq!(refused(stream.await), FailureCode::TooLarge, "of unknown length");
     // At the end of the transfer, the receiver removes all remaining chunks.
@@ -104,12 +117,17 @@ async fn invalid_unpack_ends_the_transfer() {
     let one = packs(&[content(0, b"one")]);
     let len = one.len() as u64;
     let zeroes = [&1u16.to_le_bytes()[..], &content(0, &[0; 1000])].concat();
-    let compressed = message(13, &[&(zeroes.len() as u32).to_le_bytes()[..], &frame(&zeroes)].concat());
+    let compressed =
+        message(13, &[&(zeroes.len() as u32).to_le_bytes()[..], &frame(&zeroes)].concat());
     let cut = one[..one.len() - 1].to_vec();
     let lies = [&[6][..], &1_000_000u32.to_le_bytes(), &[0; 100]].concat();
     let cases: [(&str, Vec<u8>, Vec<u8>); 14] = [
         ("another chunk", one.clone(), unpack(2, 0, true, &[0])),
-        ("a chunk that is gone", one.clone(), [unpack(1, 0, true, &[0]), unpack(1, 0, true, &[1])].concat()),
+        (
+            "a chunk that is gone",
+            one.clone(),
+            [unpack(1, 0, true, &[0]), unpack(1, 0, true, &[1])].concat(),
+        ),
         ("too few", one.clone(), unpack(1, 0, true, &[0, 1])),
         ("too many", packs(&[content(0, b"one"), content(1, b"two")]), unpack(1, 0, true, &[0])),
         ("behind the end", one.clone(), unpack(1, len, true, &[0])),
@@ -121,7 +139,11 @@ async fn invalid_unpack_ends_the_transfer() {
         ("something else", message(4, &[0; 100]), unpack(1, 0, true, &[0])),
         ("compressed, and not agreed on", compressed, unpack(1, 0, true, &[0])),
         ("not asked for", one.clone(), unpack(1, 0, true, &[2])),
-        ("one file twice", packs(&[content(0, b"one"), content(1, b"one")]), unpack(1, 0, true, &[0, 0])),
+        (
+            "one file twice",
+            packs(&[content(0, b"one"), content(1, b"one")]),
+            unpack(1, 0, true, &[0, 0]),
+        ),
     ];
     for (id, (what, chunk, message)) in (100..).zip(cases) {
         let mut hand = RawTree::open_as(&a, &b, id, &id.to_string()).await;
@@ -133,7 +155,9 @@ async fn invalid_unpack_ends_the_transfer() {
         assert!(left.is_empty() || left == ["a"], "{what}: {left:?}");
         assert!(beside(&b).is_empty(), "{what}");
     }
-    for bad in [vec![0; 18], unpack(1, 0, true, &[0])[5..31].to_vec(), [&[0; 16][..], &[2, 0, 0]].concat()] {
+    for bad in
+        [vec![0; 18], unpack(1, 0, true, &[0])[5..31].to_vec(), [&[0; 16][..], &[2, 0, 0]].concat()]
+    {
         let mut hand = RawTree::open(&a, &b).await;
         hand.write(&message(14, &bad)).await;
         hand.expect_fail(7).await;

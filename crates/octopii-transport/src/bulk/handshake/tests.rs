@@ -41,14 +41,17 @@ async fn connect(
 
 /// Pieces around the length of a record. They end with zeroes, which must not count as padding.
 fn pieces() -> Vec<Vec<u8>> {
-    [1, 16_383, 16_384, 16_385, 300_000].map(|len| (0..len).rev().map(|n| (n % 251) as u8).collect()).into()
+    [1, 16_383, 16_384, 16_385, 300_000]
+        .map(|len| (0..len).rev().map(|n| (n % 251) as u8).collect())
+        .into()
 }
 
 #[tokio::test]
 async fn sender_without_the_secret_is_refused() {
     let [one, two, _] = identities();
     for is_client in [true, false] {
-        let attempt = |shown| connect(side(&one, &two, is_client), side(&two, &one, !is_client), shown);
+        let attempt =
+            |shown| connect(side(&one, &two, is_client), side(&two, &one, !is_client), shown);
         attempt(SECRET).await.1.unwrap();
         let error = attempt([6; 32]).await.1.unwrap_err();
         assert!(error.to_string().contains("secret"), "{error}");

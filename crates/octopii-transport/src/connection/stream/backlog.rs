@@ -14,7 +14,8 @@ use super::{ABANDONED, StreamError};
 pub(crate) const PIECE: usize = 256 << 10;
 const QUEUE: usize = 6;
 
-/// Shorter pieces are copied. Until the peer confirms it, a page of a sparse file would keep its whole block in memory.
+/// Shorter pieces are copied. Until the peer confirms it, a page of a sparse file would keep its
+/// whole block in memory.
 const COPIED: usize = PIECE / 2;
 
 /// The result of [`SendStream::stopped`](super::SendStream::stopped).
@@ -76,10 +77,17 @@ impl Feed {
             while !part.is_empty() {
                 let pieces = self.pieces.as_ref().ok_or(StreamError::Finished)?;
                 let Ok(place) = pieces.reserve().await else {
-                    return Err(self.stopped().await?.map_or(StreamError::Finished, StreamError::Stopped));
+                    return Err(self
+                        .stopped()
+                        .await?
+                        .map_or(StreamError::Finished, StreamError::Stopped));
                 };
                 let piece = part.split_to(part.len().min(PIECE));
-                place.send(if piece.len() < COPIED { Bytes::copy_from_slice(&piece) } else { piece });
+                place.send(if piece.len() < COPIED {
+                    Bytes::copy_from_slice(&piece)
+                } else {
+                    piece
+                });
             }
         }
         Ok(())
@@ -107,7 +115,9 @@ impl Feed {
     pub(super) async fn stopped(&self) -> Outcome {
         let mut outcome = self.outcome.clone();
         let known = outcome.wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
-        known.unwrap_or_else(|| Err(StreamError::ConnectionLost("the runtime has shut down".to_owned())))
+        known.unwrap_or_else(|| {
+            Err(StreamError::ConnectionLost("the runtime has shut down".to_owned()))
+        })
     }
 }
 

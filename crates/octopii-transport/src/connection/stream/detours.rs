@@ -1,7 +1,8 @@
 //! Detours: parts of a received stream that arrive on a bulk connection.
 //!
-//! A detour stands between two bytes of the QUIC stream. It takes no byte before the reader has reached that place, and
-//! the sender continues on QUIC only after the detour has ended. The reader therefore cannot pass a detour with content.
+//! A detour stands between two bytes of the QUIC stream. It takes no byte before the reader has
+//! reached that place, and the sender continues on QUIC only after the detour has ended. The reader
+//! therefore cannot pass a detour with content.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -70,8 +71,9 @@ impl Detours {
 }
 
 impl Entrance {
-    /// Waits until the reader has read `at` bytes from QUIC, and returns the queue from which it reads next. Dropping
-    /// the queue ends the detour. Returns `None` if the reader is gone. Cancel-safe.
+    /// Waits until the reader has read `at` bytes from QUIC, and returns the queue from which it
+    /// reads next. Dropping the queue ends the detour. Returns `None` if the reader is gone.
+    /// Cancel-safe.
     pub(crate) async fn begin(&self, at: u64) -> Option<mpsc::Sender<Bytes>> {
         let (reached, queue) = oneshot::channel();
         self.0.send(Detour { at, reached }).await.ok()?;
@@ -80,7 +82,8 @@ impl Entrance {
 }
 
 impl DetourReader {
-    /// Waits for the next bytes of a stream that has read `offset` bytes from QUIC. As cancel-safe as `quic`.
+    /// Waits for the next bytes of a stream that has read `offset` bytes from QUIC. As cancel-safe
+    /// as `quic`.
     pub(super) fn or_quic<F: Future>(
         &mut self,
         offset: u64,

@@ -22,7 +22,11 @@ pub(crate) struct QuicSend {
 }
 
 impl QuicSend {
-    pub(super) fn new(inner: quinn::SendStream, account: Option<SendAccount>, in_use: Option<InUse>) -> Self {
+    pub(super) fn new(
+        inner: quinn::SendStream,
+        account: Option<SendAccount>,
+        in_use: Option<InUse>,
+    ) -> Self {
         Self { inner, done: false, written: 0, account, _in_use: in_use }
     }
 
@@ -53,7 +57,8 @@ impl QuicSend {
         Ok(())
     }
 
-    /// Writes the start of `data` and removes it there. Returns its length, or 0 if the account has no room.
+    /// Writes the start of `data` and removes it there. Returns its length, or 0 if the account has
+    /// no room.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -68,10 +73,14 @@ impl QuicSend {
                 written => written,
             },
             Some(0) => Poll::Ready(Ok(0)),
-            Some(room) if data.iter().map(|part| part.len() as u64).sum::<u64>() <= room => write(data),
+            Some(room) if data.iter().map(|part| part.len() as u64).sum::<u64>() <= room => {
+                write(data)
+            }
             Some(room) => {
-                let first = data.iter_mut().find(|part| !part.is_empty()).expect("data exceeds the room");
-                let written = ready!(write(&mut [first.slice(..room.min(first.len() as u64) as usize)]))?;
+                let first =
+                    data.iter_mut().find(|part| !part.is_empty()).expect("data exceeds the room");
+                let written =
+                    ready!(write(&mut [first.slice(..room.min(first.len() as u64) as usize)]))?;
                 first.advance(written);
                 Poll::Ready(Ok(written))
             }

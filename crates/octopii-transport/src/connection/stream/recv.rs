@@ -13,8 +13,8 @@ use crate::connection::credit::RecvAccount;
 /// Length of a frame header in bytes.
 const HEADER: usize = 4;
 
-/// Maximum length of frames that are copied out of the received data. Otherwise, a small frame would keep 64
-/// KiB of datagrams in memory.
+/// Maximum length of frames that are copied out of the received data. Otherwise, a small frame
+/// would keep 64 KiB of datagrams in memory.
 const COPIED: usize = 16 << 10;
 
 /// Maximum number of bytes per read from quinn, which locks the connection meanwhile.
@@ -58,7 +58,8 @@ impl RecvStream {
         self.inner.id().index()
     }
 
-    /// Reports to the peer how far this side has read. The counterpart of [`SendStream::set_bulk`](crate::SendStream::set_bulk).
+    /// Reports to the peer how far this side has read. The counterpart of
+    /// [`SendStream::set_bulk`](crate::SendStream::set_bulk).
     pub fn set_bulk(&mut self) {
         if let Some(account) = &mut self.account {
             account.set_bulk();
@@ -89,8 +90,8 @@ impl RecvStream {
         }
     }
 
-    /// Returns the next bytes without copying them, at most `max`. Returns `None` at the end of the stream.
-    /// Cancel-safe.
+    /// Returns the next bytes without copying them, at most `max`. Returns `None` at the end of the
+    /// stream. Cancel-safe.
     pub async fn read_chunk(&mut self, max: usize) -> Result<Option<Bytes>, StreamError> {
         if !self.partial.is_empty() {
             let n = self.partial.len().min(max);
@@ -104,8 +105,8 @@ impl RecvStream {
         Ok(Some(self.ready.split_to(n)))
     }
 
-    /// Fills `parts` with the buffers that have arrived, in order. Returns the number of filled parts, or
-    /// `None` at the end of the stream.
+    /// Fills `parts` with the buffers that have arrived, in order. Returns the number of filled
+    /// parts, or `None` at the end of the stream.
     ///
     /// Waits until it can fill at least one part, unless `parts` is empty. Cheaper per byte than
     /// [`read_chunk`](Self::read_chunk), but the buffers have no maximum length. Cancel-safe.
@@ -119,9 +120,9 @@ impl RecvStream {
                 Read::Detour(bytes) => self.ready = bytes,
                 Read::Quic(filled) => {
                     let filled = filled.map_err(read_error)?;
-                    return Ok(
-                        filled.inspect(|filled| self.count(parts[..*filled].iter().map(Bytes::len).sum()))
-                    );
+                    return Ok(filled.inspect(|filled| {
+                        self.count(parts[..*filled].iter().map(Bytes::len).sum())
+                    }));
                 }
             }
         }
@@ -142,19 +143,21 @@ impl RecvStream {
         Ok(())
     }
 
-    /// Copies the bytes that have arrived to `out`, which must have room for at least one. Fails at the end of the stream.
-    /// Cancel-safe.
+    /// Copies the bytes that have arrived to `out`, which must have room for at least one. Fails at
+    /// the end of the stream. Cancel-safe.
     #[doc(hidden)]
     pub async fn read_into(&mut self, out: &mut (dyn BufMut + Send)) -> Result<(), StreamError> {
         if self.received().is_empty() {
             let mut room = out.limit(READ_STEP);
-            let read = self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
+            let read =
+                self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
             match read {
                 Read::Detour(bytes) => self.ready = bytes,
                 Read::Quic(read) => return self.count_copied(read),
             }
         }
-        let earlier = self.read_chunk(out.remaining_mut()).await?.ok_or(StreamError::UnexpectedEnd)?;
+        let earlier =
+            self.read_chunk(out.remaining_mut()).await?.ok_or(StreamError::UnexpectedEnd)?;
         out.put_slice(&earlier);
         Ok(())
     }
@@ -167,8 +170,8 @@ impl RecvStream {
         if len == 0 { Err(StreamError::UnexpectedEnd) } else { Ok(()) }
     }
 
-    /// Returns the length of the next frame in bytes, without reading the frame. Returns `None` at the end of
-    /// the stream. Cancel-safe.
+    /// Returns the length of the next frame in bytes, without reading the frame. Returns `None` at
+    /// the end of the stream. Cancel-safe.
     ///
     /// Fails with [`StreamError::FrameTooLarge`] if the frame is longer than `limit` bytes.
     pub async fn frame_len(&mut self, limit: usize) -> Result<Option<usize>, StreamError> {
@@ -183,16 +186,21 @@ impl RecvStream {
                 };
             }
             if !self.fill().await? {
-                return if self.received().is_empty() { Ok(None) } else { Err(StreamError::UnexpectedEnd) };
+                return if self.received().is_empty() {
+                    Ok(None)
+                } else {
+                    Err(StreamError::UnexpectedEnd)
+                };
             }
         }
     }
 
-    /// Reads the next frame. Returns `None` at the end of the stream. Cancel-safe: the next call continues
-    /// with the bytes that have arrived.
+    /// Reads the next frame. Returns `None` at the end of the stream. Cancel-safe: the next call
+    /// continues with the bytes that have arrived.
     ///
-    /// If the frame is longer than `limit` bytes, fails with [`StreamError::FrameTooLarge`] before reading
-    /// its content. Memory grows with the received bytes, and the announced length alone takes at most 64 KiB.
+    /// If the frame is longer than `limit` bytes, fails with [`StreamError::FrameTooLarge`] before
+    /// reading its content. Memory grows with the received bytes, and the announced length alone
+    /// takes at most 64 KiB.
     pub async fn read_frame(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
         let Some(len) = self.frame_len(limit).await? else { return Ok(None) };
         while let missing @ 1.. = (HEADER + len).saturating_sub(self.received().len()) {
@@ -202,7 +210,8 @@ impl RecvStream {
                 self.partial.reserve(self.ready.len() + step);
                 self.partial.extend_from_slice(&std::mem::take(&mut self.ready));
                 let mut room = (&mut self.partial).limit(step);
-                let read = self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
+                let read =
+                    self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
                 match read {
                     Read::Detour(bytes) => self.partial.extend_from_slice(&bytes),
                     Read::Quic(read) => self.count_copied(read)?,
@@ -216,8 +225,8 @@ impl RecvStream {
 
     /// Returns the next frame if it has arrived completely. Never waits.
     ///
-    /// Also returns `None` if the frame is too long or the stream has ended. [`read_frame`](Self::read_frame)
-    /// reports these cases.
+    /// Also returns `None` if the frame is too long or the stream has ended.
+    /// [`read_frame`](Self::read_frame) reports these cases.
     pub fn received_frame(&mut self, limit: usize) -> Option<Bytes> {
         let mut received = self.received();
         let len = received.try_get_u32_le().ok()? as usize;
@@ -251,8 +260,8 @@ impl RecvStream {
         if self.partial.is_empty() { &self.ready } else { &self.partial }
     }
 
-    /// Waits for more bytes. Returns `false` at the end of the stream. Copies the new bytes only if earlier
-    /// ones are still unread.
+    /// Waits for more bytes. Returns `false` at the end of the stream. Copies the new bytes only if
+    /// earlier ones are still unread.
     async fn fill(&mut self) -> Result<bool, StreamError> {
         let Some(chunk) = self.receive(READ_STEP).await? else { return Ok(false) };
         if self.received().is_empty() {

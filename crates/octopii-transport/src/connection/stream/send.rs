@@ -17,8 +17,8 @@ const REPORT_PRIORITY: i32 = 2;
 
 /// Sending half of a stream.
 ///
-/// If it is dropped before [`finish`](Self::finish), the stream is reset. The peer then receives an error,
-/// not a truncated message that looks complete.
+/// If it is dropped before [`finish`](Self::finish), the stream is reset. The peer then receives an
+/// error, not a truncated message that looks complete.
 #[derive(Debug)]
 pub struct SendStream {
     route: Route,
@@ -28,7 +28,8 @@ pub struct SendStream {
 #[derive(Debug)]
 enum Route {
     Quic(QuicSend),
-    /// A task owns the QUIC stream. If a bulk connection breaks, it can repeat bytes while nobody writes.
+    /// A task owns the QUIC stream. If a bulk connection breaks, it can repeat bytes while nobody
+    /// writes.
     Task(Feed),
 }
 
@@ -40,7 +41,8 @@ pub(crate) trait Diverter: fmt::Debug + Send + Sync {
     /// Returns whether a bulk connection can pay for a stream with this rate, in bytes per second.
     fn pays_at(&self, rate: u64) -> bool;
 
-    /// Measures the path, for a stream that reaches `offset` with its next write. Returns whether to try a bulk connection.
+    /// Measures the path, for a stream that reaches `offset` with its next write. Returns whether
+    /// to try a bulk connection.
     fn check_path(&mut self, offset: u64) -> bool;
 
     /// Starts the task that sends the rest of the stream.
@@ -68,9 +70,9 @@ impl SendStream {
         }
     }
 
-    /// Declares that the peer can leave the following bytes unread for a long time. They then leave a part of
-    /// the connection's windows to consensus and unary calls. The peer must call [`RecvStream::set_bulk`]
-    /// before it reads them.
+    /// Declares that the peer can leave the following bytes unread for a long time. They then leave
+    /// a part of the connection's windows to consensus and unary calls. The peer must call
+    /// [`RecvStream::set_bulk`] before it reads them.
     ///
     /// Streams of messages and transfers are bulk streams from their start.
     pub fn set_bulk(&mut self) {
@@ -79,8 +81,9 @@ impl SendStream {
         }
     }
 
-    /// Makes the writes of a bulk stream wait while the peer has more unread bytes than a short path needs.
-    /// For a slow reader, they would only take memory on both sides. Call this before the content.
+    /// Makes the writes of a bulk stream wait while the peer has more unread bytes than a short
+    /// path needs. For a slow reader, they would only take memory on both sides. Call this before
+    /// the content.
     #[doc(hidden)]
     pub fn limit_backlog(&mut self) {
         if let Some(account) = self.account() {
@@ -96,7 +99,8 @@ impl SendStream {
         }
     }
 
-    /// Marks a stream with reports about other streams. They are urgent, but no sign of calls beside a transfer.
+    /// Marks a stream with reports about other streams. They are urgent, but no sign of calls
+    /// beside a transfer.
     pub(crate) fn set_reporting(&mut self) {
         self.set_urgent(REPORT_PRIORITY);
         if let Some(account) = self.account() {
@@ -108,7 +112,8 @@ impl SendStream {
         self.diverter = Some(diverter);
     }
 
-    /// States the rate limit of the content, in bytes per second. With a low one, the stream stays on QUIC.
+    /// States the rate limit of the content, in bytes per second. With a low one, the stream stays
+    /// on QUIC.
     #[doc(hidden)]
     pub fn expect_rate(&mut self, limit: Option<NonZeroU64>) {
         if let Some(limit) = limit {
@@ -116,7 +121,8 @@ impl SendStream {
         }
     }
 
-    /// States that about `len` more bytes will follow. A short stream then does not dial a bulk connection.
+    /// States that about `len` more bytes will follow. A short stream then does not dial a bulk
+    /// connection.
     #[doc(hidden)]
     pub fn expect_bytes(&mut self, len: u64) {
         if let (Route::Quic(quic), Some(diverter)) = (&self.route, &mut self.diverter) {
@@ -124,8 +130,8 @@ impl SendStream {
         }
     }
 
-    /// Writes all of `data`, and waits for flow control. Not cancel-safe: a dropped call may have written a
-    /// part.
+    /// Writes all of `data`, and waits for flow control. Not cancel-safe: a dropped call may have
+    /// written a part.
     pub async fn write_all(&mut self, data: &[u8]) -> Result<(), StreamError> {
         self.write_chunk(Bytes::copy_from_slice(data)).await
     }
@@ -148,7 +154,9 @@ impl SendStream {
         let Route::Quic(quic) = &self.route else { return };
         let written = quic.written();
         let offset = written + data.iter().map(|part| part.len() as u64).sum::<u64>();
-        let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) else { return };
+        let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) else {
+            return;
+        };
         let (feed, backlog, owner) = backlog::channel(written);
         if let Route::Quic(quic) = std::mem::replace(&mut self.route, Route::Task(feed)) {
             diverter.take_over(quic, backlog, owner);
@@ -157,8 +165,10 @@ impl SendStream {
 
     /// Writes a frame: its length as a little-endian `u32`, then its bytes. Not cancel-safe.
     pub async fn write_frame(&mut self, frame: &[u8]) -> Result<(), StreamError> {
-        let len = u32::try_from(frame.len())
-            .map_err(|_| StreamError::FrameTooLarge { len: frame.len() as u64, limit: u32::MAX as usize })?;
+        let len = u32::try_from(frame.len()).map_err(|_| StreamError::FrameTooLarge {
+            len: frame.len() as u64,
+            limit: u32::MAX as usize,
+        })?;
         let mut whole = BytesMut::with_capacity(4 + frame.len());
         whole.put_u32_le(len);
         whole.put_slice(frame);
@@ -183,8 +193,8 @@ impl SendStream {
         }
     }
 
-    /// Sets the priority on a busy connection. Streams with higher values send first. Raft starts with 1,
-    /// calls and messages with 0, transfers with -1.
+    /// Sets the priority on a busy connection. Streams with higher values send first. Raft starts
+    /// with 1, calls and messages with 0, transfers with -1.
     pub fn set_priority(&self, priority: i32) {
         match &self.route {
             Route::Quic(quic) => quic.set_priority(priority),
@@ -210,11 +220,11 @@ impl SendStream {
         }
     }
 
-    /// Waits until the peer's transport has received everything up to [`finish`](Self::finish), then returns
-    /// `None`. If the peer stops reading before that, returns its error code.
+    /// Waits until the peer's transport has received everything up to [`finish`](Self::finish),
+    /// then returns `None`. If the peer stops reading before that, returns its error code.
     ///
-    /// The application of the peer may not have read the data yet. A long stream can exceed the peer's buffers, and then
-    /// waits for that application. Cancel-safe.
+    /// The application of the peer may not have read the data yet. A long stream can exceed the
+    /// peer's buffers, and then waits for that application. Cancel-safe.
     pub async fn stopped(&mut self) -> Result<Option<u32>, StreamError> {
         match &mut self.route {
             Route::Quic(quic) => quic.stopped().boxed().await,

@@ -9,8 +9,8 @@ use crate::{CertificateHash, ClusterId, Identity, IdentityError, PeerIdentity};
 /// Public key of an authority.
 pub(crate) type Signer = [u8; 32];
 
-/// Authorities that can sign revocations, in order of precedence. The issuer of the node's own certificate
-/// comes first.
+/// Authorities that can sign revocations, in order of precedence. The issuer of the node's own
+/// certificate comes first.
 #[derive(Debug, Clone)]
 pub(crate) struct Authorities {
     keys: Vec<Signer>,
@@ -25,8 +25,8 @@ pub(crate) struct Verified {
 }
 
 impl Authorities {
-    /// Maximum number of invalid signatures that a node checks in the list of a peer. Some are normal during
-    /// a change of authorities, but each check costs time.
+    /// Maximum number of invalid signatures that a node checks in the list of a peer. Some are
+    /// normal during a change of authorities, but each check costs time.
     pub(crate) const MAX_UNSIGNED: usize = 16;
 
     pub(crate) fn of(identity: &Identity) -> Self {
@@ -49,9 +49,13 @@ impl Authorities {
         self.keys.iter().find(|key| verify(key, &statement, &entry.signature)).copied()
     }
 
-    /// Returns the revocations with valid signatures, and the number of invalid ones. Stops when more than
-    /// `max_unsigned` are invalid.
-    pub(crate) fn verify(&self, entries: Vec<Revocation>, max_unsigned: usize) -> (Vec<Verified>, usize) {
+    /// Returns the revocations with valid signatures, and the number of invalid ones. Stops when
+    /// more than `max_unsigned` are invalid.
+    pub(crate) fn verify(
+        &self,
+        entries: Vec<Revocation>,
+        max_unsigned: usize,
+    ) -> (Vec<Verified>, usize) {
         let mut signed = Vec::new();
         let mut unsigned = 0;
         for revocation in entries {
@@ -67,8 +71,8 @@ impl Authorities {
 
 /// A set of revocations. For each subject, it contains the latest revocation of each authority.
 ///
-/// The order in which revocations arrive does not matter. A revocation by one authority never replaces one by
-/// another authority.
+/// The order in which revocations arrive does not matter. A revocation by one authority never
+/// replaces one by another authority.
 #[derive(Debug)]
 pub(crate) struct RevocationList {
     entries: BTreeMap<RevocationSubject, BTreeMap<Signer, Revocation>>,
@@ -84,8 +88,8 @@ pub(crate) struct Added {
     pub(crate) new: Vec<RevocationSubject>,
     /// Number of new revocations for subjects that were already revoked.
     pub(crate) renewed: usize,
-    /// Number of revocations rejected because the list is full. Their subjects may still be revoked by
-    /// another authority.
+    /// Number of revocations rejected because the list is full. Their subjects may still be revoked
+    /// by another authority.
     pub(crate) refused: usize,
     /// Number of revocations rejected because their authority is no longer trusted.
     pub(crate) untrusted: usize,
@@ -101,8 +105,8 @@ impl RevocationList {
     /// Maximum number of revoked nodes and certificates.
     pub(crate) const MAX: usize = 4096;
 
-    /// Maximum number of revocations. During a change of authorities, two of them can revoke the same
-    /// subject.
+    /// Maximum number of revocations. During a change of authorities, two of them can revoke the
+    /// same subject.
     pub(crate) const MAX_ENTRIES: usize = 2 * Self::MAX;
 
     pub(crate) fn new(authorities: Authorities) -> Self {
@@ -135,9 +139,10 @@ impl RevocationList {
 
     /// Returns the nodes that other authorities have revoked, but `signer` has not.
     pub(crate) fn not_signed_by(&self, signer: &Signer) -> Vec<RevocationSubject> {
-        let not_signed_by = |(subject, by): &(&RevocationSubject, &BTreeMap<Signer, Revocation>)| {
-            matches!(subject, RevocationSubject::Node(_)) && !by.contains_key(signer)
-        };
+        let not_signed_by =
+            |(subject, by): &(&RevocationSubject, &BTreeMap<Signer, Revocation>)| {
+                matches!(subject, RevocationSubject::Node(_)) && !by.contains_key(signer)
+            };
         self.entries.iter().filter(not_signed_by).map(|(subject, _)| *subject).collect()
     }
 
@@ -147,8 +152,8 @@ impl RevocationList {
 
     /// Encodes all revocations in the order of their authorities.
     ///
-    /// A peer that trusts fewer authorities stops after a few signatures that it cannot verify. Revocations
-    /// by the first authority must therefore come first.
+    /// A peer that trusts fewer authorities stops after a few signatures that it cannot verify.
+    /// Revocations by the first authority must therefore come first.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut entries: Vec<_> = self.entries.values().flatten().collect();
         entries.sort_by_key(|(signer, _)| self.authorities.precedence(signer));
@@ -157,12 +162,14 @@ impl RevocationList {
 
     /// Decodes a list and returns the revocations that may be new. Does not verify signatures.
     pub(crate) fn unknown(&self, bytes: &[u8]) -> Result<Vec<Revocation>, IdentityError> {
-        // With a single authority, an older revocation of the same subject cannot be new: it is from the same
-        // authority, or invalid.
+        // With a single authority, an older revocation of the same subject cannot be new: it is
+        // from the same authority, or invalid.
         let only_one = self.authorities.keys.len() == 1;
         let is_known = |entry: &Revocation| {
             self.entries.get(&entry.subject).is_some_and(|known| {
-                known.values().any(|known| known == entry || only_one && known.signed_at >= entry.signed_at)
+                known
+                    .values()
+                    .any(|known| known == entry || only_one && known.signed_at >= entry.signed_at)
             })
         };
         Ok(parse(bytes)?.into_iter().filter(|entry| !is_known(entry)).collect())
@@ -170,8 +177,8 @@ impl RevocationList {
 
     /// Adds verified revocations as long as there is room.
     ///
-    /// If an authority has revoked the same subject twice, the later revocation remains. All nodes thus end
-    /// up with the same list.
+    /// If an authority has revoked the same subject twice, the later revocation remains. All nodes
+    /// thus end up with the same list.
     pub(crate) fn add(&mut self, verified: Vec<Verified>) -> Added {
         let mut added = Added::default();
         let mut count: usize = self.entries.values().map(BTreeMap::len).sum();
@@ -205,12 +212,13 @@ impl RevocationList {
         added
     }
 
-    /// Replaces the trusted authorities, and removes revocations by others. Returns the number of subjects
-    /// that are no longer revoked.
+    /// Replaces the trusted authorities, and removes revocations by others. Returns the number of
+    /// subjects that are no longer revoked.
     pub(crate) fn trust(&mut self, authorities: Authorities) -> usize {
         self.authorities = authorities;
-        let count =
-            |entries: &BTreeMap<_, BTreeMap<_, _>>| -> usize { entries.values().map(BTreeMap::len).sum() };
+        let count = |entries: &BTreeMap<_, BTreeMap<_, _>>| -> usize {
+            entries.values().map(BTreeMap::len).sum()
+        };
         let before = self.entries.len();
         let entries_before = count(&self.entries);
         self.entries.retain(|_, by| {
@@ -244,7 +252,8 @@ mod tests {
 
     #[test]
     fn only_signed_revocations_are_accepted() {
-        let (ours, theirs) = (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
+        let (ours, theirs) =
+            (ClusterAuthority::generate().unwrap(), ClusterAuthority::generate().unwrap());
         let identity = ours.issue(1).unwrap();
         let hash = ours.issue(9).unwrap().hash();
         let good = [
@@ -252,7 +261,9 @@ mod tests {
             ours.revoke(RevocationSubject::Certificate(hash), 6).unwrap(),
         ];
         let taken = |list: &RevocationList, bytes: &[u8]| {
-            Ok::<_, IdentityError>(list.authorities().verify(list.unknown(bytes)?, Authorities::MAX_UNSIGNED))
+            Ok::<_, IdentityError>(
+                list.authorities().verify(list.unknown(bytes)?, Authorities::MAX_UNSIGNED),
+            )
         };
         let mut list = empty(&identity);
         let bytes: Vec<u8> = good.iter().flat_map(Revocation::to_bytes).collect();
@@ -269,7 +280,10 @@ mod tests {
         let foreign = theirs.revoke(RevocationSubject::Node(7), 5).unwrap().to_bytes();
         assert_eq!(taken(&list, &foreign).unwrap(), (vec![], 1));
         let (none, seen) = taken(&list, &foreign.repeat(100)).unwrap();
-        assert!(none.is_empty() && seen == Authorities::MAX_UNSIGNED + 1, "checked {seen} bad signatures");
+        assert!(
+            none.is_empty() && seen == Authorities::MAX_UNSIGNED + 1,
+            "checked {seen} bad signatures"
+        );
 
         assert_eq!(list.add(verified.clone()).new.len(), 2);
         assert!(list.add(verified).is_nothing());
@@ -290,7 +304,9 @@ mod tests {
         let old = ClusterAuthority::generate().unwrap();
         let new = old.successor().unwrap();
         let mut list = empty(&old.issue(1).unwrap().trusting(&new).unwrap());
-        let by = |authority: &ClusterAuthority, id| authority.revoke(RevocationSubject::Node(id), 1).unwrap();
+        let by = |authority: &ClusterAuthority, id| {
+            authority.revoke(RevocationSubject::Node(id), 1).unwrap()
+        };
         let entries = vec![by(&old, 1), by(&new, 2), by(&old, 3)];
         let (verified, _) = list.authorities().verify(entries, 0);
         list.add(verified.clone());
@@ -320,7 +336,11 @@ mod tests {
         assert_eq!((added.new.len(), added.refused), (RevocationList::MAX, 10));
         let generation = list.generation();
         let late = |id, signed_at| Verified {
-            revocation: Revocation { subject: RevocationSubject::Node(id), signed_at, ..one.clone() },
+            revocation: Revocation {
+                subject: RevocationSubject::Node(id),
+                signed_at,
+                ..one.clone()
+            },
             signer,
         };
         assert_eq!(list.add(vec![late(1 << 40, 1)]), Added { refused: 1, ..Added::default() });

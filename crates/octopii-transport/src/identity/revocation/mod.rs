@@ -41,14 +41,14 @@ pub enum RevokeError {
 pub enum RevocationSubject {
     /// All certificates of a node, including future ones. The node id can never be used again.
     ///
-    /// The revocation ends with the authority that signed it. After a change of authorities, the new one must
-    /// sign it again: see [`Endpoint::sign_again`](crate::Endpoint::sign_again). The issuing node does this
-    /// when it starts, and before it drops the old authority.
+    /// The revocation ends with the authority that signed it. After a change of authorities, the
+    /// new one must sign it again: see [`Endpoint::sign_again`](crate::Endpoint::sign_again). The
+    /// issuing node does this when it starts, and before it drops the old authority.
     Node(NodeId),
     /// One certificate, for example the old one after a renewal.
     ///
-    /// This is not enough after a theft of the key: the thief may have renewed the certificate. Revoke the
-    /// node instead.
+    /// This is not enough after a theft of the key: the thief may have renewed the certificate.
+    /// Revoke the node instead.
     Certificate(CertificateHash),
 }
 
@@ -66,13 +66,14 @@ pub struct Revocation {
 pub trait RevocationStore: Send + Sync + fmt::Debug + 'static {
     /// Replaces the stored revocations with `revocations`, durably.
     ///
-    /// The endpoint calls this outside the async threads, one call at a time. After an error, it calls again
-    /// with the next revocation, even if that one is already in force.
+    /// The endpoint calls this outside the async threads, one call at a time. After an error, it
+    /// calls again with the next revocation, even if that one is already in force.
     fn store(&self, revocations: &[u8]) -> io::Result<()>;
 }
 
 impl Revocation {
-    /// Length of an encoded revocation in bytes: kind (1), node id or hash (32), time (8), signature (64).
+    /// Length of an encoded revocation in bytes: kind (1), node id or hash (32), time (8),
+    /// signature (64).
     pub const LEN: usize = 1 + 32 + 8 + 64;
 
     /// Returns the revoked node or certificate.
@@ -104,7 +105,9 @@ impl Revocation {
         let (signed_at, signature) = rest.split_first_chunk().ok_or(DAMAGED)?;
         let (id, padding) = value.split_first_chunk().ok_or(DAMAGED)?;
         let subject = match kind {
-            1 if padding.iter().all(|b| *b == 0) => RevocationSubject::Node(u64::from_le_bytes(*id)),
+            1 if padding.iter().all(|b| *b == 0) => {
+                RevocationSubject::Node(u64::from_le_bytes(*id))
+            }
             2 => RevocationSubject::Certificate(CertificateHash(*value)),
             _ => return Err(DAMAGED),
         };
@@ -114,19 +117,29 @@ impl Revocation {
 }
 
 impl ClusterAuthority {
-    /// Signs a revocation of a node or a certificate. `signed_at` is the current time in seconds since 1970.
+    /// Signs a revocation of a node or a certificate. `signed_at` is the current time in seconds
+    /// since 1970.
     ///
-    /// To put it in force, pass it to [`Endpoint::revoke`](crate::Endpoint::revoke) of any node. That node
-    /// distributes it to the others.
-    pub fn revoke(&self, subject: RevocationSubject, signed_at: u64) -> Result<Revocation, IdentityError> {
+    /// To put it in force, pass it to [`Endpoint::revoke`](crate::Endpoint::revoke) of any node.
+    /// That node distributes it to the others.
+    pub fn revoke(
+        &self,
+        subject: RevocationSubject,
+        signed_at: u64,
+    ) -> Result<Revocation, IdentityError> {
         let signature = self.sign(&statement(self.cluster(), &subject, signed_at))?;
         Ok(Revocation { subject, signed_at, signature })
     }
 }
 
 fn statement(cluster: ClusterId, subject: &RevocationSubject, signed_at: u64) -> Vec<u8> {
-    [b"octopii revoke 1".as_slice(), &cluster.to_bytes(), &subject_bytes(subject), &signed_at.to_le_bytes()]
-        .concat()
+    [
+        b"octopii revoke 1".as_slice(),
+        &cluster.to_bytes(),
+        &subject_bytes(subject),
+        &signed_at.to_le_bytes(),
+    ]
+    .concat()
 }
 
 fn subject_bytes(subject: &RevocationSubject) -> [u8; 33] {

@@ -36,7 +36,9 @@ pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<(Kind, Bytes)>> {
         .find(|known| *known as u8 == kind)
     else {
         let text = buffer[..buffer.len().min(60)].escape_ascii();
-        return Err(io::Error::other(format!("another program has written \"{text}\" to the connection")));
+        return Err(io::Error::other(format!(
+            "another program has written \"{text}\" to the connection"
+        )));
     };
     let len = usize::from(u16::from_le_bytes([low, high]));
     if buffer.len() < HEADER + len {
@@ -52,7 +54,8 @@ mod tests {
 
     #[test]
     fn frames_arrive_in_pieces_of_any_size() {
-        let frames = [(Kind::Message, vec![]), (Kind::Datagram, vec![7; 65_535]), (Kind::Padding, vec![1])];
+        let frames =
+            [(Kind::Message, vec![]), (Kind::Datagram, vec![7; 65_535]), (Kind::Padding, vec![1])];
         let mut encoded = Vec::new();
         frames.iter().for_each(|(kind, body)| encode(*kind, body, &mut encoded).unwrap());
         encode(Kind::Message, &[0; 65_536], &mut encoded).unwrap_err();

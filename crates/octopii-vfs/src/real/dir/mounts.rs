@@ -23,7 +23,11 @@ impl Mounts {
     }
 
     /// Adds a mount. `open` opens a directory in it.
-    pub(super) fn add(&self, id: MountId, open: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<()> {
+    pub(super) fn add(
+        &self,
+        id: MountId,
+        open: impl FnOnce() -> io::Result<OwnedFd>,
+    ) -> io::Result<()> {
         let is_subvolume = id.1 != 0 && self.0.lock().keys().any(|known| known.1 == id.1);
         if !is_subvolume && self.handles().len() == MAX_MOUNTS {
             return Err(Errno::MFILE.into());

@@ -90,10 +90,16 @@ fn attributes_round_trip() {
         let early = Timestamp { seconds: -5, nanoseconds: 999_999_999 };
         file.set_attributes(0o640, Some(early)).unwrap();
         let seen = dir.attributes(Path::new("d/f")).unwrap();
-        assert_eq!((seen.kind, seen.len, seen.mode, seen.modified), (EntryKind::File, 3, 0o640, early));
+        assert_eq!(
+            (seen.kind, seen.len, seen.mode, seen.modified),
+            (EntryKind::File, 3, 0o640, early)
+        );
         dir.set_attributes(Path::new("d"), 0o750, Some(early)).unwrap();
         let seen = dir.attributes(Path::new("d")).unwrap();
-        assert_eq!((seen.kind, seen.len, seen.mode, seen.modified), (EntryKind::Directory, 0, 0o750, early));
+        assert_eq!(
+            (seen.kind, seen.len, seen.mode, seen.modified),
+            (EntryKind::Directory, 0, 0o750, early)
+        );
         let real = std::fs::metadata(home.path().join("d/f")).unwrap();
         assert_eq!((real.mtime(), real.permissions().mode() & 0o7777), (-5, 0o640));
         assert_eq!(dir.attributes(Path::new("d/f")).unwrap().id, (real.dev(), real.ino()));
@@ -111,7 +117,9 @@ fn attributes_round_trip() {
         dir.sync_dir(Path::new("d")).unwrap();
         dir.sync_dir(Path::new("")).unwrap();
         match dir.sync_file_system() {
-            Err(e) if !dir.is_file_system_sync_reliable() => assert_eq!(e.kind(), io::ErrorKind::Unsupported),
+            Err(e) if !dir.is_file_system_sync_reliable() => {
+                assert_eq!(e.kind(), io::ErrorKind::Unsupported)
+            }
             synced => synced.unwrap(),
         }
         dir.remove_file(Path::new("d/f")).unwrap();
@@ -147,7 +155,8 @@ fn listing_a_removed_directory_fails() {
 fn removal_fails_in_a_directory_that_was_moved_out() {
     let home = tempfile::tempdir().unwrap();
     for n in 0..2 {
-        let (base, rescue) = (home.path().join(format!("base{n}")), home.path().join(format!("rescue{n}")));
+        let (base, rescue) =
+            (home.path().join(format!("base{n}")), home.path().join(format!("rescue{n}")));
         std::fs::create_dir_all(base.join("d/sub")).unwrap();
         std::fs::write(base.join("d/1"), "").unwrap();
         std::fs::write(base.join("d/2"), "").unwrap();
@@ -168,8 +177,16 @@ fn removal_fails_on_another_file_system() {
     for dir in open_both_ways(Path::new("/")) {
         for path in ["proc/no such name", "proc/sys/no such name"] {
             let path = Path::new(path);
-            assert_eq!(dir.remove_file(path).unwrap_err().kind(), io::ErrorKind::CrossesDevices, "{path:?}");
-            assert_eq!(dir.remove_dir(path).unwrap_err().kind(), io::ErrorKind::CrossesDevices, "{path:?}");
+            assert_eq!(
+                dir.remove_file(path).unwrap_err().kind(),
+                io::ErrorKind::CrossesDevices,
+                "{path:?}"
+            );
+            assert_eq!(
+                dir.remove_dir(path).unwrap_err().kind(),
+                io::ErrorKind::CrossesDevices,
+                "{path:?}"
+            );
         }
         assert!(dir.crosses_mount(Path::new("proc")).unwrap());
         assert!(dir.crosses_mount(Path::new("proc/sys")).unwrap());

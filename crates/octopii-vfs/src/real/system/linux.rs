@@ -11,8 +11,8 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RawDir, RawMode, ResolveFlags, SeekFrom, Statx,
-    StatxFlags, XattrFlags, fallocate, makedev, openat, openat2, seek,
+    AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RawDir, RawMode, ResolveFlags, SeekFrom,
+    Statx, StatxFlags, XattrFlags, fallocate, makedev, openat, openat2, seek,
 };
 use rustix::io::{Errno, retry_on_intr};
 
@@ -27,7 +27,8 @@ use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode}
 const LIST_BUFFER: usize = 32 << 10;
 
 /// A [`PathInode`] needs `/proc`, which chroots and image builds often lack.
-pub(super) static HAS_PROC: LazyLock<bool> = LazyLock::new(|| rustix::fs::stat("/proc/self/fd").is_ok());
+pub(super) static HAS_PROC: LazyLock<bool> =
+    LazyLock::new(|| rustix::fs::stat("/proc/self/fd").is_ok());
 
 pub(super) struct Linux;
 
@@ -41,7 +42,8 @@ impl System for Linux {
     ) -> Result<OwnedFd, Errno> {
         let mut flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         flags.set(OFlags::PATH, access == Access::Lookup);
-        let mut resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+        let mut resolve =
+            ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         resolve.set(ResolveFlags::NO_XDEV, scope == Scope::SameMount);
         openat2(from, path, flags, Mode::empty(), resolve)
     }
@@ -50,7 +52,12 @@ impl System for Linux {
         openat2(CWD, path, flags, mode, ResolveFlags::NO_SYMLINKS)
     }
 
-    fn open_for_lookup(&self, from: BorrowedFd<'_>, path: &OsStr, flags: OFlags) -> Result<OwnedFd, Errno> {
+    fn open_for_lookup(
+        &self,
+        from: BorrowedFd<'_>,
+        path: &OsStr,
+        flags: OFlags,
+    ) -> Result<OwnedFd, Errno> {
         openat(from, path, flags | OFlags::PATH, Mode::empty())
     }
 
@@ -82,22 +89,36 @@ impl System for Linux {
 
     fn created(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Timestamp>, Errno> {
         let stat = statx(dir, name, StatxFlags::BTIME)?;
-        let time = stat.filter(|stat| stat.stx_mask & StatxFlags::BTIME.bits() != 0).map(|it| it.stx_btime);
+        let time = stat
+            .filter(|stat| stat.stx_mask & StatxFlags::BTIME.bits() != 0)
+            .map(|it| it.stx_btime);
         Ok(time.map(|time| Timestamp { seconds: time.tv_sec, nanoseconds: time.tv_nsec }))
     }
 
     fn mount_of(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<MountId, Errno> {
         let Some(stat) = statx(dir, name, StatxFlags::MNT_ID)? else { return device_of(dir, name) };
         let has_id = stat.stx_mask & StatxFlags::MNT_ID.bits() != 0;
-        Ok((makedev(stat.stx_dev_major, stat.stx_dev_minor), if has_id { stat.stx_mnt_id } else { 0 }))
+        Ok((
+            makedev(stat.stx_dev_major, stat.stx_dev_minor),
+            if has_id { stat.stx_mnt_id } else { 0 },
+        ))
     }
 
-    fn create_special(&self, dir: BorrowedFd<'_>, name: &OsStr, kind: SpecialFile) -> Result<(), Errno> {
+    fn create_special(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &OsStr,
+        kind: SpecialFile,
+    ) -> Result<(), Errno> {
         let (kind, device) = match kind {
             SpecialFile::Pipe => (FileType::Fifo, 0),
             SpecialFile::Socket => (FileType::Socket, 0),
-            SpecialFile::CharacterDevice(major, minor) => (FileType::CharacterDevice, makedev(major, minor)),
-            SpecialFile::BlockDevice(major, minor) => (FileType::BlockDevice, makedev(major, minor)),
+            SpecialFile::CharacterDevice(major, minor) => {
+                (FileType::CharacterDevice, makedev(major, minor))
+            }
+            SpecialFile::BlockDevice(major, minor) => {
+                (FileType::BlockDevice, makedev(major, minor))
+            }
         };
         rustix::fs::mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, device)
     }
@@ -113,7 +134,8 @@ impl System for Linux {
 
     fn allocate(&self, file: &File, len: u64) -> Result<(), Errno> {
         // A signal may interrupt a long reservation.
-        let reserve = |from| retry_on_intr(|| fallocate(file, FallocateFlags::KEEP_SIZE, from, len - from));
+        let reserve =
+            |from| retry_on_intr(|| fallocate(file, FallocateFlags::KEEP_SIZE, from, len - from));
         // XFS needs free space for the whole range, also for the part that the file already has.
         reserve(0).or_else(|e| match (e, seek(file, SeekFrom::Hole(0))) {
             (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written >= len => Ok(()),
@@ -128,15 +150,16 @@ impl System for Linux {
         rustix::fs::fstatfs(file).is_ok_and(|stat| match stat.f_type as u32 {
             // It frees an extent only as a whole, so a partial file could not release the rest.
             BTRFS => true,
-            // Reserving takes as long as writing, and the sender waits meanwhile. That matters only for a large file,
-            // and is worth it if space is scarce.
+            // Reserving takes as long as writing, and the sender waits meanwhile. That matters only
+            // for a large file, and is worth it if space is scarce.
             TMPFS => len > 64 << 20 && free_bytes(Ok(stat)).is_ok_and(|free| len <= free / 4),
             _ => false,
         })
     }
 
     fn next_data_range(&self, file: &File, rest: Range<u64>) -> Option<Range<u64>> {
-        // `seek` moves the cursor of the handle. Nothing depends on it: all reads and writes give an offset.
+        // `seek` moves the cursor of the handle. Nothing depends on it: all reads and writes give
+        // an offset.
         match seek(file, SeekFrom::Data(rest.start)) {
             Ok(start) => match seek(file, SeekFrom::Hole(start)) {
                 Ok(end) => Some(start..end),
@@ -185,7 +208,8 @@ fn statx(dir: BorrowedFd<'_>, name: &OsStr, wanted: StatxFlags) -> Result<Option
     }
 }
 
-/// An open inode. The descriptor can have `O_PATH`, which opens neither devices nor the target of a link.
+/// An open inode. The descriptor can have `O_PATH`, which opens neither devices nor the target of a
+/// link.
 #[derive(Debug)]
 struct PathInode(OwnedFd);
 
@@ -198,7 +222,8 @@ impl PathInode {
         })
     }
 
-    /// Calls `work` only if the `direct` call has refused the descriptor. The lookup of the path costs more than the call.
+    /// Calls `work` only if the `direct` call has refused the descriptor. The lookup of the path
+    /// costs more than the call.
     fn or_with_path(
         &self,
         direct: Result<(), Errno>,

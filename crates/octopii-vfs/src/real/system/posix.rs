@@ -1,10 +1,11 @@
-//! The back end for macOS, with the calls of POSIX. Tests also run it on Linux; `os` has the differences.
+//! The back end for macOS, with the calls of POSIX. Tests also run it on Linux; `os` has the
+//! differences.
 //!
-//! `fsync` replaces `F_FULLFSYNC` only where a file system lacks it. After any other error, a second sync could
-//! hide lost data.
+//! `fsync` replaces `F_FULLFSYNC` only where a file system lacks it. After any other error, a
+//! second sync could hide lost data.
 //!
-//! Some answers of macOS are not trusted. Its creation times change, so directories are recognized by samples. A
-//! hole is read before it is skipped. An empty directory must still have its name.
+//! Some answers of macOS are not trusted. Its creation times change, so directories are recognized
+//! by samples. A hole is read before it is skipped. An empty directory must still have its name.
 
 mod inode;
 mod os;
@@ -31,7 +32,13 @@ const MAX_HOLE: u64 = 1 << 20;
 pub(super) struct Posix;
 
 impl System for Posix {
-    fn open_beneath(&self, _: BorrowedFd<'_>, _: &Path, _: Access, _: Scope) -> Result<OwnedFd, Errno> {
+    fn open_beneath(
+        &self,
+        _: BorrowedFd<'_>,
+        _: &Path,
+        _: Access,
+        _: Scope,
+    ) -> Result<OwnedFd, Errno> {
         Err(Errno::NOSYS)
     }
 
@@ -39,7 +46,12 @@ impl System for Posix {
         Err(Errno::NOSYS)
     }
 
-    fn open_for_lookup(&self, from: BorrowedFd<'_>, path: &OsStr, flags: OFlags) -> Result<OwnedFd, Errno> {
+    fn open_for_lookup(
+        &self,
+        from: BorrowedFd<'_>,
+        path: &OsStr,
+        flags: OFlags,
+    ) -> Result<OwnedFd, Errno> {
         // macOS has `O_SEARCH` only from version 13 on.
         match openat(from, path, flags | OFlags::RDONLY, Mode::empty()) {
             Err(Errno::ACCESS) => openat(from, path, flags | os::SEARCH, Mode::empty()),
@@ -68,7 +80,8 @@ impl System for Posix {
         Ok(None)
     }
 
-    /// The creation time of macOS identifies nothing: it follows a modification time that is set to an earlier one.
+    /// The creation time of macOS identifies nothing: it follows a modification time that is set to
+    /// an earlier one.
     #[cfg(not(target_os = "linux"))]
     fn created(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Timestamp>, Errno> {
         device_of(dir, name).map(|_| None)
@@ -84,7 +97,12 @@ impl System for Posix {
         device_of(dir, name)
     }
 
-    fn create_special(&self, dir: BorrowedFd<'_>, name: &OsStr, kind: SpecialFile) -> Result<(), Errno> {
+    fn create_special(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &OsStr,
+        kind: SpecialFile,
+    ) -> Result<(), Errno> {
         os::create_special(dir, name, kind)
     }
 
@@ -142,7 +160,8 @@ impl System for Posix {
     }
 }
 
-/// Returns the offset up to which a reported hole is verified. On some versions of macOS, `SEEK_DATA` skips data.
+/// Returns the offset up to which a reported hole is verified. On some versions of macOS,
+/// `SEEK_DATA` skips data.
 fn skip_zeroes(file: &File, hole: Range<u64>) -> u64 {
     let mut content = vec![0; (hole.end - hole.start).min(MAX_HOLE) as usize];
     // After an error, the caller reads this part itself, and gets the error.
@@ -151,8 +170,9 @@ fn skip_zeroes(file: &File, hole: Range<u64>) -> u64 {
     hole.start + if is_hole { content.len() as u64 } else { 0 }
 }
 
-/// Syncs with `full`, which also empties the cache of the drive. Uses `plain` only on a file system without that
-/// call, such as a share. After any other error, a second sync could succeed although data is lost.
+/// Syncs with `full`, which also empties the cache of the drive. Uses `plain` only on a file system
+/// without that call, such as a share. After any other error, a second sync could succeed although
+/// data is lost.
 fn sync(
     full: impl FnMut() -> Result<(), Errno>,
     plain: impl FnMut() -> Result<(), Errno>,

@@ -39,13 +39,19 @@ impl State {
 
     pub(in crate::sim) fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
         let names = self.walk(path.into())?;
-        Ok(std::iter::once(OsStr::new("/")).chain(names.iter().map(|(_, name)| name.as_os_str())).collect())
+        Ok(std::iter::once(OsStr::new("/"))
+            .chain(names.iter().map(|(_, name)| name.as_os_str()))
+            .collect())
     }
 
     /// Returns the directory of `path` and the last name of `path`. The name need not exist.
     pub(in crate::sim) fn locate(&self, At { dir, path }: At<'_>) -> io::Result<(Ino, OsString)> {
         let Some(name) = path.file_name() else {
-            return Err(if path.as_os_str().is_empty() { Errno::NOENT.into() } else { Errno::BUSY.into() });
+            return Err(if path.as_os_str().is_empty() {
+                Errno::NOENT.into()
+            } else {
+                Errno::BUSY.into()
+            });
         };
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = self.resolve(At { dir, path: parent.unwrap_or(Path::new(".")) })?;
@@ -63,7 +69,12 @@ impl State {
     }
 
     /// Follows symbolic links up to the depth `links`.
-    fn descend(&self, way: &mut Vec<(Ino, OsString)>, path: &Path, links: Option<u32>) -> io::Result<()> {
+    fn descend(
+        &self,
+        way: &mut Vec<(Ino, OsString)>,
+        path: &Path,
+        links: Option<u32>,
+    ) -> io::Result<()> {
         for component in path.components() {
             let here = self.directory(way.last().map_or(ROOT, |(ino, _)| *ino))?;
             match component {

@@ -63,8 +63,9 @@ impl VfsDir for SimDir {
             Node::Directory(_) => (EntryKind::Directory, 0),
             Node::Link(_) => (EntryKind::Link, 0),
         };
-        let (mode, modified) =
-            node.stamp().map_or((0o777, Timestamp::default()), |stamp| (stamp.mode, stamp.modified));
+        let (mode, modified) = node
+            .stamp()
+            .map_or((0o777, Timestamp::default()), |stamp| (stamp.mode, stamp.modified));
         Ok(Attributes { kind, len, mode, modified, id: (0, ino) })
     }
 
@@ -84,7 +85,8 @@ impl VfsDir for SimDir {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let directory = |state: &mut State| Ok(state.add_node(Node::Directory(Directory::default())));
+        let directory =
+            |state: &mut State| Ok(state.add_node(Node::Directory(Directory::default())));
         self.create((Operation::CreateDir, "directory"), path, directory)
     }
 
@@ -97,7 +99,9 @@ impl VfsDir for SimDir {
     }
 
     fn create_link(&self, path: &Path, target: &OsStr) -> io::Result<()> {
-        self.create((Operation::Create, "link"), path, |state| Ok(state.add_node(Node::Link(target.into()))))
+        self.create((Operation::Create, "link"), path, |state| {
+            Ok(state.add_node(Node::Link(target.into())))
+        })
     }
 
     fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {
@@ -131,7 +135,12 @@ impl VfsDir for SimDir {
         Ok(Some(Box::new(SimLock(SimFile { vfs: self.vfs.clone(), ino, writable: false }))))
     }
 
-    fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
+    fn set_attributes(
+        &self,
+        path: &Path,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> io::Result<()> {
         let mut state = self.vfs.state()?;
         let ino = state.resolve(self.at(path))?;
         state.set_attributes(ino, mode, modified)
@@ -148,7 +157,8 @@ impl VfsDir for SimDir {
     fn sync_file_system(&self) -> io::Result<()> {
         let mut state = self.vfs.state()?;
         let outcome = state.call(Operation::SyncFileSystem).inspect_err(|_| {
-            // If the boot ended at this call, the end of the boot has already decided which changes remain.
+            // If the boot ended at this call, the end of the boot has already decided which changes
+            // remain.
             if self.vfs.is_on() {
                 state.file_system_sync_failed();
                 state.record(format_args!("sync of everything failed"), &[]);

@@ -41,8 +41,10 @@ impl Registration<'_> {
             let outcome = if from < to { Some(Ok(())) } else { state.stopped.clone().map(Err) };
             wants_commit = from.max(to) < next;
             if let Some(outcome) = outcome {
-                replaced =
-                    self.id.take().and_then(|id| state.topic_mut(topic.id()).entry_waiters.remove(&id));
+                replaced = self
+                    .id
+                    .take()
+                    .and_then(|id| state.topic_mut(topic.id()).entry_waiters.remove(&id));
                 drop(state);
                 drop(replaced);
                 return WaitStep::Done(outcome);
@@ -68,7 +70,8 @@ impl Drop for Registration<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id.take() {
             let topic = self.cursor.topic();
-            let removed = topic.handle().shared.state().topic_mut(topic.id()).entry_waiters.remove(&id);
+            let removed =
+                topic.handle().shared.state().topic_mut(topic.id()).entry_waiters.remove(&id);
             drop(removed);
         }
     }
@@ -94,10 +97,11 @@ impl Cursor {
         self.wait_until(Some(limit))
     }
 
-    /// Returns a future that completes when [`Self::next_batch`] can return entries. Works with any executor.
+    /// Returns a future that completes when [`Self::next_batch`] can return entries. Works with any
+    /// executor.
     ///
-    /// Cancel safe. Fails like [`Self::wait`]. With [`Committer::Caller`], polling commits the pending
-    /// entries of the topic and blocks until that is done.
+    /// Cancel safe. Fails like [`Self::wait`]. With [`Committer::Caller`], polling commits the
+    /// pending entries of the topic and blocks until that is done.
     pub fn ready(&self) -> ReadyFuture<'_> {
         ReadyFuture { registration: Registration { cursor: self, id: None } }
     }
@@ -114,7 +118,8 @@ impl Cursor {
             match step {
                 WaitStep::Done(outcome) => return outcome.map(|()| true),
                 WaitStep::Waiting => return Ok(false),
-                // A failure stops the log or removes the awaited entries. The next step detects either.
+                // A failure stops the log or removes the awaited entries. The next step detects
+                // either.
                 WaitStep::Commit => drop(self.topic().handle().shared.commit_once()),
             }
         }
@@ -129,7 +134,9 @@ pub struct ReadyFuture<'a> {
 
 impl fmt::Debug for ReadyFuture<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadyFuture").field("cursor", self.registration.cursor).finish_non_exhaustive()
+        f.debug_struct("ReadyFuture")
+            .field("cursor", self.registration.cursor)
+            .finish_non_exhaustive()
     }
 }
 
@@ -141,8 +148,11 @@ impl Future for ReadyFuture<'_> {
             match self.registration.step(|| Waiter::Task(cx.waker().clone())) {
                 WaitStep::Done(outcome) => return Poll::Ready(outcome),
                 WaitStep::Waiting => return Poll::Pending,
-                // A failure stops the log or removes the awaited entries. The next step detects either.
-                WaitStep::Commit => drop(self.registration.cursor.topic().handle().shared.commit_once()),
+                // A failure stops the log or removes the awaited entries. The next step detects
+                // either.
+                WaitStep::Commit => {
+                    drop(self.registration.cursor.topic().handle().shared.commit_once())
+                }
             }
         }
     }

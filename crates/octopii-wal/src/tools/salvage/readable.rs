@@ -1,5 +1,5 @@
-//! Collects the readable content of a damaged log. Works like recovery, but records damage instead of
-//! returning an error.
+//! Collects the readable content of a damaged log. Works like recovery, but records damage instead
+//! of returning an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,10 +46,13 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
     for file in files {
         match file.header.filter(|header| header.sequence == file.sequence) {
             Some(header) => segments.push((file, header)),
-            None => found.damage.push(damage(&file, 0, "the segment's header is not valid", Vec::new())),
+            None => {
+                found.damage.push(damage(&file, 0, "the segment's header is not valid", Vec::new()))
+            }
         }
     }
-    // The newest checkpoint contains everything except the entries. Later frames are replayed after it.
+    // The newest checkpoint contains everything except the entries. Later frames are replayed after
+    // it.
     let mut base = segments.len();
     while let Some(previous) = base.checked_sub(1) {
         base = previous;
@@ -71,7 +74,11 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
             continue;
         }
         let mut is_unsure = !is_followed;
-        let runs = match successor.map(|next| complete_footer(file, header, next)).transpose()?.flatten() {
+        let runs = match successor
+            .map(|next| complete_footer(file, header, next))
+            .transpose()?
+            .flatten()
+        {
             Some(summary) => summary.runs,
             None => {
                 let mut alone = SalvageScan::default();
@@ -105,7 +112,9 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
     }
     let may_be_incomplete = |id: &u32, topic: &TopicState| {
         let oldest = topic.written.entries.oldest_segment();
-        scan.is_unsure || scan.doubtful.contains(id) || oldest.is_some_and(|oldest| oldest <= unsure_upto)
+        scan.is_unsure
+            || scan.doubtful.contains(id)
+            || oldest.is_some_and(|oldest| oldest <= unsure_upto)
     };
     let doubtful = found.topics.iter().filter(|(id, topic)| may_be_incomplete(id, topic));
     found.doubtful = doubtful.map(|(id, _)| *id).collect();
@@ -132,8 +141,8 @@ fn complete_footer(
     let Some(summary) = footer(file, header, next)? else { return Ok(None) };
     for (_, run) in &summary.runs {
         let Slots::Footer(stretch) = &run.slots else { continue };
-        let slots =
-            read_slots(&file.file, stretch, header.salt).map_err(OpenError::io("read", &file.path))?;
+        let slots = read_slots(&file.file, stretch, header.salt)
+            .map_err(OpenError::io("read", &file.path))?;
         if slots.is_none() {
             return Ok(None);
         }
@@ -161,8 +170,8 @@ struct SalvageScan {
 }
 
 impl SalvageScan {
-    /// Applies the readable frames of a segment. Applies its checkpoint only if the segment is the `first`
-    /// one.
+    /// Applies the readable frames of a segment. Applies its checkpoint only if the segment is the
+    /// `first` one.
     fn segment(
         &mut self,
         file: &SegmentFile,
@@ -179,13 +188,16 @@ impl SalvageScan {
             // The checkpoint of the first segment of a log is empty.
             let is_known = is_checkpoint && (!first || number == 1);
             let kind = if is_checkpoint { FrameKind::Checkpoint } else { FrameKind::Batches };
-            let location = FrameLocation { segment: file.sequence, salt: header.salt, offset, kind };
+            let location =
+                FrameLocation { segment: file.sequence, salt: header.salt, offset, kind };
             let found = scanner.frame_at(offset)?;
             if let FrameProbe::Frame(frame) = &found
                 && frame.number == number
             {
                 if !is_known {
-                    for (record, at, payload) in record::split(scanner.body(offset, frame)?).flatten() {
+                    for (record, at, payload) in
+                        record::split(scanner.body(offset, frame)?).flatten()
+                    {
                         self.record(&location, &record, at, payload);
                     }
                 }
@@ -209,10 +221,12 @@ impl SalvageScan {
             };
             if !is_known {
                 let at = offset + frame::HEADER_LEN as u64;
-                let len = own
-                    .map_or(end.saturating_sub(at).min(FRAME_TARGET as u64), |own| u64::from(own.body_len));
+                let len = own.map_or(end.saturating_sub(at).min(FRAME_TARGET as u64), |own| {
+                    u64::from(own.body_len)
+                });
                 let body = scanner.bytes(at, len as usize)?.unwrap_or(&[]);
-                self.is_unsure |= !self.damaged_frame(&location, own.map(|own| own.records_crc), body);
+                self.is_unsure |=
+                    !self.damaged_frame(&location, own.map(|own| own.records_crc), body);
             }
             self.is_unsure |= next_number != number.wrapping_add(1);
             offset = end;
@@ -221,11 +235,17 @@ impl SalvageScan {
         Ok(())
     }
 
-    /// Applies the valid records of a damaged frame. Returns whether the topics of all other records are
-    /// known. `records_crc` comes from the frame header, if that is valid.
-    fn damaged_frame(&mut self, frame: &FrameLocation, records_crc: Option<u32>, body: &[u8]) -> bool {
+    /// Applies the valid records of a damaged frame. Returns whether the topics of all other
+    /// records are known. `records_crc` comes from the frame header, if that is valid.
+    fn damaged_frame(
+        &mut self,
+        frame: &FrameLocation,
+        records_crc: Option<u32>,
+        body: &[u8],
+    ) -> bool {
         let headers = record::split(body).flatten();
-        let crc = headers.fold(0, |crc, (_, at, _)| crc32c::crc32c_append(crc, &body[at..at + HEADER_LEN]));
+        let crc = headers
+            .fold(0, |crc, (_, at, _)| crc32c::crc32c_append(crc, &body[at..at + HEADER_LEN]));
         let are_headers_whole = records_crc == Some(crc);
         let mut is_complete = true;
         let mut end = 0;
@@ -256,7 +276,12 @@ impl SalvageScan {
         let offset = u32::try_from(frame.offset + (frame::HEADER_LEN + at) as u64);
         let applied = offset.ok().and_then(|offset| {
             let slot = Slot { offset, len: header.len };
-            self.replay.apply_record(Location { segment: frame.segment, slot }, header, payload, frame.kind)
+            self.replay.apply_record(
+                Location { segment: frame.segment, slot },
+                header,
+                payload,
+                frame.kind,
+            )
         });
         if applied.is_none() {
             self.doubtful.insert(header.topic);

@@ -1,7 +1,7 @@
 //! The issuing node: join tokens, and the certificates that nodes get for them.
 //!
-//! Only the issuing node holds the authority's key. It signs tokens and revocations for operators only. No other
-//! member can revoke a node or raise its own role.
+//! Only the issuing node holds the authority's key. It signs tokens and revocations for operators
+//! only. No other member can revoke a node or raise its own role.
 //!
 //! The issuing node keeps its records in files, not in the log. It need not take part in consensus.
 
@@ -15,8 +15,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use octopii_transport::{
-    Admission, Applicant, CertificateHash, ClusterAuthority, Identity, IdentityError, IssuedCertificate,
-    JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Rights, TokenVerifier,
+    Admission, Applicant, CertificateHash, ClusterAuthority, Identity, IdentityError,
+    IssuedCertificate, JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Rights,
+    TokenVerifier,
 };
 use parking_lot::Mutex;
 
@@ -25,21 +26,22 @@ use record::Issued;
 pub use record::IssuedBy;
 pub(crate) use record::IssuedRecord;
 pub(crate) use service::{
-    ADMINISTRATION, CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS, RENEW,
-    REVOKE_TOKEN, Renewal, TOKEN_RIGHTS, register, renew_status,
+    ADMINISTRATION, CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS,
+    RENEW, REVOKE_TOKEN, Renewal, TOKEN_RIGHTS, register, renew_status,
 };
 pub use service::{IssuedList, IssuedSummary, TokenRequest};
 pub(crate) use tokens::TokenStore;
 use tokens::{NewToken, TokenStoreError};
 pub use tokens::{TokenState, TokenSummary};
 
-/// Issues certificates. The calls block on the disk: a certificate is returned only after its record is
-/// durable.
+/// Issues certificates. The calls block on the disk: a certificate is returned only after its
+/// record is durable.
 #[derive(Debug)]
 pub(crate) struct Issuer {
     authority: ClusterAuthority,
-    /// Authority of this node's own certificate, which joining nodes see. During a change of authorities, it
-    /// can differ from `authority`. A token pins one authority, so this node then creates no tokens.
+    /// Authority of this node's own certificate, which joining nodes see. During a change of
+    /// authorities, it can differ from `authority`. A token pins one authority, so this node then
+    /// creates no tokens.
     own_authority: Mutex<CertificateHash>,
     store: Mutex<TokenStore>,
     /// Record of issued certificates. Never locked together with `store`.
@@ -68,20 +70,20 @@ impl Issuer {
         Arc::new(Self { authority, own_authority, store, issued, taken_ids, addresses })
     }
 
-    /// Updates the authority that joining nodes see. Must be called after a change of this node's own
-    /// certificate.
+    /// Updates the authority that joining nodes see. Must be called after a change of this node's
+    /// own certificate.
     pub(crate) fn set_own_authority(&self, identity: &Identity) {
         *self.own_authority.lock() = identity.authority_hash();
     }
 
-    /// Returns whether joining nodes see the authority that issues their certificates. Otherwise every join
-    /// fails, because a token pins one authority.
+    /// Returns whether joining nodes see the authority that issues their certificates. Otherwise
+    /// every join fails, because a token pins one authority.
     fn is_consistent(&self) -> bool {
         *self.own_authority.lock() == self.authority.hash()
     }
 
-    /// Creates a join token. `is_taken_elsewhere` returns whether an id belongs, or belonged, to a node that
-    /// joined without a token of this node.
+    /// Creates a join token. `is_taken_elsewhere` returns whether an id belongs, or belonged, to a
+    /// node that joined without a token of this node.
     ///
     /// No id is assigned twice, except to give a client the certificate after one that ends.
     pub(crate) fn create(
@@ -95,8 +97,11 @@ impl Issuer {
         if lifetime.is_zero() || lifetime > MAX_LIFETIME {
             return Err(TokenStoreError::Lifetime);
         }
-        let addresses =
-            if request.addresses.is_empty() { self.addresses.clone() } else { request.addresses.clone() };
+        let addresses = if request.addresses.is_empty() {
+            self.addresses.clone()
+        } else {
+            request.addresses.clone()
+        };
         if addresses.is_empty() {
             return Err(TokenStoreError::NoAddress);
         }
@@ -133,9 +138,9 @@ impl Issuer {
         self.store.lock().list(now)
     }
 
-    /// Issues a certificate for a new key of a node. Node id, role and rights stay the same. `from` is the address of
-    /// the requesting node, or `None` for this node itself. The record of the certificate is durable on
-    /// return.
+    /// Issues a certificate for a new key of a node. Node id, role and rights stay the same. `from`
+    /// is the address of the requesting node, or `None` for this node itself. The record of the
+    /// certificate is durable on return.
     pub(crate) fn renew(
         &self,
         peer: &PeerIdentity,
@@ -144,7 +149,8 @@ impl Issuer {
         from: Option<SocketAddr>,
         now: SystemTime,
     ) -> Result<IssuedCertificate, RenewError> {
-        let certified = self.authority.renew_with(peer, rights, &request.public_key, &request.proof)?;
+        let certified =
+            self.authority.renew_with(peer, rights, &request.public_key, &request.proof)?;
         let at = seconds(now);
         let mut record = self.issued.lock();
         if record.is_rate_limited(peer.node_id, at) {
@@ -171,8 +177,8 @@ impl Issuer {
         self.issued.lock().add(own)
     }
 
-    /// Returns the recorded certificates of one node, or of all nodes. `is_revoked` determines which of them
-    /// are revoked.
+    /// Returns the recorded certificates of one node, or of all nodes. `is_revoked` determines
+    /// which of them are revoked.
     fn issued(
         &self,
         node_id: Option<NodeId>,
@@ -233,7 +239,9 @@ impl Issuer {
         let issued = Issued { at, node_id, role, rights, by, from: Some(remote), certificate };
         // After this error, the same key can repeat the request and gets the same certificate.
         self.issued.lock().add(issued).map_err(|e| {
-            tracing::error!("cannot record the certificate for node {node_id}, so it is not issued: {e}");
+            tracing::error!(
+                "cannot record the certificate for node {node_id}, so it is not issued: {e}"
+            );
             JoinRefusal::Failed
         })?;
         tracing::info!(node_id, %role, %remote, %certificate, "issued a certificate for a token");
@@ -273,8 +281,8 @@ mod tests {
     use super::*;
     use crate::data_dir::LeasedFile;
 
-    /// The second step of a change of authorities: the node has the key of the new authority, but still a
-    /// certificate of the old one.
+    /// The second step of a change of authorities: the node has the key of the new authority, but
+    /// still a certificate of the old one.
     #[test]
     fn no_tokens_during_a_change_of_authorities() {
         let dir = tempfile::tempdir().unwrap();
@@ -283,7 +291,14 @@ mod tests {
         let open = |authority: ClusterAuthority, own_authority: CertificateHash| {
             let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
             let issued = IssuedRecord::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
-            Issuer::new(authority, own_authority, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()])
+            Issuer::new(
+                authority,
+                own_authority,
+                store,
+                issued,
+                vec![1],
+                vec!["127.0.0.1:1".to_owned()],
+            )
         };
         let request = TokenRequest {
             role: "member".to_owned(),
@@ -293,14 +308,16 @@ mod tests {
         };
         let (now, old_hash, new_hash) = (SystemTime::now(), old.hash(), new.hash());
         let carried = new.issue(1).unwrap();
-        let earlier = open(old, old_hash).create(&request, Rights::default(), |_| false, now).unwrap();
+        let earlier =
+            open(old, old_hash).create(&request, Rights::default(), |_| false, now).unwrap();
 
         let changing = open(new, old_hash);
         let refused = changing.create(&request, Rights::default(), |_| false, now);
         assert!(matches!(refused, Err(TokenStoreError::AuthorityChanging)));
         let key = NodeKey::generate().unwrap();
-        let ask =
-            |token: TokenVerifier| changing.redeem(&token, &key.public(), ([127, 0, 0, 1], 9).into(), now);
+        let ask = |token: TokenVerifier| {
+            changing.redeem(&token, &key.public(), ([127, 0, 0, 1], 9).into(), now)
+        };
         assert_eq!(ask(earlier.verifier()), Err(JoinRefusal::Failed));
         assert_eq!(changing.list(now)[0].state, TokenState::Waiting);
 
@@ -317,8 +334,8 @@ mod tests {
         assert_eq!(entry.from.as_deref(), Some("127.0.0.1:9"));
     }
 
-    /// The holder of a revoked certificate still has its key and its token. A second certificate would have
-    /// another hash, which the revocation does not cover.
+    /// The holder of a revoked certificate still has its key and its token. A second certificate
+    /// would have another hash, which the revocation does not cover.
     #[test]
     fn used_token_gives_no_second_certificate() {
         let dir = tempfile::tempdir().unwrap();
@@ -328,7 +345,14 @@ mod tests {
             let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
             let issued = IssuedRecord::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
             let own_authority = authority.hash();
-            Issuer::new(authority, own_authority, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()])
+            Issuer::new(
+                authority,
+                own_authority,
+                store,
+                issued,
+                vec![1],
+                vec!["127.0.0.1:1".to_owned()],
+            )
         };
         let request = TokenRequest {
             role: "member".to_owned(),
@@ -359,7 +383,8 @@ mod tests {
         let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
         let gone = dir.path().join("gone");
         let issued = IssuedRecord::open(LeasedFile::at(gone.join("issued"))).unwrap();
-        let issuer = Issuer::new(authority, hash, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()]);
+        let issuer =
+            Issuer::new(authority, hash, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()]);
         let (now, from) = (SystemTime::now(), SocketAddr::from(([127, 0, 0, 1], 9)));
         let request = TokenRequest {
             role: "client".to_owned(),
@@ -380,10 +405,14 @@ mod tests {
         std::fs::create_dir(&gone).unwrap();
         let (joined, renewed) = (join().unwrap().hash(), renew().unwrap().hash());
         let list = issuer.issued(None, |id, _| id == 7);
-        let found: Vec<_> = list.entries.iter().map(|e| (e.certificate.clone(), e.by, e.revoked)).collect();
+        let found: Vec<_> =
+            list.entries.iter().map(|e| (e.certificate.clone(), e.by, e.revoked)).collect();
         assert_eq!(
             found,
-            [(joined.to_string(), IssuedBy::Token, false), (renewed.to_string(), IssuedBy::Renewal, true)]
+            [
+                (joined.to_string(), IssuedBy::Token, false),
+                (renewed.to_string(), IssuedBy::Renewal, true)
+            ]
         );
         assert_eq!(issuer.issued(Some(7), |_, _| false).entries.len(), 1);
         for _ in 0..59 {

@@ -1,5 +1,5 @@
-//! Record of all certificates that this node has issued. An entry is durable before its certificate is handed
-//! out. An administrator can thus find every certificate that an attacker obtained.
+//! Record of all certificates that this node has issued. An entry is durable before its certificate
+//! is handed out. An administrator can thus find every certificate that an attacker obtained.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir::LeasedFile;
 use crate::error::DataDirError;
 
-/// Maximum number of certificates on the record. Beyond it, the node with the most certificates loses its
-/// oldest one. A node that renews its certificate repeatedly therefore displaces only its own entries.
+/// Maximum number of certificates on the record. Beyond it, the node with the most certificates
+/// loses its oldest one. A node that renews its certificate repeatedly therefore displaces only its
+/// own entries.
 const MAX: usize = 8192;
 
 /// Maximum size of the file in bytes. The longest record is shorter.
@@ -86,17 +87,21 @@ struct RecordContent {
 impl IssuedRecord {
     pub(crate) fn open(file: LeasedFile) -> Result<Self, DataDirError> {
         let content = match file.read(MAX_FILE)? {
-            Some(bytes) => RecordContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
-                path: file.path.clone(),
-                reason: format!("{what}; without a backup, move the file away to begin a new record"),
-            })?,
+            Some(bytes) => {
+                RecordContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
+                    path: file.path.clone(),
+                    reason: format!(
+                        "{what}; without a backup, move the file away to begin a new record"
+                    ),
+                })?
+            }
             None => RecordContent::default(),
         };
         Ok(Self { file, content })
     }
 
-    /// Records a certificate. The record is durable on return. A certificate that is on the record already
-    /// stays unchanged.
+    /// Records a certificate. The record is durable on return. A certificate that is on the record
+    /// already stays unchanged.
     pub(super) fn add(&mut self, issued: Issued) -> io::Result<()> {
         if self.content.issued.iter().any(|known| known.certificate == issued.certificate) {
             return Ok(());
@@ -112,11 +117,12 @@ impl IssuedRecord {
         Ok(())
     }
 
-    /// Returns whether a node has reached the limit of certificates per minute. Each certificate costs a
-    /// write to the disk.
+    /// Returns whether a node has reached the limit of certificates per minute. Each certificate
+    /// costs a write to the disk.
     pub(super) fn is_rate_limited(&self, node_id: NodeId, now: u64) -> bool {
-        let recent =
-            |issued: &&Issued| issued.node_id == node_id && issued.at <= now && now - issued.at < WINDOW;
+        let recent = |issued: &&Issued| {
+            issued.node_id == node_id && issued.at <= now && now - issued.at < WINDOW
+        };
         self.content.issued.iter().rev().filter(recent).count() >= PER_WINDOW
     }
 
@@ -159,8 +165,12 @@ impl RecordContent {
         for Issued { at, node_id, role, rights, by, from, certificate } in &self.issued {
             let from = from.map_or_else(|| "-".to_owned(), |from| from.to_string());
             let space = if rights.is_limited() { " " } else { "" };
-            writeln!(text, "{at} {node_id} {role} {} {from} {certificate}{space}{rights}", by.as_str())
-                .expect("a text grows");
+            writeln!(
+                text,
+                "{at} {node_id} {role} {} {from} {certificate}{space}{rights}",
+                by.as_str()
+            )
+            .expect("a text grows");
         }
         let sum = crc32c::crc32c(text.as_bytes());
         writeln!(text, "{SUM}{sum:08x}").expect("a text grows");
@@ -171,7 +181,8 @@ impl RecordContent {
     fn from_bytes(bytes: &[u8]) -> Result<Self, &'static str> {
         let text = std::str::from_utf8(bytes).map_err(|_| "not a UTF-8 text")?;
         let content = Self::parse(text).ok_or("not a record of certificates")?;
-        // The comparison verifies the checksum. It also rejects other spellings of the same content.
+        // The comparison verifies the checksum. It also rejects other spellings of the same
+        // content.
         if content.to_text() == text { Ok(content) } else { Err("the checksum does not match") }
     }
 
@@ -243,8 +254,15 @@ mod tests {
         assert_eq!(again.all(), [issued(0, 7), issued(1, 7), issued(2, 7)]);
         let text = std::fs::read_to_string(dir.path().join("issued")).unwrap();
         let line = format!("1700000001 7 member renewal 10.0.0.1:4701 {:064x}", 1);
-        assert_eq!(text.lines().nth(2), Some(line.as_str()), "the line differs from the documented format");
-        assert!(text.starts_with("octopii issued 1, forgotten 0\n1700000000 7 member own - 0000"), "{text}");
+        assert_eq!(
+            text.lines().nth(2),
+            Some(line.as_str()),
+            "the line differs from the documented format"
+        );
+        assert!(
+            text.starts_with("octopii issued 1, forgotten 0\n1700000000 7 member own - 0000"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -278,9 +296,12 @@ mod tests {
         }
         let mut longer = whole.clone();
         longer.extend_from_slice(b"x\n");
-        for wrong in
-            [longer, vec![b'1'; 1 << 20], vec![b'\n'; 1 << 20], b"octopii issued 2, forgotten 0\n".to_vec()]
-        {
+        for wrong in [
+            longer,
+            vec![b'1'; 1 << 20],
+            vec![b'\n'; 1 << 20],
+            b"octopii issued 2, forgotten 0\n".to_vec(),
+        ] {
             assert!(RecordContent::from_bytes(&wrong).is_err());
         }
         let dir = tempfile::tempdir().unwrap();
@@ -301,14 +322,21 @@ mod tests {
         assert_eq!(content.dropped, 14);
         let of = |node| content.issued.iter().filter(|issued| issued.node_id == node).count();
         assert_eq!([0, 1, 2, 3, 4].map(of), [1, 1, 1, 2, 1]);
-        assert_eq!(content.issued.last(), Some(&issued(19, 3)), "the newest certificate was dropped");
+        assert_eq!(
+            content.issued.last(),
+            Some(&issued(19, 3)),
+            "the newest certificate was dropped"
+        );
     }
 
     #[test]
     fn certificates_per_node_are_rate_limited() {
         let dir = tempfile::tempdir().unwrap();
         let mut record = open(&dir).unwrap();
-        record.content.issued.extend((0..PER_WINDOW as u64).map(|n| Issued { at: 1000, ..issued(n, 7) }));
+        record
+            .content
+            .issued
+            .extend((0..PER_WINDOW as u64).map(|n| Issued { at: 1000, ..issued(n, 7) }));
         assert!(record.is_rate_limited(7, 1000) && record.is_rate_limited(7, 1059));
         assert!(!record.is_rate_limited(7, 1060) && !record.is_rate_limited(8, 1000));
         // After the clock was set back, a node does not have to wait.

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use octopii_raft::Consensus;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::{
-    CertificateHash, Endpoint, IdentityError, NodeId, NodeKey, PeerIdentity, Revocation, RevocationSubject,
-    Right, Rights,
+    CertificateHash, Endpoint, IdentityError, NodeId, NodeKey, PeerIdentity, Revocation,
+    RevocationSubject, Right, Rights,
 };
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,8 @@ use crate::service::builtins::Builtins;
 use crate::service::{require_administrator, require_operator};
 
 pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
-/// Like [`CREATE_TOKEN`], with the text of the rights. An earlier release lacks it, and so cannot ignore them.
+/// Like [`CREATE_TOKEN`], with the text of the rights. An earlier release lacks it, and so cannot
+/// ignore them.
 pub(crate) const CREATE_LIMITED_TOKEN: &str = "octopii.token.create_limited";
 pub(crate) const LIST_TOKENS: &str = "octopii.token.list";
 pub(crate) const TOKEN_RIGHTS: &str = "octopii.token.rights";
@@ -29,8 +30,15 @@ pub(crate) const LIST_ISSUED: &str = "octopii.issued";
 pub(crate) const ISSUED_RIGHTS: &str = "octopii.issued_rights";
 
 /// The methods for which a client looks for the issuing node.
-pub(crate) const ADMINISTRATION: [&str; 7] =
-    [CREATE_TOKEN, CREATE_LIMITED_TOKEN, LIST_TOKENS, TOKEN_RIGHTS, REVOKE_TOKEN, LIST_ISSUED, ISSUED_RIGHTS];
+pub(crate) const ADMINISTRATION: [&str; 7] = [
+    CREATE_TOKEN,
+    CREATE_LIMITED_TOKEN,
+    LIST_TOKENS,
+    TOKEN_RIGHTS,
+    REVOKE_TOKEN,
+    LIST_ISSUED,
+    ISSUED_RIGHTS,
+];
 
 /// Request for a new join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,8 +49,8 @@ pub struct TokenRequest {
     pub lifetime_secs: u64,
     /// Id of the joining node. `None` lets the issuing node choose one.
     pub node_id: Option<NodeId>,
-    /// Addresses at which joining nodes find the issuing node, as `IP:PORT` or `HOST:PORT`. If empty, the
-    /// token contains the address that the issuing node listens on.
+    /// Addresses at which joining nodes find the issuing node, as `IP:PORT` or `HOST:PORT`. If
+    /// empty, the token contains the address that the issuing node listens on.
     pub addresses: Vec<String>,
 }
 
@@ -112,45 +120,78 @@ pub(crate) fn register(
     router.add(CREATE_TOKEN, Right::Unlimited, &creator, |creator, context, request| {
         create_token(creator, context, request, String::new())
     });
-    router.add(CREATE_LIMITED_TOKEN, Right::Unlimited, &creator, |creator, context, (request, rights)| {
-        create_token(creator, context, request, rights)
-    });
-    router.add(LIST_TOKENS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
-        require_administrator(&context)?;
-        Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
-    });
-    router.add(TOKEN_RIGHTS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
-        require_administrator(&context)?;
-        Ok(endpoint.executor().blocking(move || issuer.store.lock().rights()).await)
-    });
-    router.add(REVOKE_TOKEN, Right::Unlimited, &state, async |(issuer, endpoint), context, id: String| {
-        require_operator(&context)?;
-        endpoint.executor().blocking(move || issuer.store.lock().revoke(&id)).await.map_err(store_status)
-    });
+    router.add(
+        CREATE_LIMITED_TOKEN,
+        Right::Unlimited,
+        &creator,
+        |creator, context, (request, rights)| create_token(creator, context, request, rights),
+    );
+    router.add(
+        LIST_TOKENS,
+        Right::Unlimited,
+        &state,
+        async |(issuer, endpoint), context, (): ()| {
+            require_administrator(&context)?;
+            Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
+        },
+    );
+    router.add(
+        TOKEN_RIGHTS,
+        Right::Unlimited,
+        &state,
+        async |(issuer, endpoint), context, (): ()| {
+            require_administrator(&context)?;
+            Ok(endpoint.executor().blocking(move || issuer.store.lock().rights()).await)
+        },
+    );
+    router.add(
+        REVOKE_TOKEN,
+        Right::Unlimited,
+        &state,
+        async |(issuer, endpoint), context, id: String| {
+            require_operator(&context)?;
+            endpoint
+                .executor()
+                .blocking(move || issuer.store.lock().revoke(&id))
+                .await
+                .map_err(store_status)
+        },
+    );
     router.add(RENEW, Right::Connect, &state, async |(issuer, endpoint), context, request: Renewal| {
         let Context { peer, rights, remote_addr: remote, .. } = context;
-        // An attacker with a node's key can exchange it for another one. The record must show the result.
+        // An attacker with a node's key can exchange it for another one. The record must show the
+        // result.
         let renewing = move || issuer.renew(&peer, &rights, &request, Some(remote), SystemTime::now());
         let certified = endpoint.executor().blocking(renewing).await.map_err(|e| renew_status(&e))?;
         let certificate = certified.hash();
         tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
         Ok(certified.to_bytes())
     });
-    router.add(LIST_ISSUED, Right::Unlimited, &state, async |(issuer, endpoint), context, node_id| {
-        require_administrator(&context)?;
-        let revoked: BTreeSet<RevocationSubject> =
-            endpoint.durable_revocations().iter().map(Revocation::subject).collect();
-        let is_revoked = move |id, certificate: &CertificateHash| {
-            revoked.contains(&RevocationSubject::Node(id))
-                || revoked.contains(&RevocationSubject::Certificate(*certificate))
-        };
-        // The call blocks while another certificate is recorded.
-        Ok(endpoint.executor().blocking(move || issuer.issued(node_id, is_revoked)).await)
-    });
-    router.add(ISSUED_RIGHTS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
-        require_administrator(&context)?;
-        Ok(endpoint.executor().blocking(move || issuer.issued_rights()).await)
-    });
+    router.add(
+        LIST_ISSUED,
+        Right::Unlimited,
+        &state,
+        async |(issuer, endpoint), context, node_id| {
+            require_administrator(&context)?;
+            let revoked: BTreeSet<RevocationSubject> =
+                endpoint.durable_revocations().iter().map(Revocation::subject).collect();
+            let is_revoked = move |id, certificate: &CertificateHash| {
+                revoked.contains(&RevocationSubject::Node(id))
+                    || revoked.contains(&RevocationSubject::Certificate(*certificate))
+            };
+            // The call blocks while another certificate is recorded.
+            Ok(endpoint.executor().blocking(move || issuer.issued(node_id, is_revoked)).await)
+        },
+    );
+    router.add(
+        ISSUED_RIGHTS,
+        Right::Unlimited,
+        &state,
+        async |(issuer, endpoint), context, (): ()| {
+            require_administrator(&context)?;
+            Ok(endpoint.executor().blocking(move || issuer.issued_rights()).await)
+        },
+    );
     router
         .describe_response::<String>(CREATE_TOKEN)
         .describe_response::<String>(CREATE_LIMITED_TOKEN)
@@ -178,7 +219,8 @@ async fn create_token(
     require_operator(&context)?;
     let used = used_ids(&endpoint, consensus.as_ref());
     let is_used = move |id| used.contains(&id);
-    let creating = move || issuer.create(&request, rights.parse::<Rights>()?, is_used, SystemTime::now());
+    let creating =
+        move || issuer.create(&request, rights.parse::<Rights>()?, is_used, SystemTime::now());
     Ok(endpoint.executor().blocking(creating).await.map_err(store_status)?.expose())
 }
 
@@ -203,7 +245,9 @@ fn not_issuing() -> Status {
 
 pub(crate) fn renew_status(e: &RenewError) -> Status {
     let code = match e {
-        RenewError::Identity(IdentityError::NotProven | IdentityError::Rights(_)) => Code::PermissionDenied,
+        RenewError::Identity(IdentityError::NotProven | IdentityError::Rights(_)) => {
+            Code::PermissionDenied
+        }
         RenewError::TooOften(_) => Code::ResourceExhausted,
         RenewError::Identity(_) | RenewError::NotRecorded(_) => Code::Internal,
     };
@@ -213,9 +257,9 @@ pub(crate) fn renew_status(e: &RenewError) -> Status {
 fn store_status(e: TokenStoreError) -> Status {
     let code = match &e {
         TokenStoreError::Full | TokenStoreError::NoId => Code::ResourceExhausted,
-        TokenStoreError::IdTaken(_) | TokenStoreError::NoAddress | TokenStoreError::AuthorityChanging => {
-            Code::FailedPrecondition
-        }
+        TokenStoreError::IdTaken(_)
+        | TokenStoreError::NoAddress
+        | TokenStoreError::AuthorityChanging => Code::FailedPrecondition,
         TokenStoreError::Io(_) => Code::Internal,
         _ => Code::InvalidArgument,
     };

@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use octopii_transport::{
-    IdentityError, IssuedCertificate, JoinRefusal, NodeId, PeerRole, Rights, TokenError, TokenVerifier,
+    IdentityError, IssuedCertificate, JoinRefusal, NodeId, PeerRole, Rights, TokenError,
+    TokenVerifier,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +31,9 @@ const IDS: std::ops::Range<NodeId> = 1_000..1_000_000;
 /// Error of the token store.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenStoreError {
-    #[error("too many tokens are unused: revoke some (`octopii token list`), or wait until they expire")]
+    #[error(
+        "too many tokens are unused: revoke some (`octopii token list`), or wait until they expire"
+    )]
     Full,
     #[error("the lifetime of a token must be between a second and a year")]
     Lifetime,
@@ -112,7 +115,8 @@ struct TokenRecord {
     /// Public key of the token. It reveals neither the token's secret nor a proof.
     verifier: String,
     role: String,
-    /// Earlier releases refuse a file with this field, so they cannot issue a certificate without the limits.
+    /// Earlier releases refuse a file with this field, so they cannot issue a certificate without
+    /// the limits.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     rights: String,
     created: u64,
@@ -121,7 +125,8 @@ struct TokenRecord {
     /// Public key of the node that used the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used_by: Option<String>,
-    /// Hash of the certificate that was issued for the token. Missing in records of earlier releases.
+    /// Hash of the certificate that was issued for the token. Missing in records of earlier
+    /// releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     certificate: Option<String>,
 }
@@ -142,7 +147,11 @@ impl TokenStore {
             Some(text) => parse_versioned(&file.path, &text, FORMAT)?,
             None => TokenFile { format: FORMAT, ..TokenFile::default() },
         };
-        if content.token.iter().any(|t| t.role.parse::<PeerRole>().is_err() || t.verifier.len() != 64) {
+        if content
+            .token
+            .iter()
+            .any(|t| t.role.parse::<PeerRole>().is_err() || t.verifier.len() != 64)
+        {
             return Err(damaged("a token has no valid role or verifier".to_owned()));
         }
         Ok(Self { file, content })
@@ -177,9 +186,11 @@ impl TokenStore {
         if !next.fits()? {
             next.token.retain(|t| t.expires > now);
             while !next.fits()? {
-                // Drop the oldest used token. The nodes of newer ones may still request their certificates again.
+                // Drop the oldest used token. The nodes of newer ones may still request their
+                // certificates again.
                 let used = next.token.iter().enumerate().filter(|(_, t)| t.used_by.is_some());
-                let (oldest, _) = used.min_by_key(|(_, t)| t.created).ok_or(TokenStoreError::Full)?;
+                let (oldest, _) =
+                    used.min_by_key(|(_, t)| t.created).ok_or(TokenStoreError::Full)?;
                 next.token.remove(oldest);
             }
         }
@@ -188,9 +199,9 @@ impl TokenStore {
 
     /// Marks a token as used for the certificate that `certify` issues. Durable on return.
     ///
-    /// The same key can repeat the request until the token expires, and gets the same certificate. If the
-    /// authority has changed since, the request fails: a revocation of the first certificate would not cover
-    /// a second one.
+    /// The same key can repeat the request until the token expires, and gets the same certificate.
+    /// If the authority has changed since, the request fails: a revocation of the first certificate
+    /// would not cover a second one.
     pub(super) fn redeem(
         &mut self,
         verifier: &TokenVerifier,
@@ -256,8 +267,8 @@ impl TokenStore {
         limited.map(|t| (short(&t.verifier).to_owned(), t.rights.clone())).collect()
     }
 
-    /// Removes a token by its short name from [`list`](Self::list). Returns whether the token existed.
-    /// Durable on return.
+    /// Removes a token by its short name from [`list`](Self::list). Returns whether the token
+    /// existed. Durable on return.
     pub(super) fn revoke(&mut self, id: &str) -> Result<bool, TokenStoreError> {
         let mut next = self.content.clone();
         next.token.retain(|t| short(&t.verifier) != id);
@@ -295,9 +306,11 @@ impl TokenRecord {
 impl TokenFile {
     /// Returns whether the file stays within its limits, even when all tokens are used.
     fn fits(&self) -> Result<bool, TokenStoreError> {
-        let text = toml::to_string(self).map_err(|e| TokenStoreError::Io(std::io::Error::other(e)))?;
+        let text =
+            toml::to_string(self).map_err(|e| TokenStoreError::Io(std::io::Error::other(e)))?;
         let unused = self.token.iter().filter(|t| t.used_by.is_none()).count();
-        Ok(self.token.len() <= MAX_TOKENS && (text.len() + unused * BYTES_OF_USE) as u64 <= MAX_FILE)
+        Ok(self.token.len() <= MAX_TOKENS
+            && (text.len() + unused * BYTES_OF_USE) as u64 <= MAX_FILE)
     }
 }
 
@@ -330,7 +343,8 @@ mod tests {
     fn made(store: &mut TokenStore, role: PeerRole, node_id: Option<NodeId>) -> JoinToken {
         let authority = ClusterAuthority::generate().unwrap();
         let (cluster, hash, expires) = (authority.cluster(), authority.hash(), now() + HOUR);
-        let token = JoinToken::generate(cluster, hash, role, expires, vec!["a:1".to_owned()]).unwrap();
+        let token =
+            JoinToken::generate(cluster, hash, role, expires, vec!["a:1".to_owned()]).unwrap();
         let node_id = node_id.or_else(|| store.free_id(|_| false)).unwrap();
         store
             .add(
@@ -351,7 +365,8 @@ mod tests {
         authority: &ClusterAuthority,
     ) -> Result<(NodeId, PeerRole), JoinRefusal> {
         let key = [key; 32];
-        let certify = |id, role, _: &Rights| authority.certify(id, role, &key).map_err(|e| panic!("{e}"));
+        let certify =
+            |id, role, _: &Rights| authority.certify(id, role, &key).map_err(|e| panic!("{e}"));
         store.redeem(&token.verifier(), &key, now, certify).map(|(id, role, ..)| (id, role))
     }
 
@@ -370,8 +385,9 @@ mod tests {
             // If the response was lost, the same key gets the same result.
             assert_eq!(redeem(store, &token, 1, now(), &authority), Ok((id, role)));
             assert_eq!(redeem(store, &token, 2, now(), &authority), Err(JoinRefusal::Used));
-            let refused = store
-                .redeem(&token.verifier(), &[2; 32], now(), |_, _, _| panic!("another key is certified"));
+            let refused = store.redeem(&token.verifier(), &[2; 32], now(), |_, _, _| {
+                panic!("another key is certified")
+            });
             assert!(matches!(refused, Err(JoinRefusal::Used)));
             assert_eq!(store.list(now())[0].state, TokenState::Used);
         }
@@ -384,7 +400,10 @@ mod tests {
         let mut store = open(&dir);
         let (late, withdrawn) =
             (made(&mut store, PeerRole::Member, Some(5)), made(&mut store, PeerRole::Member, None));
-        assert_eq!(redeem(&mut store, &late, 1, now() + HOUR, &authority), Err(JoinRefusal::Expired));
+        assert_eq!(
+            redeem(&mut store, &late, 1, now() + HOUR, &authority),
+            Err(JoinRefusal::Expired)
+        );
         assert_eq!(store.list(now() + HOUR)[0].state, TokenState::Expired);
         assert!(store.revoke(&withdrawn.verifier().short()).unwrap());
         assert!(!store.revoke("0000000000000000").unwrap());
@@ -396,14 +415,16 @@ mod tests {
 
     #[test]
     fn unused_token_frees_its_id_when_it_expires() {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), ClusterAuthority::generate().unwrap());
+        let (dir, authority) =
+            (tempfile::tempdir().unwrap(), ClusterAuthority::generate().unwrap());
         let mut store = open(&dir);
         let (lapsed, verifier) = (
             made(&mut store, PeerRole::Member, Some(5)),
             made(&mut open(&tempfile::tempdir().unwrap()), PeerRole::Member, None).verifier(),
         );
         assert!(store.is_assigned(5, now()) && !store.is_assigned(5, now() + HOUR));
-        let new = NewToken { verifier, role: PeerRole::Member, rights: Rights::default(), node_id: 5 };
+        let new =
+            NewToken { verifier, role: PeerRole::Member, rights: Rights::default(), node_id: 5 };
         store.add(new, now() + HOUR, now() + 2 * HOUR).unwrap();
         assert_eq!(redeem(&mut store, &lapsed, 1, now(), &authority), Err(JoinRefusal::Unknown));
     }
@@ -438,8 +459,8 @@ mod tests {
         };
         let refused = store.add(new(), now(), now() + HOUR);
         assert!(matches!(refused, Err(TokenStoreError::Full)));
-        // A used token makes room for a new one. The oldest is dropped, because its node has had the most
-        // time to request its certificate again.
+        // A used token makes room for a new one. The oldest is dropped, because its node has had
+        // the most time to request its certificate again.
         store.content.token[7].used_by = Some("k".to_owned());
         store.content.token[5].used_by = Some("k".to_owned());
         store.content.token[5].created -= 1;
@@ -453,7 +474,8 @@ mod tests {
 
     #[test]
     fn large_rights_leave_room_for_every_use() {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), ClusterAuthority::generate().unwrap());
+        let (dir, authority) =
+            (tempfile::tempdir().unwrap(), ClusterAuthority::generate().unwrap());
         let (mut store, rights) = (open(&dir), Rights::default().with_prefix([b'a'; 1000]));
         let token = made(&mut store, PeerRole::Client, Some(u64::MAX >> 1));
         let size = || std::fs::metadata(dir.path().join("tokens.toml")).unwrap().len() as usize;
@@ -463,13 +485,19 @@ mod tests {
         let used = TokenRecord { rights: rights.to_string(), ..store.content.token[0].clone() };
         let add = |store: &mut TokenStore| {
             let (verifier, rights) = (token.verifier(), rights.clone());
-            store.add(NewToken { verifier, role: PeerRole::Client, rights, node_id: 1 }, now(), now() + HOUR)
+            store.add(
+                NewToken { verifier, role: PeerRole::Client, rights, node_id: 1 },
+                now(),
+                now() + HOUR,
+            )
         };
         // These tokens fit only as long as they are unused.
-        store.content.token = vec![TokenRecord { used_by: None, certificate: None, ..used.clone() }; 850];
+        store.content.token =
+            vec![TokenRecord { used_by: None, certificate: None, ..used.clone() }; 850];
         store.replace(store.content.clone()).unwrap();
         assert!(matches!(add(&mut store), Err(TokenStoreError::Full)));
-        let most = MAX_FILE as usize / (toml::to_string(&used).unwrap().len() + "\n[[token]]\n".len());
+        let most =
+            MAX_FILE as usize / (toml::to_string(&used).unwrap().len() + "\n[[token]]\n".len());
         store.content.token = vec![used; most];
         add(&mut store).unwrap();
         assert!(store.content.token.len() <= most && size() + BYTES_OF_USE <= MAX_FILE as usize);

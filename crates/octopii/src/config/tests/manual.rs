@@ -1,7 +1,8 @@
 //! Generates `docs/reference/settings.md`, and loads the examples of the manual.
 //!
-//! The meaning of a setting is its comment in `keys.rs`. Its default comes from a loaded configuration, and its range
-//! from the errors for extreme values. `settings.template` has the text between the tables.
+//! The meaning of a setting is its comment in `keys.rs`. Its default comes from a loaded
+//! configuration, and its range from the errors for extreme values. `settings.template` has the
+//! text between the tables.
 
 #[path = "../../../../../tests/manual/generated.rs"]
 mod generated;
@@ -23,7 +24,9 @@ fn reference_page_is_current() {
             page.extend([block, "\n\n"]);
             continue;
         };
-        let keys = KEYS.iter().filter(|key| key.name.split_once('.').unwrap_or_default().0 == table.trim());
+        let keys = KEYS
+            .iter()
+            .filter(|key| key.name.split_once('.').unwrap_or_default().0 == table.trim());
         let mut rows: Vec<_> = keys.map(row).collect();
         rows.sort_by_key(|row| row[0].replace('`', ""));
         listed += rows.len();
@@ -38,7 +41,8 @@ fn documented_defaults_load_and_are_the_defaults() {
     for profile in ["", WAN] {
         let expected = fields(read(profile).unwrap());
         for Key { name, .. } in KEYS.iter().filter(|key| key.name != "profile") {
-            let Some(default) = default(name, profile).map(|text| text.replace([',', '`'], "")) else {
+            let Some(default) = default(name, profile).map(|text| text.replace([',', '`'], ""))
+            else {
                 continue;
             };
             let from_file = read(&format!("{profile}{name} = '{default}'"));
@@ -65,9 +69,11 @@ fn every_field_has_a_key() {
 fn examples_load() {
     let pages = pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs"));
     let blocks = pages.iter().flat_map(|page| page.split("```toml\n").skip(1));
-    let blocks =
-        blocks.filter_map(|rest| rest.split("```").next()).filter(|block| !block.contains("[dependencies]"));
-    let loaded: Vec<_> = blocks.map(|block| read(block).unwrap_or_else(|e| panic!("{e}"))).collect();
+    let blocks = blocks
+        .filter_map(|rest| rest.split("```").next())
+        .filter(|block| !block.contains("[dependencies]"));
+    let loaded: Vec<_> =
+        blocks.map(|block| read(block).unwrap_or_else(|e| panic!("{e}"))).collect();
     assert!(loaded.len() >= 2, "{} examples", loaded.len());
 }
 
@@ -75,7 +81,8 @@ const WAN: &str = "profile = 'wan'\n";
 
 fn row(key: &Key) -> [String; 4] {
     let usual = default(key.name, "");
-    let wan = default(key.name, WAN).filter(|wan| key.name != "profile" && Some(wan) != usual.as_ref());
+    let wan =
+        default(key.name, WAN).filter(|wan| key.name != "profile" && Some(wan) != usual.as_ref());
     let wan = wan.map_or(String::new(), |wan| format!(" (`wan`: {wan})"));
     let default = format!("{}{wan}", usual.as_deref().unwrap_or("none"));
     [format!("`{}`", key.name), default, range(key.name), key.meaning.trim().to_owned()]
@@ -85,7 +92,8 @@ fn row(key: &Key) -> [String; 4] {
 fn default(name: &str, profile: &str) -> Option<String> {
     // `durability` has only one value, and no field.
     let mut fields = fields(read(profile).unwrap());
-    let value = fields.remove(name).or_else(|| (name == "durability").then(|| "Synced".to_owned()))?;
+    let value =
+        fields.remove(name).or_else(|| (name == "durability").then(|| "Synced".to_owned()))?;
     if ["None", "[]", "{}", "Auto"].iter().any(|none| value.starts_with(none)) {
         return None;
     }
@@ -104,7 +112,8 @@ fn range(name: &str) -> String {
         let error = refusal(name, value);
         Some(quantity(name, error.split_once(words)?.1.split(' ').next()?))
     };
-    let most = ["100000d", "1000000000000000"].iter().find_map(|value| bound(value, "must be at most "));
+    let most =
+        ["100000d", "1000000000000000"].iter().find_map(|value| bound(value, "must be at most "));
     let least = bound("0", "must be at least ");
     if let Some(least) = bound("0", "must be between ") {
         return format!("{least} to {}", bound("0", " and ").unwrap());
@@ -129,7 +138,8 @@ fn quantity(name: &str, value: &str) -> String {
         let number: u64 = number.parse().ok()?;
         let (size, unit) = units.iter().rfind(|(size, _)| number.max(1).is_multiple_of(*size))?;
         let digits = (number / size).to_string();
-        let groups: Vec<_> = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy).collect();
+        let groups: Vec<_> =
+            digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy).collect();
         Some(format!("{}{unit}", groups.join(",")))
     };
     let scaled = if let Some(number) = value.strip_suffix("ms") {
@@ -137,7 +147,16 @@ fn quantity(name: &str, value: &str) -> String {
     } else if let Some(number) = value.strip_suffix('s') {
         scale(number, &[(1, " s"), (60, " min"), (3600, " h"), (86_400, " d")])
     } else if refusal(name, "?").contains("expected a size") {
-        scale(value, &[(1, " B"), (1 << 10, " KiB"), (1 << 20, " MiB"), (1 << 30, " GiB"), (1 << 40, " TiB")])
+        scale(
+            value,
+            &[
+                (1, " B"),
+                (1 << 10, " KiB"),
+                (1 << 20, " MiB"),
+                (1 << 30, " GiB"),
+                (1 << 40, " TiB"),
+            ],
+        )
     } else {
         scale(value, &[(1, "")])
     };
@@ -148,12 +167,14 @@ fn quantity(name: &str, value: &str) -> String {
 fn fields((config, mut settings): (Config, Settings)) -> BTreeMap<String, String> {
     let (endpoint, used) = (settings.endpoint.clone(), &mut settings.endpoint);
     let endpoint = endpoint.apply(config.profile_options()).unwrap();
-    (used.congestion, used.connect_timeout) = (Some(endpoint.congestion), Some(endpoint.connect_timeout));
+    (used.congestion, used.connect_timeout) =
+        (Some(endpoint.congestion), Some(endpoint.connect_timeout));
     (used.keep_alive, used.idle_timeout) = (Some(endpoint.keep_alive), Some(endpoint.idle_timeout));
     let (wal, used) = (settings.wal.apply(octopii_wal::Options::default()), &mut settings.wal);
     (used.segment_size, used.max_entry) = (Some(wal.segment_size), Some(wal.max_entry));
     used.max_pending_bytes = Some(wal.max_pending_bytes);
-    let (mut fields, mut path, mut last) = (BTreeMap::<String, String>::new(), Vec::new(), String::new());
+    let (mut fields, mut path, mut last) =
+        (BTreeMap::<String, String>::new(), Vec::new(), String::new());
     for line in format!("{config:#?}\n{settings:#?}").lines() {
         let depth = (line.len() - line.trim_start().len()) / 4;
         let Some((name, value)) = line.trim().trim_end_matches(',').split_once(": ") else {
@@ -180,5 +201,10 @@ fn pages(dir: &Path) -> Vec<String> {
         _ if path.is_dir() => pages(&path),
         _ => Vec::new(),
     };
-    RealVfs.read_dir(dir).unwrap().into_iter().flat_map(|entry| read(dir.join(entry.name))).collect()
+    RealVfs
+        .read_dir(dir)
+        .unwrap()
+        .into_iter()
+        .flat_map(|entry| read(dir.join(entry.name)))
+        .collect()
 }

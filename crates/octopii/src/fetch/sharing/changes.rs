@@ -19,7 +19,8 @@ use crate::fetch::pull::{Changes, WatchRequest, parse_patterns};
 use crate::fetch::watched_dir::{Unsent, WatchedDir};
 use crate::service::slots::Slot;
 
-/// Time between two responses without changes. The caller waits for one before it counts as in sync.
+/// Time between two responses without changes. The caller waits for one before it counts as in
+/// sync.
 const HEARTBEAT: Duration = Duration::from_millis(250);
 /// Maximum wait for the watcher, because the responses also show that this node is alive.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -33,8 +34,8 @@ struct Watched {
     requested: String,
 }
 
-/// Returns the changes in the directory `below` a share. The first change is that of all directories. The stream
-/// fails when the path leads to another directory.
+/// Returns the changes in the directory `below` a share. The first change is that of all
+/// directories. The stream fails when the path leads to another directory.
 pub(super) async fn watch(
     executor: Executor,
     vfs: Arc<dyn Vfs>,
@@ -96,30 +97,38 @@ impl Watched {
     /// Returns the open share, and the device and inode of the directory. Blocks.
     fn open(&self) -> Result<(SharedDir, (u64, u64)), Status> {
         let opened = self.share.open(&self.vfs, self.below.clone());
-        if let Opened::Directory(dir, below) = opened.map_err(|e| source_status(&e, &self.requested))? {
+        if let Opened::Directory(dir, below) =
+            opened.map_err(|e| source_status(&e, &self.requested))?
+        {
             let found = dir.attributes(&below).map_err(|e| io_status(&e, &self.requested))?;
             if found.kind == EntryKind::Directory {
                 return Ok((dir, found.id));
             }
         }
-        let message =
-            format!("{:?} is not a directory: watch the directory that contains it", self.requested);
+        let message = format!(
+            "{:?} is not a directory: watch the directory that contains it",
+            self.requested
+        );
         Err(Status::new(Code::FailedPrecondition, message))
     }
 
     /// Returns the path of the directory, with its device and inode. Blocks.
     fn locate(&self) -> Result<(PathBuf, (u64, u64)), Status> {
         let (_, id) = self.open()?;
-        let root = self.vfs.canonicalize(&self.share.path).map_err(|e| io_status(&e, &self.requested))?;
+        let root =
+            self.vfs.canonicalize(&self.share.path).map_err(|e| io_status(&e, &self.requested))?;
         Ok((root.join(&self.below), id))
     }
 
-    /// Replaces each directory that the caller cannot list by one above it. The system watches by path, so a new
-    /// link could make it report names outside the share. Blocks.
+    /// Replaces each directory that the caller cannot list by one above it. The system watches by
+    /// path, so a new link could make it report names outside the share. Blocks.
     fn visible(&self, id: (u64, u64), changed: &ChangedDirs) -> Result<Changes, Status> {
         let (dir, now) = self.open()?;
         if now != id {
-            return Err(Status::new(Code::Unavailable, format!("{:?} was replaced", self.requested)));
+            return Err(Status::new(
+                Code::Unavailable,
+                format!("{:?} was replaced", self.requested),
+            ));
         }
         let dir = dir.as_sent(&self.below, self.share.copy_links);
         let dir = dir.map_err(|e| source_status(&e, &self.requested))?;

@@ -15,7 +15,8 @@ const MAX_SEARCHED: usize = 100_000;
 /// Maximum number of known digests. Each takes about 150 bytes and the length of its path.
 const MAX_KNOWN: usize = 2 * MAX_SEARCHED;
 
-/// Digests of shared files. Each file is hashed when a search first meets it, and again after a change.
+/// Digests of shared files. Each file is hashed when a search first meets it, and again after a
+/// change.
 #[derive(Debug, Default)]
 pub(super) struct Digests {
     known: Mutex<Known>,
@@ -46,8 +47,8 @@ fn version(attributes: &Attributes) -> Version {
 }
 
 impl Digests {
-    /// Returns the directory and the path of a file with this digest. Hashes unknown files until it finds one.
-    /// Stops if `is_needed` returns false. Blocks.
+    /// Returns the directory and the path of a file with this digest. Hashes unknown files until it
+    /// finds one. Stops if `is_needed` returns false. Blocks.
     pub(super) fn find(
         &self,
         vfs: &Arc<dyn Vfs>,
@@ -62,12 +63,15 @@ impl Digests {
             let name = Path::new(file.file_name()?);
             let dir = SharedDir::open(vfs, parent).ok()?;
             let found = dir.attributes(name).ok()?;
-            (self.digest(parent, &dir, name, &found, is_needed)? == wanted).then(|| (dir, name.to_owned()))
+            (self.digest(parent, &dir, name, &found, is_needed)? == wanted)
+                .then(|| (dir, name.to_owned()))
         });
         if single.is_some() {
             return single;
         }
-        let opened = shares.iter().filter_map(|share| Some((share, SharedDir::open(vfs, &share.path).ok()?)));
+        let opened = shares
+            .iter()
+            .filter_map(|share| Some((share, SharedDir::open(vfs, &share.path).ok()?)));
         let opened: Vec<_> = opened.collect();
         for (share, dir) in &opened {
             if let Some(path) = self.find_known(share, dir, wanted) {
@@ -114,7 +118,9 @@ impl Digests {
                 let path = at.join(name);
                 let Ok(found) = dir.attributes(&path) else { continue };
                 match found.kind {
-                    EntryKind::File if self.digest(root, dir, &path, &found, is_needed) == Some(wanted) => {
+                    EntryKind::File
+                        if self.digest(root, dir, &path, &found, is_needed) == Some(wanted) =>
+                    {
                         return Some(path);
                     }
                     EntryKind::Directory => directories.push(path),

@@ -46,7 +46,8 @@ impl Download {
         format!("{inode:x}-{len:x}-{modified_ns:x}-{changed_ns:x}")
     }
 
-    /// Returns the bytes in `range`. If they change meanwhile, an error takes the place of the last piece. The file can grow.
+    /// Returns the bytes in `range`. If they change meanwhile, an error takes the place of the last
+    /// piece. The file can grow.
     pub fn read(self, range: Range<u64>) -> BoxStream<'static, Result<Bytes, Status>> {
         let this = Arc::new(self);
         let pieces = try_unfold((range.start, 0), move |(at, checksum)| {
@@ -67,13 +68,19 @@ impl Download {
     }
 
     /// Returns the piece at `at`, and the checksum of the range up to its end. Blocks.
-    fn next_piece(&self, range: &Range<u64>, at: u64, checksum: u32) -> Result<(Vec<u8>, u32), Status> {
+    fn next_piece(
+        &self,
+        range: &Range<u64>,
+        at: u64,
+        checksum: u32,
+    ) -> Result<(Vec<u8>, u32), Status> {
         let reading = || {
             let piece = self.piece(at, range.end)?;
             let checksum = crc32c::crc32c_append(checksum, &piece);
             let is_last = at + piece.len() as u64 == range.end;
             // Only a second read can tell growth from a rewrite.
-            if is_last && self.file.version()? != self.version && self.checksum(range)? != checksum {
+            if is_last && self.file.version()? != self.version && self.checksum(range)? != checksum
+            {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             Ok((piece, checksum))
@@ -89,7 +96,9 @@ impl Download {
 
     fn checksum(&self, range: &Range<u64>) -> io::Result<u32> {
         let mut starts = range.clone().step_by(PIECE as usize);
-        starts.try_fold(0, |checksum, at| Ok(crc32c::crc32c_append(checksum, &self.piece(at, range.end)?)))
+        starts.try_fold(0, |checksum, at| {
+            Ok(crc32c::crc32c_append(checksum, &self.piece(at, range.end)?))
+        })
     }
 
     fn piece(&self, at: u64, end: u64) -> io::Result<Vec<u8>> {

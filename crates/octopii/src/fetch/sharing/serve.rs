@@ -13,7 +13,8 @@ use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transfer::internal::CopyLinks;
 use octopii_transfer::{
-    ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError, encode_name,
+    ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError,
+    encode_name,
 };
 use octopii_transport::{Endpoint, PeerIdentity, Right};
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
@@ -33,8 +34,9 @@ use crate::fetch::pull::{
 use crate::service::builtins::Builtins;
 use crate::service::slots::Slots;
 
-/// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
-/// An automatic level is exempt: it rises only while the compression is idle for half of the time.
+/// Maximum level of compression. The caller requests a level, but this node needs its processor for
+/// others too. An automatic level is exempt: it rises only while the compression is idle for half
+/// of the time.
 const MAX_LEVEL: i32 = 3;
 
 /// Interval between two reports of the progress. They also show that this node is alive.
@@ -139,15 +141,26 @@ pub(crate) fn register(
         )
         .describe_response::<FetchProgress>(FETCH)
         .allow_any_deadline(FETCH)
-        .describe(WATCH, "(WatchRequest) -> stream Changes", "Reports changes in a shared directory.", true)
+        .describe(
+            WATCH,
+            "(WatchRequest) -> stream Changes",
+            "Reports changes in a shared directory.",
+            true,
+        )
         .describe_response::<Changes>(WATCH)
         .allow_any_deadline(WATCH)
-        .describe(LIST, "(path: String) -> stream Vec<SharedFile>", "Lists a shared directory.", true)
+        .describe(
+            LIST,
+            "(path: String) -> stream Vec<SharedFile>",
+            "Lists a shared directory.",
+            true,
+        )
         .describe_response::<Vec<SharedFile>>(LIST);
     server
 }
 
-/// Returns the latest report in regular intervals, until `sending` ends. Dropping the stream cancels it.
+/// Returns the latest report in regular intervals, until `sending` ends. Dropping the stream
+/// cancels it.
 fn reports_until(
     sending: BoxFuture<'static, Result<PullEvent, Status>>,
     reports: watch::Receiver<FetchProgress>,
@@ -206,11 +219,13 @@ impl ShareServer {
                 let vfs = Arc::clone(&self.vfs);
                 all_sources = Arc::clone(&share.all_sources);
                 copy_links = share.copy_links;
-                let opened = self.transfer.executor().blocking(move || share.open(&vfs, below)).await;
+                let opened =
+                    self.transfer.executor().blocking(move || share.open(&vfs, below)).await;
                 (opened.map_err(|e| source_status(&e, path))?, None)
             }
             Requested::Digest(_) if options.archive => {
-                let message = "a file that is found by its digest has no owner: fetch it without `--archive`";
+                let message =
+                    "a file that is found by its digest has no owner: fetch it without `--archive`";
                 return Err(Status::new(Code::InvalidArgument, message));
             }
             Requested::Digest(digest) => {
@@ -224,15 +239,18 @@ impl ShareServer {
             let vfs = Arc::clone(&self.vfs);
             let opened = opened.clone();
             let call = context.cancellation.clone();
-            let hashing =
-                self.transfer.executor().blocking(move || opened.hash(&vfs, &|| !call.is_cancelled()));
+            let hashing = self
+                .transfer
+                .executor()
+                .blocking(move || opened.hash(&vfs, &|| !call.is_cancelled()));
             if let Some((size, digest)) =
                 hashing.await.map_err(|e| io_status(&e, &request.content.to_string()))?
             {
                 return Ok(PullEvent::WouldSend(size, digest.0));
             }
         }
-        let is_whole_share = !matches!(&opened, Opened::Directory(_, below) if below != Path::new(""));
+        let is_whole_share =
+            !matches!(&opened, Opened::Directory(_, below) if below != Path::new(""));
         let listed = opened.clone();
         let requested = request.content.to_string();
         let checking = self.transfer.executor().blocking(move || {
@@ -247,7 +265,8 @@ impl ShareServer {
             .set_allow_changing(method == PULL_CHANGING)
             .set_all_sources(all_sources);
         plan.set_compress(request.compress.map(|level| level.min(MAX_LEVEL)));
-        // The caller chooses the name. This one also stands for `/`, and hides the target of a link.
+        // The caller chooses the name. This one also stands for `/`, and hides the target of a
+        // link.
         plan.set_name(is_whole_share.then(|| NAME.to_owned()));
         plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
         let sent = self.execute(opened, context.remote_addr, plan).await;
@@ -276,8 +295,9 @@ impl ShareServer {
         Ok(summary)
     }
 
-    /// Waits until this node can open streams on the connection of the caller. That can take a moment longer than
-    /// the call. A new connection could fail, because nobody may be able to connect to the caller.
+    /// Waits until this node can open streams on the connection of the caller. That can take a
+    /// moment longer than the call. A new connection could fail, because nobody may be able to
+    /// connect to the caller.
     async fn await_connection(&self, caller: SocketAddr) {
         for _ in 0..CONNECTION_CHECKS {
             if self.endpoint.cached_connection(&caller.into()).is_some() {
@@ -304,12 +324,19 @@ impl ShareServer {
             server.digests.find(&server.vfs, &shares, digest, &|| !cancellation.is_cancelled())
         });
         searching.await.ok_or_else(|| {
-            Status::new(Code::NotFound, format!("there is no shared file with the SHA-256 {digest}"))
+            Status::new(
+                Code::NotFound,
+                format!("there is no shared file with the SHA-256 {digest}"),
+            )
         })
     }
 
     /// Opens a regular file for a reader in this process.
-    pub(crate) async fn download(&self, peer: PeerIdentity, path: String) -> Result<Download, Status> {
+    pub(crate) async fn download(
+        &self,
+        peer: PeerIdentity,
+        path: String,
+    ) -> Result<Download, Status> {
         let (share, below) = self.shares.find(&peer, &path)?;
         let _slot = self.fetches.acquire(peer.node_id).await?;
         let vfs = Arc::clone(&self.vfs);
@@ -324,12 +351,19 @@ impl ShareServer {
                     dir.open_file(&below)
                 }
                 Opened::Directory(..) => {
-                    let message = format!("{path:?} is not a regular file: list it, or its directory");
+                    let message =
+                        format!("{path:?} is not a regular file: list it, or its directory");
                     return Err(Status::new(Code::FailedPrecondition, message));
                 }
             };
             let file = file.map_err(unreadable)?;
-            Ok(Download { version: file.version().map_err(unreadable)?, file, path, executor, _slot })
+            Ok(Download {
+                version: file.version().map_err(unreadable)?,
+                file,
+                path,
+                executor,
+                _slot,
+            })
         });
         opening.await
     }
@@ -337,8 +371,13 @@ impl ShareServer {
     /// Returns the entry for a share itself. Blocks.
     fn describe(&self, share: &Share) -> Result<SharedFile, Status> {
         let name = share.name.clone();
-        let described = match share.open(&self.vfs, PathBuf::new()).map_err(|e| source_status(&e, &name))? {
-            Opened::Directory(dir, below) => dir.attributes(&below).map(|found| shared_file(name, &found)),
+        let described = match share
+            .open(&self.vfs, PathBuf::new())
+            .map_err(|e| source_status(&e, &name))?
+        {
+            Opened::Directory(dir, below) => {
+                dir.attributes(&below).map(|found| shared_file(name, &found))
+            }
             Opened::File(path) => {
                 self.vfs.open(&path, OpenMode::Read).and_then(|file| file.version()).map(|found| {
                     let modified = Timestamp::from_nanos(found.modified_ns).seconds;
@@ -367,7 +406,10 @@ impl ShareServer {
                 return Ok(Listing::Complete(shares.collect()));
             }
             let (share, below) = server.shares.find(&peer, &path)?;
-            let (dir, below) = match share.open(&server.vfs, below).map_err(|e| source_status(&e, &path))? {
+            let (dir, below) = match share
+                .open(&server.vfs, below)
+                .map_err(|e| source_status(&e, &path))?
+            {
                 Opened::Directory(dir, below) => (dir, below),
                 Opened::File(_) => return Ok(Listing::Complete(vec![server.describe(&share)?])),
             };
@@ -400,7 +442,12 @@ impl ShareServer {
 /// Rest of a list.
 enum Listing {
     Complete(Vec<SharedFile>),
-    Directory { dir: SharedDir, below: PathBuf, names: std::vec::IntoIter<std::ffi::OsString>, path: String },
+    Directory {
+        dir: SharedDir,
+        below: PathBuf,
+        names: std::vec::IntoIter<std::ffi::OsString>,
+        path: String,
+    },
 }
 
 impl Listing {
@@ -460,7 +507,8 @@ mod tests {
     #[test]
     fn listing_omits_only_entries_that_have_vanished() {
         let home = tempfile::tempdir().unwrap();
-        octopii_vfs::write_file_durable(&octopii_vfs::RealVfs, &home.path().join("file"), b"").unwrap();
+        octopii_vfs::write_file_durable(&octopii_vfs::RealVfs, &home.path().join("file"), b"")
+            .unwrap();
         let page = |below: &str| {
             let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
             let names = vec!["missing".into()].into_iter();

@@ -10,10 +10,11 @@ use octopii_transfer::{Digest, SharedDir, SourceError, TransferPlan, decode_name
 use octopii_transport::PeerIdentity;
 use octopii_vfs::{EntryKind, FileKind, Vfs};
 
-/// A file or directory for [`NodeBuilder::share_path`](crate::NodeBuilder::share_path), with its options.
+/// A file or directory for [`NodeBuilder::share_path`](crate::NodeBuilder::share_path), with its
+/// options.
 ///
-/// Peers can read this path and nothing beside it. If the path itself is a symbolic link, they get its target.
-/// Links below it are never followed.
+/// Peers can read this path and nothing beside it. If the path itself is a symbolic link, they get
+/// its target. Links below it are never followed.
 ///
 /// ```no_run
 /// # use octopii::transfer::SharedPath;
@@ -47,34 +48,39 @@ impl SharedPath {
         }
     }
 
-    /// Name under which peers fetch and list the path. It cannot contain a slash. Default: the last component
-    /// of the path. `/` needs a name.
+    /// Name under which peers fetch and list the path. It cannot contain a slash. Default: the last
+    /// component of the path. `/` needs a name.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
     /// Shares the path only with the peers for which `permits` returns true.
-    pub fn permits(mut self, permits: impl Fn(&PeerIdentity) -> bool + Send + Sync + 'static) -> Self {
+    pub fn permits(
+        mut self,
+        permits: impl Fn(&PeerIdentity) -> bool + Send + Sync + 'static,
+    ) -> Self {
         self.permits = Arc::new(permits);
         self
     }
 
-    /// Allows [`Fetch::archive`](crate::transfer::Fetch::archive). Peers can then also read owners, special
-    /// bits, extended attributes, and the targets of all links. Default: such fetches are refused.
+    /// Allows [`Fetch::archive`](crate::transfer::Fetch::archive). Peers can then also read owners,
+    /// special bits, extended attributes, and the targets of all links. Default: such fetches are
+    /// refused.
     pub fn archive(mut self) -> Self {
         self.allows_archive = true;
         self
     }
 
-    /// Sets [`all_sources`](octopii_transfer::TransferPlan::all_sources) for each fetch of this path.
+    /// Sets [`all_sources`](octopii_transfer::TransferPlan::all_sources) for each fetch of this
+    /// path.
     #[doc(hidden)]
     pub fn among(self, all_sources: Arc<[(PathBuf, bool)]>) -> Self {
         Self { all_sources, ..self }
     }
 
-    /// Lets each fetch of a directory follow these links, wherever they lead. Only for a caller that may read everything
-    /// that this process can, as after a login.
+    /// Lets each fetch of a directory follow these links, wherever they lead. Only for a caller
+    /// that may read everything that this process can, as after a login.
     #[doc(hidden)]
     pub fn copy_links(self, copy_links: CopyLinks) -> Self {
         Self { copy_links, ..self }
@@ -108,16 +114,22 @@ pub(crate) enum Opened {
 
 impl Opened {
     /// Fails if a selected path does not exist in the `requested` directory. Blocks.
-    pub(super) fn check_selected(&self, plan: &TransferPlan, requested: &str) -> Result<(), Status> {
+    pub(super) fn check_selected(
+        &self,
+        plan: &TransferPlan,
+        requested: &str,
+    ) -> Result<(), Status> {
         let Self::Directory(dir, below) = self else { return Ok(()) };
         let Some(selected) = plan.exclude().selected() else { return Ok(()) };
-        let is_directory = dir.attributes(below).is_ok_and(|found| found.kind == EntryKind::Directory);
+        let is_directory =
+            dir.attributes(below).is_ok_and(|found| found.kind == EntryKind::Directory);
         let sent = if is_directory { Some(dir.as_sent(below, plan.copy_links())) } else { None };
         let sent = sent.transpose().map_err(|e| source_status(&e, requested))?;
 
         for (path, _) in selected {
-            let found =
-                sent.as_ref().map_or_else(|| dir.attributes(&below.join(path)), |sent| sent.attributes(path));
+            let found = sent
+                .as_ref()
+                .map_or_else(|| dir.attributes(&below.join(path)), |sent| sent.attributes(path));
             // The transfer reports a link without content, and sends the rest.
             if let Err(error) = found
                 && BrokenLink::of(&error).is_none()
@@ -128,8 +140,8 @@ impl Opened {
         Ok(())
     }
 
-    /// Returns size and SHA-256 of the content, or `None` if it is not a regular file. Fails if `is_needed`
-    /// returns false. Blocks.
+    /// Returns size and SHA-256 of the content, or `None` if it is not a regular file. Fails if
+    /// `is_needed` returns false. Blocks.
     pub(crate) fn hash(
         &self,
         vfs: &Arc<dyn Vfs>,
@@ -138,7 +150,9 @@ impl Opened {
         let (dir, path) = match self {
             Self::Directory(dir, path) => (dir.clone(), path.as_path()),
             Self::File(path) => {
-                let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+                let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+                    return Ok(None);
+                };
                 (SharedDir::open(vfs, parent).map_err(std::io::Error::other)?, Path::new(name))
             }
         };
@@ -154,7 +168,8 @@ impl Opened {
 impl Share {
     /// Opens the share for a request of the path `below`. Blocks.
     pub(super) fn open(&self, vfs: &Arc<dyn Vfs>, below: PathBuf) -> Result<Opened, SourceError> {
-        let is_file = |path: &PathBuf| vfs.metadata(path).is_ok_and(|found| found.kind == FileKind::File);
+        let is_file =
+            |path: &PathBuf| vfs.metadata(path).is_ok_and(|found| found.kind == FileKind::File);
         match vfs.canonicalize(&self.path).ok().filter(is_file) {
             Some(file) if below.as_os_str().is_empty() => Ok(Opened::File(file)),
             _ => Ok(Opened::Directory(SharedDir::open(vfs, &self.path)?, below)),
@@ -168,10 +183,14 @@ pub(crate) struct Shares(Vec<(Share, SharedPath)>);
 
 impl Shares {
     /// Checks the paths. Returns the first one that cannot be shared, with the reason. Blocks.
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, shared: Vec<SharedPath>) -> Result<Self, (PathBuf, String)> {
+    pub(crate) fn open(
+        vfs: &Arc<dyn Vfs>,
+        shared: Vec<SharedPath>,
+    ) -> Result<Self, (PathBuf, String)> {
         let mut shares = Self::default();
         for shared in shared {
-            let share = shares.check(vfs, &shared).map_err(|reason| (shared.path.clone(), reason))?;
+            let share =
+                shares.check(vfs, &shared).map_err(|reason| (shared.path.clone(), reason))?;
             shares.0.push((share, shared));
         }
         Ok(shares)
@@ -189,7 +208,9 @@ impl Shares {
             all_sources: Arc::clone(&shared.all_sources),
         };
         share.open(vfs, PathBuf::new()).map_err(|e| match e {
-            SourceError::NotADirectory(_) => "it is neither a regular file nor a directory".to_owned(),
+            SourceError::NotADirectory(_) => {
+                "it is neither a regular file nor a directory".to_owned()
+            }
             e => e.to_string(),
         })?;
         if share.path.file_name().is_none() {
@@ -198,9 +219,12 @@ impl Shares {
         }
         share.name = match &shared.name {
             Some(name) if Path::new(name).file_name() == Some(name.as_ref()) => name.clone(),
-            Some(name) => return Err(format!("{name:?} cannot be its name: choose a plain file name")),
+            Some(name) => {
+                return Err(format!("{name:?} cannot be its name: choose a plain file name"));
+            }
             None => {
-                let name = share.path.file_name().ok_or("it has no name: share a directory in it")?;
+                let name =
+                    share.path.file_name().ok_or("it has no name: share a directory in it")?;
                 encode_name(name)
             }
         };
@@ -214,7 +238,11 @@ impl Shares {
 
     /// Returns the shares that a peer can read.
     pub(super) fn permitted(&self, peer: &PeerIdentity) -> Vec<Share> {
-        self.0.iter().filter(|(_, shared)| (shared.permits)(peer)).map(|(share, _)| share.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, shared)| (shared.permits)(peer))
+            .map(|(share, _)| share.clone())
+            .collect()
     }
 
     /// Returns the share that `path` begins with, and the rest of the path.
@@ -222,7 +250,9 @@ impl Shares {
         let path = path.trim_matches('/');
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
         match self.0.iter().find(|(share, _)| share.name == name) {
-            Some((share, shared)) if (shared.permits)(peer) => Ok((share.clone(), decode_name(rest).into())),
+            Some((share, shared)) if (shared.permits)(peer) => {
+                Ok((share.clone(), decode_name(rest).into()))
+            }
             Some(_) => {
                 let message = format!("node {} is not permitted to read {name}", peer.node_id);
                 Err(Status::new(Code::PermissionDenied, message))
@@ -242,7 +272,10 @@ pub(super) fn nothing_shared(peer: &PeerIdentity) -> Status {
 }
 
 pub(super) fn missing(path: &str) -> Status {
-    Status::new(Code::NotFound, format!("there is no {path:?}: `octopii ls` lists the shared files"))
+    Status::new(
+        Code::NotFound,
+        format!("there is no {path:?}: `octopii ls` lists the shared files"),
+    )
 }
 
 /// Converts an error without the paths of this node.
@@ -251,7 +284,8 @@ pub(super) fn source_status(error: &SourceError, path: &str) -> Status {
         SourceError::NotFound(_) | SourceError::NotADirectory(_) => missing(path),
         SourceError::Unreadable { error, .. } => io_status(error, path),
         SourceError::NotAFile(_) => {
-            let message = format!("{path:?} is a link or a special file: fetch its directory or its target");
+            let message =
+                format!("{path:?} is a link or a special file: fetch its directory or its target");
             Status::new(Code::FailedPrecondition, message)
         }
         _ => Status::new(
@@ -271,10 +305,13 @@ pub(super) fn io_status(error: &std::io::Error, path: &str) -> Status {
     match error.kind() {
         std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => missing(path),
         std::io::ErrorKind::PermissionDenied => {
-            let message =
-                format!("the sharing node is not permitted to read {path:?}: change its mode there");
+            let message = format!(
+                "the sharing node is not permitted to read {path:?}: change its mode there"
+            );
             Status::new(Code::PermissionDenied, message)
         }
-        kind => Status::new(Code::Internal, format!("the sharing node cannot read {path:?}: {kind}")),
+        kind => {
+            Status::new(Code::Internal, format!("the sharing node cannot read {path:?}: {kind}"))
+        }
     }
 }

@@ -54,7 +54,11 @@ impl fmt::Display for Rise {
         } else {
             format!("when {}", conditions.join(" and "))
         };
-        write!(f, ", rises to {} {when}; after that, older versions of Octopii cannot return", self.newest)
+        write!(
+            f,
+            ", rises to {} {when}; after that, older versions of Octopii cannot return",
+            self.newest
+        )
     }
 }
 
@@ -65,7 +69,8 @@ mod tests {
     #[test]
     fn older_and_silent_members_hold_the_version_back() {
         let addr: std::net::SocketAddr = ([127, 0, 0, 1], 1).into();
-        let members = [1, 2, 3].map(|id| Member { id, addr: addr.into(), voter: true, matched: None });
+        let members =
+            [1, 2, 3].map(|id| Member { id, addr: addr.into(), voter: true, matched: None });
         let rise = |cluster_version, supports: &[u32]| {
             let supports = (1..).zip(supports.iter().copied()).collect();
             Rise::new(&Survey { cluster_version, supports, ..Survey::default() }, &members)

@@ -1,4 +1,5 @@
-//! Calls that last as long as a transfer. The peer responds every second, so that its silence ends the call.
+//! Calls that last as long as a transfer. The peer responds every second, so that its silence ends
+//! the call.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,13 +35,15 @@ pub(crate) fn done() -> Steps {
     stream::iter([Ok(Step::Done)]).boxed()
 }
 
-/// Returns the responses for `work`. The first one says that it has begun. Dropping them cancels it.
+/// Returns the responses for `work`. The first one says that it has begun. Dropping them cancels
+/// it.
 pub(crate) fn respond(
     work: BoxFuture<'static, Result<(), Status>>,
     progress: Arc<Mutex<TreeProgress>>,
 ) -> Steps {
     let working = move || {
-        let TreeProgress { found, found_bytes, settled, settled_bytes, complete } = *progress.lock();
+        let TreeProgress { found, found_bytes, settled, settled_bytes, complete } =
+            *progress.lock();
         Ok(Step::Working([found, found_bytes, settled, settled_bytes], complete))
     };
     let first = working();
@@ -67,12 +70,15 @@ impl Call {
         method: &str,
         request: &(impl Serialize + Sync),
     ) -> Result<Option<Self>, Status> {
-        let mut call = Self(executor.clone(), rpc.server_stream(peer, method, request, LONGEST).await?);
+        let mut call =
+            Self(executor.clone(), rpc.server_stream(peer, method, request, LONGEST).await?);
         Ok(matches!(call.next().await?, Step::Working(..)).then_some(call))
     }
 
     pub(crate) async fn finish(mut self, on_progress: Option<&OnProgress>) -> Result<(), Status> {
-        while let Step::Working([found, found_bytes, settled, settled_bytes], complete) = self.next().await? {
+        while let Step::Working([found, found_bytes, settled, settled_bytes], complete) =
+            self.next().await?
+        {
             on_progress.inspect(|report| {
                 report(TreeProgress { found, found_bytes, settled, settled_bytes, complete });
             });

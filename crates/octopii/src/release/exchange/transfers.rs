@@ -1,6 +1,7 @@
 //! Accepts the transfers of versions that this process has asked for, and no others.
 //!
-//! A relay chain has one offer for all its receivers, so the offer names only the release and the version.
+//! A relay chain has one offer for all its receivers, so the offer names only the release and the
+//! version.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,8 +14,9 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::internal::RELEASE;
 use octopii_transfer::internal::rules::{RootKind, RuleSet};
 use octopii_transfer::{
-    Digest, Existing, FailureCode, FailureReason, ReceivedTree, Refusal, Transfer, TransferError, TransferId,
-    TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport, TreeTerms,
+    Digest, Existing, FailureCode, FailureReason, ReceivedTree, Refusal, Transfer, TransferError,
+    TransferId, TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport,
+    TreeTerms,
 };
 use octopii_transport::{NodeId, PeerRole, Rights};
 use octopii_vfs::{Attributes, Vfs};
@@ -26,7 +28,8 @@ use crate::release::local::manifest::Hashed;
 use crate::release::local::removal::Abandoned;
 use crate::release::local::repository::Repository;
 
-/// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its files durable.
+/// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its
+/// files durable.
 pub(crate) const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const LOCK_ATTEMPTS: u32 = 1500;
 
@@ -86,11 +89,15 @@ pub(crate) fn label(name: &str, version: u64, is_upload: bool) -> Bytes {
 /// Returns `plan` with the options that make the copy equal to a version.
 pub(crate) fn plan_for(label: Bytes, mut plan: TransferPlan) -> TransferPlan {
     plan.set_purpose(RELEASE.to_owned()).set_meta(label).set_name(Some("version".to_owned()));
-    plan.set_links(true).set_delete(true).set_only_directory(true).set_source_id(Some(RELEASE.to_owned()));
+    plan.set_links(true)
+        .set_delete(true)
+        .set_only_directory(true)
+        .set_source_id(Some(RELEASE.to_owned()));
     plan
 }
 
-/// Converts the end of a transfer. `DataLoss` means that entries have failed for another reason than a full disk.
+/// Converts the end of a transfer. `DataLoss` means that entries have failed for another reason
+/// than a full disk.
 pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Result<(), Status> {
     let full = |why: &dyn std::fmt::Display| {
         Status::new(Code::ResourceExhausted, format!("the version does not fit on the disk: {why}"))
@@ -103,7 +110,9 @@ pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Res
             Err(full(entry))
         }
         Ok(Some(entry)) => Err(Status::new(Code::DataLoss, entry.to_string())),
-        Err(error @ TransferError::Source(_)) => Err(Status::new(Code::DataLoss, error.to_string())),
+        Err(error @ TransferError::Source(_)) => {
+            Err(Status::new(Code::DataLoss, error.to_string()))
+        }
         Err(TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. })
             if refusal.code == FailureCode::StorageFull =>
         {
@@ -127,7 +136,8 @@ impl Transfers {
         }
     }
 
-    /// Returns the bytes that transfers can still write to `dir`, or nearly `u64::MAX` if that is unknown. Blocks.
+    /// Returns the bytes that transfers can still write to `dir`, or nearly `u64::MAX` if that is
+    /// unknown. Blocks.
     pub(crate) fn room(&self, dir: &Path) -> u64 {
         self.vfs.free_space(dir).unwrap_or(u64::MAX).saturating_sub(self.min_free_space)
     }
@@ -139,10 +149,15 @@ impl Transfers {
         wanted: &[Content],
         needed: u64,
     ) -> Result<(), DiskError> {
-        if self.room(&repository.path) < needed { repository.tidy(wanted, Abandoned::All) } else { Ok(()) }
+        if self.room(&repository.path) < needed {
+            repository.tidy(wanted, Abandoned::All)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Returns the lock under which an upload to `repository` gets its times, so that a rival upload sees them.
+    /// Returns the lock under which an upload to `repository` gets its times, so that a rival
+    /// upload sees them.
     pub(super) fn sealing(&self, repository: &Repository) -> SealLock {
         let mut locks = self.sealing.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
@@ -177,7 +192,8 @@ impl Transfers {
         self.service.executor().blocking(move || work(&subject)).await
     }
 
-    /// Like [`blocking`](Self::blocking), when no transfer can write to `root` any more. End the expectation first.
+    /// Like [`blocking`](Self::blocking), when no transfer can write to `root` any more. End the
+    /// expectation first.
     pub(crate) async fn blocking_locked(
         &self,
         repository: &Repository,
@@ -194,7 +210,8 @@ impl Transfers {
             let (lock, exists) = self.blocking(repository, try_lock).await;
             let is_busy = exists && lock.as_ref().is_err_and(|error| error.cause == Cause::Busy);
             if !is_busy || attempts.next().is_none() {
-                let locked_work = move |repository: &Repository| lock.and_then(|_held| work(repository));
+                let locked_work =
+                    move |repository: &Repository| lock.and_then(|_held| work(repository));
                 return Ok(self.blocking(repository, locked_work).await?);
             }
             self.service.executor().sleep(LOCK_PAUSE).await;
@@ -206,7 +223,8 @@ impl Expectation {
     /// Waits for the end of the transfer. Cancel-safe.
     pub(crate) async fn ended(&self) -> Result<(), Status> {
         let mut outcome = self.expected.outcome.subscribe();
-        let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
+        let ended =
+            outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
         ended.expect("the expectation owns the sender")
     }
 
@@ -227,11 +245,16 @@ impl Policy {
         let is_sender = |from: Option<NodeId>| {
             from.map_or(offer.peer.role == PeerRole::Member, |node| node == offer.peer.node_id)
         };
-        self.0.lock().get(&offer.meta).filter(|it| is_sender(it.permit.from) && !offer.dry_run).cloned()
+        self.0
+            .lock()
+            .get(&offer.meta)
+            .filter(|it| is_sender(it.permit.from) && !offer.dry_run)
+            .cloned()
     }
 
     fn end(&self, offer: &TreeOffer, outcome: Result<(), Status>) {
-        if let Some(expected) = self.find(offer).filter(|it| *it.accepted.lock() == Some(offer.id)) {
+        if let Some(expected) = self.find(offer).filter(|it| *it.accepted.lock() == Some(offer.id))
+        {
             expected.outcome.send_replace(Some(outcome));
         }
     }
@@ -243,10 +266,12 @@ impl TreePolicy for Policy {
     }
 
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let expected = self.find(offer).ok_or_else(|| Refusal::rejected("this version was not requested"))?;
+        let expected =
+            self.find(offer).ok_or_else(|| Refusal::rejected("this version was not requested"))?;
         *expected.accepted.lock() = Some(offer.id);
         let Permit { root, room, .. } = &expected.permit;
-        let to = TreeDestination::new(root.with_file_name(""), root.file_name().unwrap_or_default());
+        let to =
+            TreeDestination::new(root.with_file_name(""), root.file_name().unwrap_or_default());
         let limits = TreeLimits { bytes: *room, ..TreeLimits::default() };
         Ok(TreeDestination { existing: Existing::Replace, links: true, delete: true, limits, ..to })
     }

@@ -1,5 +1,6 @@
-//! The upload of a new version, on both sides. The publisher announces the digest of its source, and the receiver computes
-//! it again from its copy. The publisher then looks at the source once more, so one that changes meanwhile gives no version.
+//! The upload of a new version, on both sides. The publisher announces the digest of its source,
+//! and the receiver computes it again from its copy. The publisher then looks at the source once
+//! more, so one that changes meanwhile gives no version.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    /// Sends the source to peers that have begun to [receive](Transfers::receive_upload) it, and waits until each has installed it.
-    /// Returns the bytes that were sent to each.
+    /// Sends the source to peers that have begun to [receive](Transfers::receive_upload) it, and
+    /// waits until each has installed it. Returns the bytes that were sent to each.
     pub(crate) async fn send(
         &self,
         transfers: &Transfers,
@@ -38,16 +39,18 @@ impl Upload {
         calls: Vec<(SocketAddr, Call)>,
     ) -> Vec<Result<u64, Status>> {
         let mut plan = plan_for(label, self.plan.clone());
-        // A fresh checkout has new times. The call ends with its connection, so the caller repeats both.
+        // A fresh checkout has new times. The call ends with its connection, so the caller repeats
+        // both.
         plan.set_checksum(true).set_retries(0).set_exclude(Default::default());
         let peers = calls.iter().map(|(addr, _)| *addr).collect();
         let sent = transfers.service.execute(self.selection.source(), peers, plan).await;
         // An async closure here makes incremental builds of rustc 1.95 panic.
-        let mut results = join_all(calls.into_iter().zip(sent).map(|((_, call), sent)| async move {
-            outcome(sent.as_ref().map(|receipt| receipt.tree.as_deref()))?;
-            call.finish(None).await.map(|()| sent.map_or(0, |receipt| receipt.sent_bytes))
-        }))
-        .await;
+        let mut results =
+            join_all(calls.into_iter().zip(sent).map(|((_, call), sent)| async move {
+                outcome(sent.as_ref().map(|receipt| receipt.tree.as_deref()))?;
+                call.finish(None).await.map(|()| sent.map_or(0, |receipt| receipt.sent_bytes))
+            }))
+            .await;
         let is_suspect =
             results.iter().any(|result| result.as_ref().is_err_and(|it| it.code == Code::DataLoss));
         // A build that is still running can also change what the transfer has already passed.
@@ -66,8 +69,9 @@ impl Upload {
 }
 
 impl Transfers {
-    /// Waits for the end of an earlier upload of `content`. A killed publisher holds its copy until its connection times out. If
-    /// this member refused the repeated command, that would begin anew at another member.
+    /// Waits for the end of an earlier upload of `content`. A killed publisher holds its copy until
+    /// its connection times out. If this member refused the repeated command, that would begin anew
+    /// at another member.
     pub(crate) async fn wait_for_earlier_upload(&self, repository: &Repository, content: &Content) {
         let root = unfinished(content, true).join(FILES);
         let locking = self.blocking_locked(repository, &root, |_| Ok(()));
@@ -75,7 +79,8 @@ impl Transfers {
         drop(self.service.executor().timeout(EARLIER_UPLOAD, locking).await);
     }
 
-    /// Permits the upload of a version by the node `from`. The result waits for it, and installs it.
+    /// Permits the upload of a version by the node `from`. The result waits for it, and installs
+    /// it.
     pub(crate) async fn receive_upload(
         &self,
         repository: Repository,
@@ -94,8 +99,13 @@ impl Transfers {
         let (versions, known_digests) = self.blocking(&repository, prepare).await?;
         // After an `undo`, a new version is most like an older one.
         let link_dest = versions.iter().rev().map(|kept| repository.files(*kept)).collect();
-        let permit =
-            Permit { from: Some(from), root: repository.path.join(&root), link_dest, known_digests, room };
+        let permit = Permit {
+            from: Some(from),
+            root: repository.path.join(&root),
+            link_dest,
+            known_digests,
+            room,
+        };
         let expectation = self.expect(label, permit)?;
         let transfers = self.clone();
         Ok(Box::pin(async move {

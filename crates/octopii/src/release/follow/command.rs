@@ -1,4 +1,5 @@
-//! The command after a switch. It runs beside the other steps of a follower, so that a hanging one cannot hold the link.
+//! The command after a switch. It runs beside the other steps of a follower, so that a hanging one
+//! cannot hold the link.
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
@@ -11,7 +12,8 @@ use crate::release::hook::{Hook, Installed};
 #[derive(Clone)]
 pub(super) struct Command {
     pub(super) version: u64,
-    /// Whether the link has moved since the command began. Its success then says nothing about the service.
+    /// Whether the link has moved since the command began. Its success then says nothing about the
+    /// service.
     pub(super) is_outdated: bool,
     running: Shared<BoxFuture<'static, Ending>>,
 }

@@ -1,4 +1,5 @@
-//! The two conversations of a follower with its cluster: it watches the release, and it reports its own state.
+//! The two conversations of a follower with its cluster: it watches the release, and it reports its
+//! own state.
 
 use octopii_raft::internal::releases::{Change, Progress, Report};
 use octopii_rpc::{Code, Status};
@@ -24,7 +25,8 @@ pub(super) struct Statement {
 /// The way of one follower to its cluster.
 pub(super) struct Contact<'a> {
     follow: &'a Follow,
-    /// The handle of the follower, with today's members behind its own nodes. Those can all be replaced while it runs.
+    /// The handle of the follower, with today's members behind its own nodes. Those can all be
+    /// replaced while it runs.
     widened: Mutex<Releases>,
 }
 
@@ -44,20 +46,28 @@ impl<'a> Contact<'a> {
         self.widened.lock().clone()
     }
 
-    /// Passes each state of the release on to the follower with this `id`. Ends only with an error that needs an operator.
-    pub(super) async fn watch(&self, site: &Site, id: u64, orders: &watch::Sender<Option<Orders>>) -> Status {
+    /// Passes each state of the release on to the follower with this `id`. Ends only with an error
+    /// that needs an operator.
+    pub(super) async fn watch(
+        &self,
+        site: &Site,
+        id: u64,
+        orders: &watch::Sender<Option<Orders>>,
+    ) -> Status {
         let Follow { releases: own, name, runs_once, on_event, .. } = self.follow;
         let key = (own.client.endpoint.node_id(), id);
         let mut failures = 0;
         loop {
             let changed = orders.borrow().as_ref().map(|orders| orders.record.changed);
-            // A majority of the nodes must call a client revoked. Members that it cannot reach, as behind a forwarded port, would
-            // prevent that.
+            // A majority of the nodes must call a client revoked. Members that it cannot reach, as
+            // behind a forwarded port, would prevent that.
             let releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
             let (Known { record, ledger }, view) =
                 match releases.read(name, changed, false).await.map_err(deny_if_revoked) {
                     Ok(read) => read,
-                    Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => return error,
+                    Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => {
+                        return error;
+                    }
                     Err(error) => {
                         failures += 1;
                         if failures == 2 {
@@ -77,14 +87,15 @@ impl<'a> Contact<'a> {
                 return error;
             }
             self.learn_members(&view);
-            let has_turn = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
+            let has_turn =
+                ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
             let now = Orders { record, ledger, has_turn };
             orders.send_if_modified(|latest| latest.replace(now.clone()) != Some(now));
         }
     }
 
-    /// Each report also renews the lease of this follower, and repairs the effect of a late copy. The first one `replaces` the
-    /// entry of the process that had the directory before.
+    /// Each report also renews the lease of this follower, and repairs the effect of a late copy.
+    /// The first one `replaces` the entry of the process that had the directory before.
     pub(super) async fn report(
         &self,
         mut statements: watch::Receiver<Statement>,

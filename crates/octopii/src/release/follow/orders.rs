@@ -25,31 +25,42 @@ impl Orders {
     pub(super) fn target(&self, keeps_link: bool) -> Option<u64> {
         match self.rollout() {
             None => self.record.head,
-            Some(rollout) if self.has_turn && rollout.state == RolloutState::Running => Some(rollout.version),
+            Some(rollout) if self.has_turn && rollout.state == RolloutState::Running => {
+                Some(rollout.version)
+            }
             Some(_) if keeps_link => None,
             Some(_) => self.ledger.good.or(self.record.head),
         }
     }
 
-    /// Returns whether the command after a switch can begin for this version. For the version of a rollout, that needs a turn.
+    /// Returns whether the command after a switch can begin for this version. For the version of a
+    /// rollout, that needs a turn.
     pub(super) fn permits_command(&self, version: u64) -> bool {
         match self.ledger.rollout.as_ref().filter(|rollout| rollout.version == version) {
             Some(rollout) if rollout.is_open() => self.has_turn,
             Some(_) => self.record.head == Some(version),
-            // The command of a withdrawn version can hang, and would hold up the rollout of its fix.
-            None if self.rollout().is_some() => [self.record.head, self.ledger.good].contains(&Some(version)),
+            // The command of a withdrawn version can hang, and would hold up the rollout of its
+            // fix.
+            None if self.rollout().is_some() => {
+                [self.record.head, self.ledger.good].contains(&Some(version))
+            }
             None => true,
         }
     }
 
-    /// Returns whether an order after the revision `known` ends a command that runs for this version.
+    /// Returns whether an order after the revision `known` ends a command that runs for this
+    /// version.
     pub(super) fn interrupts(&self, version: u64, known: u64) -> bool {
         self.ledger.interrupted > known && self.rolled_out().or(self.record.head) != Some(version)
     }
 
     /// Returns how the rollout has ended, if it has done so after the revision `known`.
     pub(super) fn end_since(&self, known: u64) -> Option<RolloutState> {
-        self.ledger.rollout.as_ref().filter(|rollout| rollout.ended > known).map(|rollout| rollout.state)
+        self.ledger
+            .rollout
+            .as_ref()
+            .filter(|rollout| rollout.ended > known)
+            .map(|rollout| rollout.state)
     }
 
     /// Returns whether the end of a rollout has set the head. Its followers have switched already.
@@ -62,7 +73,8 @@ impl Orders {
         self.rollout().is_some_and(|rollout| rollout.state == RolloutState::Running)
     }
 
-    /// Returns whether these orders put another version before `version`, for which the `earlier` ones have begun some work.
+    /// Returns whether these orders put another version before `version`, for which the `earlier`
+    /// ones have begun some work.
     pub(super) fn overtakes(&self, earlier: &Self, version: u64, keeps_link: bool) -> bool {
         let target = self.target(keeps_link);
         let has_new_target = self.record.moved != earlier.record.moved

@@ -1,8 +1,9 @@
 //! The loop that brings a follower's directory to the state that the cluster has ordered.
 //!
-//! After each change and each step, the follower lists the [`Step`]s that are left, and takes the most urgent one that is due. A new
-//! version needs two of them. `Switch` fetches the version, runs the check and moves the link. `Exec` then runs the command after the
-//! switch. The site records its success, so the command is due again after a crash.
+//! After each change and each step, the follower lists the [`Step`]s that are left, and takes the
+//! most urgent one that is due. A new version needs two of them. `Switch` fetches the version, runs
+//! the check and moves the link. `Exec` then runs the command after the switch. The site records
+//! its success, so the command is due again after a crash.
 
 mod statement;
 mod steps;
@@ -28,7 +29,8 @@ use crate::release::local::site::{Site, State};
 /// Interval in which an idle follower looks at its link.
 const LINK_CHECK: Duration = Duration::from_secs(5);
 
-/// Time for which a follower waits for its orders, before it runs a command that is due from an earlier process.
+/// Time for which a follower waits for its orders, before it runs a command that is due from an
+/// earlier process.
 const FIRST_CONTACT: Duration = Duration::from_secs(2);
 
 /// The state of a running follower.
@@ -41,11 +43,13 @@ pub(super) struct Run<'a> {
     statements: watch::Sender<Statement>,
     /// The orders that the follower has last begun to obey. `None` before the first contact.
     obeyed: Option<Revisions>,
-    /// The version that programs can use. `None` without a link, or if the files behind it are missing.
+    /// The version that programs can use. `None` without a link, or if the files behind it are
+    /// missing.
     current: Option<u64>,
     /// The version of the link, even if its files are missing.
     linked: Option<u64>,
-    /// Whether somebody else has pointed the link elsewhere. That is often an emergency, so it stays until the next order.
+    /// Whether somebody else has pointed the link elsewhere. That is often an emergency, so it
+    /// stays until the next order.
     is_linked_by_hand: bool,
     command: Option<Command>,
     /// Whether a switch or its command has succeeded in this process.
@@ -119,7 +123,13 @@ impl<'a> Run<'a> {
             let due_at = |step: &(Step, u64)| match self.troubles.get(step) {
                 _ if !self.can_begin(*step) => None,
                 // Each attempt of a command that hangs would delay the rollout of its fix.
-                Some(_) if step.0 == Step::Exec && orders.is_rolling_out() && !self.follow.runs_once => None,
+                Some(_)
+                    if step.0 == Step::Exec
+                        && orders.is_rolling_out()
+                        && !self.follow.runs_once =>
+                {
+                    None
+                }
                 Some(trouble) => trouble.retry,
                 None => Some(executor.now()),
             };
@@ -133,7 +143,8 @@ impl<'a> Run<'a> {
                 }
                 continue;
             }
-            let pause = steps.iter().filter_map(due_at).min().map_or(LINK_CHECK, |at| at - executor.now());
+            let pause =
+                steps.iter().filter_map(due_at).min().map_or(LINK_CHECK, |at| at - executor.now());
 
             // Without orders, the follower cannot know what it will need.
             if self.obeyed.is_some() && self.command.is_none() {
@@ -143,8 +154,9 @@ impl<'a> Run<'a> {
                     self.update_statement(&orders, &steps);
                 }
                 if self.follow.runs_once && steps.is_empty() {
-                    let version =
-                        self.current.map_or_else(|| find(&orders.record, None).map(|it| it.0), Ok)?;
+                    let version = self
+                        .current
+                        .map_or_else(|| find(&orders.record, None).map(|it| it.0), Ok)?;
                     return Ok(Some(self.installed(version)));
                 }
             }
@@ -170,7 +182,8 @@ impl<'a> Run<'a> {
         if linked != self.linked {
             self.note_link(linked);
             self.is_linked_by_hand = true;
-            // The operator can have restarted the service too, so the command is due when the link comes back.
+            // The operator can have restarted the service too, so the command is due when the link
+            // comes back.
             if let Err(error) = self.update(|state| state.announced = None).await {
                 (self.follow.on_event)(FollowEvent::Warning(error.message));
             }
@@ -202,13 +215,16 @@ impl<'a> Run<'a> {
                 self.troubles.clear();
                 self.is_linked_by_hand = false;
             }
-            // Staging and rollouts leave the running version alone. All followers would repair and restart it at the same moment.
+            // Staging and rollouts leave the running version alone. All followers would repair and
+            // restart it at the same moment.
             Some(before) => {
                 self.done.retain(|(step, _)| *step == Step::Repair);
-                // A command that the rollout has interrupted or delayed is due again when that is taken back.
+                // A command that the rollout has interrupted or delayed is due again when that is
+                // taken back.
                 let end = orders.end_since(before.ordered).filter(|end| *end != RolloutState::Done);
-                self.troubles
-                    .retain(|(step, _), _| *step == Step::Repair || (*step == Step::Exec && end.is_none()));
+                self.troubles.retain(|(step, _), _| {
+                    *step == Step::Repair || (*step == Step::Exec && end.is_none())
+                });
                 self.is_linked_by_hand &= end != Some(RolloutState::Cancelled);
             }
         }
@@ -227,7 +243,8 @@ impl<'a> Run<'a> {
             }
             (None, Some(head)) => {
                 // A follower that has switched in a rollout also goes back with it.
-                let own = orders.ledger.rollout.as_ref().filter(|it| Some(it.version) == self.current);
+                let own =
+                    orders.ledger.rollout.as_ref().filter(|it| Some(it.version) == self.current);
                 (Step::Switch, head, record.moved.max(own.map_or(0, |rollout| rollout.id)))
             }
         };
@@ -267,8 +284,11 @@ impl<'a> Run<'a> {
         }
         if !self.follow.runs_once {
             let staged = record.staged.filter(|staged| orders.rolled_out() != Some(*staged));
-            steps.extend(orders.rolled_out().into_iter().chain(staged).map(|version| (Step::Stage, version)));
-            // Under a limit, an upload that then fails would have taken the place of the previous version.
+            steps.extend(
+                orders.rolled_out().into_iter().chain(staged).map(|version| (Step::Stage, version)),
+            );
+            // Under a limit, an upload that then fails would have taken the place of the previous
+            // version.
             let mut uploads =
                 record.versions.iter().filter(|(_, it)| !it.is_committed && !it.holders.is_empty());
             let newest_upload = uploads.next_back().filter(|_| self.follow.keep.is_none());
@@ -285,19 +305,23 @@ impl<'a> Run<'a> {
         is_ordered.then_some(target)
     }
 
-    /// Returns whether the link stays during a rollout. A follower that runs once gets no turn, so it must not stay behind.
+    /// Returns whether the link stays during a rollout. A follower that runs once gets no turn, so
+    /// it must not stay behind.
     fn keeps_link(&self, orders: &Orders) -> bool {
         self.linked.is_some() && (!self.follow.runs_once || self.linked == orders.rolled_out())
     }
 
-    /// Returns whether a step need not wait for the running command. That can be a migration, so only the way back is open.
+    /// Returns whether a step need not wait for the running command. That can be a migration, so
+    /// only the way back is open.
     fn can_begin(&self, step: (Step, u64)) -> bool {
         let Some(command) = &self.command else { return true };
         let (Step::Switch, version) = step else { return false };
-        self.linked != Some(version) && (version <= command.version || self.site.has_served(version))
+        self.linked != Some(version)
+            && (version <= command.version || self.site.has_served(version))
     }
 
-    /// Schedules the next attempt of a step. Returns the error if a follower that runs once gives up.
+    /// Schedules the next attempt of a step. Returns the error if a follower that runs once gives
+    /// up.
     fn fail(&mut self, step: Step, version: u64, failure: Failure) -> Result<(), Status> {
         let Follow { releases, on_event, runs_once, .. } = self.follow;
         let earlier = self.troubles.remove(&(step, version));
@@ -316,7 +340,10 @@ impl<'a> Run<'a> {
         Installed::new(&self.site.repository, version)
     }
 
-    async fn update(&self, change: impl FnOnce(&mut State) + Send + 'static) -> Result<(), DiskError> {
+    async fn update(
+        &self,
+        change: impl FnOnce(&mut State) + Send + 'static,
+    ) -> Result<(), DiskError> {
         self.follow.releases.transfers.blocking(&self.site, move |site| site.update(change)).await
     }
 }

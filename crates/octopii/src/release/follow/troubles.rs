@@ -9,17 +9,21 @@ use tokio::time::Instant;
 use super::RETRY;
 use crate::release::exchange::call::is_transient;
 
-/// Pause after an error that needs an operator, such as a full disk. Also the interval of the removal of old versions.
+/// Pause after an error that needs an operator, such as a full disk. Also the interval of the
+/// removal of old versions.
 pub(super) const LONG_PAUSE: Duration = Duration::from_secs(60);
 
-/// Number of attempts of the hook after a switch, and of every other step of a follower that runs once.
+/// Number of attempts of the hook after a switch, and of every other step of a follower that runs
+/// once.
 pub(super) const ATTEMPTS: u32 = 5;
 const ENDLESS: u32 = u32::MAX;
 
-/// Number of failures before the follower reports an error that can pass, or takes long pauses after one that cannot.
+/// Number of failures before the follower reports an error that can pass, or takes long pauses
+/// after one that cannot.
 const QUIET_FAILURES: u32 = 2;
 
-/// Maximum number of long pauses between two repairs. Each failed repair makes a holder read the whole version.
+/// Maximum number of long pauses between two repairs. Each failed repair makes a holder read the
+/// whole version.
 const MAX_REPAIR_PAUSES: u32 = 60;
 
 /// The steps for a version, in the order of their urgency.

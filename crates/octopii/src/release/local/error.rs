@@ -44,9 +44,10 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> DiskError {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 DiskError::new(Cause::Full, format!("{path}: {error}; free some space there"))
             }
-            _ if BrokenLink::of(&error).is_some() => {
-                DiskError::new(Cause::InvalidSource, format!("cannot copy the link {path}: {error}"))
-            }
+            _ if BrokenLink::of(&error).is_some() => DiskError::new(
+                Cause::InvalidSource,
+                format!("cannot copy the link {path}: {error}"),
+            ),
             _ => DiskError::new(Cause::Unusable, format!("{path}: {error}")),
         }
     }

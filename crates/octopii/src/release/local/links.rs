@@ -1,10 +1,12 @@
-//! Symbolic links that lead out of a source. On other machines, they lead nowhere, or to something else.
+//! Symbolic links that lead out of a source. On other machines, they lead nowhere, or to something
+//! else.
 
 use std::path::{Component, Path, PathBuf};
 
 use octopii_transfer::display_path;
 
-/// Returns whether the link at `path`, below some directory, leads out of that directory. Only the text of `target` counts.
+/// Returns whether the link at `path`, below some directory, leads out of that directory. Only the
+/// text of `target` counts.
 pub(super) fn leaves(path: &Path, target: &Path) -> bool {
     let mut depth = path.components().count().saturating_sub(1);
     for part in target.components() {
@@ -21,7 +23,8 @@ pub(super) fn leaves(path: &Path, target: &Path) -> bool {
 /// Collects the reasons for a warning while a source is read.
 #[derive(Debug, Default)]
 pub(super) struct LeavingLinks {
-    /// Links that depend on the place of the source: relative ones, and absolute ones that lead back into it.
+    /// Links that depend on the place of the source: relative ones, and absolute ones that lead
+    /// back into it.
     local: Examples,
     /// Other absolute links, such as that of a venv to the system's Python.
     absolute: Examples,
@@ -59,7 +62,9 @@ impl LeavingLinks {
             1 => format!("the link {example} leads"),
             count => format!("{count} links, such as {example}, lead"),
         };
-        Some(format!("{links} to content that other machines do not get: --copy-unsafe-links publishes it"))
+        Some(format!(
+            "{links} to content that other machines do not get: --copy-unsafe-links publishes it"
+        ))
     }
 }
 

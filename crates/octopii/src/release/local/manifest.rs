@@ -1,4 +1,5 @@
-//! The list of the entries of a version. `docs/formats/releases.md` describes the file. All functions block.
+//! The list of the entries of a version. `docs/formats/releases.md` describes the file. All
+//! functions block.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -35,7 +36,8 @@ pub(crate) struct Entry {
     #[serde(with = "serde_bytes")]
     path: Vec<u8>,
     pub(crate) kind: Kind,
-    /// Seconds and nanoseconds. The time is no part of the content. It only spares the hashing of an untouched file.
+    /// Seconds and nanoseconds. The time is no part of the content. It only spares the hashing of
+    /// an untouched file.
     pub(crate) modified: (i64, u32),
 }
 
@@ -56,15 +58,16 @@ pub(crate) struct FileSize {
 /// How much of a version a check reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// Trusts a file with its listed size and time, and ignores entries that a program has added, and rewritten bytecode.
+    /// Trusts a file with its listed size and time, and ignores entries that a program has added,
+    /// and rewritten bytecode.
     Quick,
     /// Reads every file, and ignores added entries.
     Listed,
     Full,
 }
 
-/// The digests of large files that a transfer of this process has just verified. A file that has replaced one of them
-/// has another inode.
+/// The digests of large files that a transfer of this process has just verified. A file that has
+/// replaced one of them has another inode.
 #[derive(Debug, Default)]
 pub(crate) struct Hashed(BTreeMap<(u64, u64), (Attributes, [u8; 32])>);
 
@@ -91,15 +94,16 @@ pub(crate) fn short_digest(digest: &[u8; 32]) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|at| digest[at]))
 }
 
-/// Reads the directory `root`, which has the path `at`, and passes each entry to `each`. A file with a `known` digest is
-/// not read.
+/// Reads the directory `root`, which has the path `at`, and passes each entry to `each`. A file
+/// with a `known` digest is not read.
 pub(crate) fn scan(
     root: &DirHandle,
     at: &Path,
     known: &dyn Fn(&Attributes) -> Option<[u8; 32]>,
     each: &mut dyn FnMut(Entry) -> Result<(), DiskError>,
 ) -> Result<Content, DiskError> {
-    let list = |dir: PathBuf| Ok::<_, DiskError>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
+    let list =
+        |dir: PathBuf| Ok::<_, DiskError>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
     let mut open = vec![list(PathBuf::new())?];
     let mut summary = Summary::default();
     while let Some((names, dir)) = open.last_mut() {
@@ -125,23 +129,32 @@ pub(crate) fn scan(
     Ok(summary.finish())
 }
 
-/// Returns what an entry is in a release. The receiver gives it these modes too. A file is read unless its digest is `known`.
-fn describe(root: &DirHandle, path: &Path, found: Attributes, known: Option<[u8; 32]>) -> io::Result<Kind> {
+/// Returns what an entry is in a release. The receiver gives it these modes too. A file is read
+/// unless its digest is `known`.
+fn describe(
+    root: &DirHandle,
+    path: &Path,
+    found: Attributes,
+    known: Option<[u8; 32]>,
+) -> io::Result<Kind> {
     Ok(match found.kind {
         EntryKind::Directory => Kind::Directory { mode: (found.mode & 0o777) | 0o700 },
         EntryKind::Link => Kind::Link(root.read_link(path)?.into_vec()),
         EntryKind::File => {
-            let digest =
-                known.map_or_else(|| hash_file(root, path, found.len, &|| true).map(|it| it.0), Ok)?;
+            let digest = known
+                .map_or_else(|| hash_file(root, path, found.len, &|| true).map(|it| it.0), Ok)?;
             Kind::File { mode: (found.mode & 0o555) | 0o400, size: found.len, digest }
         }
         EntryKind::Special => {
-            return Err(io::Error::other("a release has no devices, pipes or sockets: remove or exclude it"));
+            return Err(io::Error::other(
+                "a release has no devices, pipes or sockets: remove or exclude it",
+            ));
         }
     })
 }
 
-/// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the cause `Damaged`.
+/// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the
+/// cause `Damaged`.
 pub(crate) fn check(
     manifest: &FileHandle,
     files: &DirHandle,
@@ -161,7 +174,9 @@ pub(crate) fn check(
         return Err(damaged(top, &"its manifest describes other content"));
     }
     let count = |dir: &Path| match depth {
-        Depth::Full => Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count()),
+        Depth::Full => {
+            Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count())
+        }
         Depth::Quick | Depth::Listed => Ok::<_, io::Error>(0),
     };
     let mut present = count(top).map_err(|e| damaged(top, &e))?;
@@ -172,7 +187,11 @@ pub(crate) fn check(
         let unreadable = |e| damaged(entry.path(), &e);
         let found = files.attributes(path).map_err(unreadable)?;
         let is_untouched = (found.modified.seconds, found.modified.nanoseconds) == entry.modified;
-        if depth == Depth::Quick && !is_untouched && found.kind == EntryKind::File && is_bytecode(path) {
+        if depth == Depth::Quick
+            && !is_untouched
+            && found.kind == EntryKind::File
+            && is_bytecode(path)
+        {
             continue;
         }
         let known = match entry.kind {
@@ -180,25 +199,34 @@ pub(crate) fn check(
             _ => hashed.of(&found),
         };
         if describe(files, path, found, known).map_err(unreadable)? != entry.kind {
-            // Other versions can share the file. With another time, their quick checks notice the damage too.
+            // Other versions can share the file. With another time, their quick checks notice the
+            // damage too.
             if is_untouched && found.kind == EntryKind::File {
-                let time = Timestamp { seconds: entry.modified.0.saturating_sub(2), nanoseconds: 0 };
+                let time =
+                    Timestamp { seconds: entry.modified.0.saturating_sub(2), nanoseconds: 0 };
                 files.set_attributes(path, found.mode, Some(time)).map_err(unreadable)?;
             }
             return Err(damaged(path, &"it differs from the manifest"));
         }
-        // Only where programs run. A backup that has gained write bits on its way must still count as a copy.
+        // Only where programs run. A backup that has gained write bits on its way must still count
+        // as a copy.
         if depth == Depth::Quick && found.kind == EntryKind::File && found.mode & UNSAFE_BITS != 0 {
             return Err(damaged(path, &"its mode has changed"));
         }
-        present += if found.kind == EntryKind::Directory { count(path).map_err(unreadable)? } else { 0 };
+        present +=
+            if found.kind == EntryKind::Directory { count(path).map_err(unreadable)? } else { 0 };
         listed += 1;
     }
-    if present > listed { Err(damaged(top, &"it has entries that the manifest lacks")) } else { Ok(()) }
+    if present > listed {
+        Err(damaged(top, &"it has entries that the manifest lacks"))
+    } else {
+        Ok(())
+    }
 }
 
-/// Returns whether Python regards a file as its cache. It rewrites that when the time of the source differs from the one in the
-/// file, as it does for an unchanged source from a fresh build. A repair would restart the service, which would rewrite it again.
+/// Returns whether Python regards a file as its cache. It rewrites that when the time of the source
+/// differs from the one in the file, as it does for an unchanged source from a fresh build. A
+/// repair would restart the service, which would rewrite it again.
 fn is_bytecode(path: &Path) -> bool {
     path.extension().is_some_and(|it| it == "pyc")
         && path.parent().is_some_and(|dir| dir.ends_with("__pycache__"))
@@ -242,7 +270,9 @@ pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<
 #[cfg(feature = "fuzzing")]
 pub fn parse_manifest(bytes: &[u8]) -> Option<usize> {
     let mut summary = Summary::default();
-    parse(bytes).try_fold(0, |count, entry| entry.map(|entry| summary.add(&entry)).map(|()| count + 1)).ok()
+    parse(bytes)
+        .try_fold(0, |count, entry| entry.map(|entry| summary.add(&entry)).map(|()| count + 1))
+        .ok()
 }
 
 pub(crate) struct Writer(BufWriter<Cursor>);
@@ -255,7 +285,9 @@ impl Writer {
 
     pub(crate) fn add(&mut self, entry: &Entry) -> io::Result<()> {
         let bytes = Bincode::encode(entry).map_err(io::Error::other)?;
-        self.0.write_all(&(bytes.len() as u32).to_le_bytes()).and_then(|()| self.0.write_all(&bytes))
+        self.0
+            .write_all(&(bytes.len() as u32).to_le_bytes())
+            .and_then(|()| self.0.write_all(&bytes))
     }
 
     /// Writes the rest, but does not sync it.
@@ -270,7 +302,9 @@ struct Summary(Sha256, Content);
 impl Summary {
     fn add(&mut self, entry: &Entry) {
         let path = serde_bytes::Bytes::new(&entry.path);
-        self.0.update(Bincode::encode(&(path, &entry.kind)).expect("numbers and bytes always encode"));
+        self.0.update(
+            Bincode::encode(&(path, &entry.kind)).expect("numbers and bytes always encode"),
+        );
         if let Kind::File { size, .. } = entry.kind {
             self.1.bytes = self.1.bytes.saturating_add(size);
         }

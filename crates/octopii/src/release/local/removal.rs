@@ -1,4 +1,5 @@
-//! Removes old versions and *leftovers*: abandoned copies, and what has stayed of old versions. All methods block.
+//! Removes old versions and *leftovers*: abandoned copies, and what has stayed of old versions. All
+//! methods block.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ const REMOVED: &str = "removed-";
 const PARTIAL_TTL: i64 = 24 * 3600;
 const MAX_PARTIAL: usize = 4;
 
-/// Which abandoned copies a repository gives up. A later transfer of the same content would continue them.
+/// Which abandoned copies a repository gives up. A later transfer of the same content would
+/// continue them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Abandoned {
     /// Those that are older than a day, or beyond the four newest.
@@ -45,7 +47,8 @@ pub(crate) fn whole_size(content: &Content) -> u64 {
 }
 
 impl Repository {
-    /// Removes `versions`, and the old leftovers without `wanted` content. An error does not stop the rest.
+    /// Removes `versions`, and the old leftovers without `wanted` content. An error does not stop
+    /// the rest.
     pub(crate) fn clear(
         &self,
         versions: impl Iterator<Item = u64>,
@@ -94,8 +97,8 @@ impl Repository {
         let mut bytes = 0_u64;
         for Leftover { place, .. } in self.leftovers(wanted)? {
             let measure = |path: &Path, found: &Attributes| {
-                let is_shared =
-                    found.kind == EntryKind::File && self.dir.status(path).is_ok_and(|it| it.links > 1);
+                let is_shared = found.kind == EntryKind::File
+                    && self.dir.status(path).is_ok_and(|it| it.links > 1);
                 if !is_shared {
                     bytes = bytes.saturating_add(found.len.max(1).next_multiple_of(BLOCK));
                 }
@@ -111,9 +114,12 @@ impl Repository {
     /// Returns the leftovers, the newest first.
     fn leftovers(&self, wanted: &[Content]) -> Result<Vec<Leftover>, DiskError> {
         let is_wanted = |place: &PathBuf| {
-            wanted.iter().any(|content| [true, false].map(|kind| unfinished(content, kind)).contains(place))
+            wanted
+                .iter()
+                .any(|content| [true, false].map(|kind| unfinished(content, kind)).contains(place))
         };
-        let names = self.dir.list(Path::new(INCOMING)).map_err(failed(&self.path.join(INCOMING)))?;
+        let names =
+            self.dir.list(Path::new(INCOMING)).map_err(failed(&self.path.join(INCOMING)))?;
         let mut leftovers = Vec::new();
         for name in names.filter_map(|name| name.into_string().ok()) {
             let place = Path::new(INCOMING).join(&name);
@@ -130,7 +136,8 @@ impl Repository {
         Ok(leftovers)
     }
 
-    /// Removes a leftover, unless a transfer has it. The locks keep a new transfer from counting on files that are about to go.
+    /// Removes a leftover, unless a transfer has it. The locks keep a new transfer from counting on
+    /// files that are about to go.
     fn remove_leftover(&self, place: &Path) -> Result<(), DiskError> {
         let locks = [place, &place.join(FILES)].map(|dir| self.dir.lock_dir(dir));
         let is_receiving =
@@ -138,9 +145,11 @@ impl Repository {
         if is_receiving { Ok(()) } else { self.remove_tree(place) }
     }
 
-    /// Removes the repository with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.
+    /// Removes the repository with its file `state` if it has no versions, not even unfinished
+    /// ones. Returns whether it has.
     pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, DiskError> {
-        let is_empty = |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
+        let is_empty =
+            |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
         let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
             return Ok(false);
         };
@@ -148,16 +157,22 @@ impl Repository {
             return Ok(false);
         }
         let remove = || {
-            [INCOMING, VERSIONS].iter().try_for_each(|name| self.dir.remove_dir(Path::new(name)))?;
+            [INCOMING, VERSIONS]
+                .iter()
+                .try_for_each(|name| self.dir.remove_dir(Path::new(name)))?;
             for file in [LATEST_TIME].into_iter().chain(state) {
                 unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(file)))?;
             }
-            unless(io::ErrorKind::DirectoryNotEmpty, self.vfs.open_dir(parent)?.remove_dir(Path::new(name)))
+            unless(
+                io::ErrorKind::DirectoryNotEmpty,
+                self.vfs.open_dir(parent)?.remove_dir(Path::new(name)),
+            )
         };
         remove().map(|()| true).map_err(failed(&self.path))
     }
 
-    /// Gives the directory `files` of the repository `hidden` the name `to` beside that repository, and removes the repository.
+    /// Gives the directory `files` of the repository `hidden` the name `to` beside that repository,
+    /// and removes the repository.
     pub(crate) fn extract(&self, hidden: &Path, files: &Path, to: &Path) -> Result<(), DiskError> {
         self.dir
             .rename(&hidden.join(files), to, true)
@@ -166,7 +181,8 @@ impl Repository {
         self.remove_tree(hidden)
     }
 
-    /// Removes all of a directory that this user can remove. A service of another user can have made its cache there.
+    /// Removes all of a directory that this user can remove. A service of another user can have
+    /// made its cache there.
     pub(super) fn remove_tree(&self, top: &Path) -> Result<(), DiskError> {
         let open_up = |path: &Path, found: &Attributes| match found.mode & 0o700 {
             0o700 => Ok(()),
@@ -179,8 +195,9 @@ impl Repository {
         self.walk_up(top, open_up, remove)
     }
 
-    /// Calls `enter` for each directory before its entries, and `leave` for each entry after those below it. Continues after
-    /// errors, and returns the first one. An entry that has vanished is no error.
+    /// Calls `enter` for each directory before its entries, and `leave` for each entry after those
+    /// below it. Continues after errors, and returns the first one. An entry that has vanished is
+    /// no error.
     fn walk_up(
         &self,
         top: &Path,
@@ -190,7 +207,8 @@ impl Repository {
         let mut outcome = Ok(());
         let mut note = |path: &Path, result: io::Result<()>| {
             if outcome.is_ok() {
-                outcome = unless(io::ErrorKind::NotFound, result).map_err(failed(&self.path.join(path)));
+                outcome =
+                    unless(io::ErrorKind::NotFound, result).map_err(failed(&self.path.join(path)));
             }
         };
         let mut open = Vec::new();

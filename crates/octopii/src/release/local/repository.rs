@@ -1,7 +1,8 @@
 //! A directory with the versions of one release: `versions/41/manifest` and `versions/41/files`.
 //!
-//! A name in `versions` appears only for a verified and durable version. Everything unfinished is in `incoming`, under the
-//! digest of its content, so that a later attempt continues there. All methods block.
+//! A name in `versions` appears only for a verified and durable version. Everything unfinished is
+//! in `incoming`, under the digest of its content, so that a later attempt continues there. All
+//! methods block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,7 +38,8 @@ pub(crate) struct Repository {
     /// Absolute, and without links.
     pub(crate) path: PathBuf,
     pub(crate) dir: DirHandle,
-    /// The versions that this process has synced. A killed one, or an operator, can have left others without a sync.
+    /// The versions that this process has synced. A killed one, or an operator, can have left
+    /// others without a sync.
     durable: Arc<Mutex<BTreeSet<u64>>>,
     hashed: Arc<Hashed>,
 }
@@ -47,7 +49,8 @@ pub(crate) fn installed(version: u64) -> PathBuf {
     Path::new(VERSIONS).join(version.to_string())
 }
 
-/// Returns the place of an unfinished version. An upload has no manifest yet, so it cannot share the place of a copy.
+/// Returns the place of an unfinished version. An upload has no manifest yet, so it cannot share
+/// the place of a copy.
 pub(crate) fn unfinished(content: &Content, is_upload: bool) -> PathBuf {
     let kind = if is_upload { "upload" } else { "copy" };
     Path::new(INCOMING).join(format!("{kind}-{}", &Digest(content.digest).to_string()[..32]))
@@ -80,9 +83,11 @@ impl Repository {
     }
 
     pub(super) fn create_layout(&self) -> Result<(), DiskError> {
-        let create = |name| unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(Path::new(name)));
+        let create =
+            |name| unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(Path::new(name)));
         let created = create(VERSIONS).and_then(|()| create(INCOMING));
-        let opened = created.and_then(|()| self.dir.set_attributes(Path::new(VERSIONS), 0o755, None));
+        let opened =
+            created.and_then(|()| self.dir.set_attributes(Path::new(VERSIONS), 0o755, None));
         opened.and_then(|()| self.dir.sync_dir(Path::new(""))).map_err(failed(&self.path))
     }
 
@@ -90,18 +95,27 @@ impl Repository {
     pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, DiskError> {
         let path = vfs.canonicalize(path).map_err(failed(path))?;
         let dir = vfs.open_dir(&path).map_err(failed(&path))?;
-        Ok(Self { vfs: Arc::clone(vfs), dir, path, durable: Arc::default(), hashed: Arc::default() })
+        Ok(Self {
+            vfs: Arc::clone(vfs),
+            dir,
+            path,
+            durable: Arc::default(),
+            hashed: Arc::default(),
+        })
     }
 
-    /// Returns a handle for the check of one transfer, which need not read the `hashed` files again.
+    /// Returns a handle for the check of one transfer, which need not read the `hashed` files
+    /// again.
     pub(crate) fn knowing(&self, hashed: Hashed) -> Self {
         Self { hashed: Arc::new(hashed), ..self.clone() }
     }
 
     /// Returns the numbers of the versions, in their order.
     pub(crate) fn versions(&self) -> Result<Vec<u64>, DiskError> {
-        let names = self.dir.list(Path::new(VERSIONS)).map_err(failed(&self.path.join(VERSIONS)))?;
-        let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
+        let names =
+            self.dir.list(Path::new(VERSIONS)).map_err(failed(&self.path.join(VERSIONS)))?;
+        let number =
+            |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
         let mut versions: Vec<_> = names.filter_map(|name| number(name.to_str()?)).collect();
         versions.sort_unstable();
         Ok(versions)
@@ -121,7 +135,12 @@ impl Repository {
     }
 
     /// Checks the version at `place`. Everything that is missing or unreadable counts as damage.
-    pub(crate) fn verify(&self, place: &Path, content: &Content, depth: Depth) -> Result<(), DiskError> {
+    pub(crate) fn verify(
+        &self,
+        place: &Path,
+        content: &Content,
+        depth: Depth,
+    ) -> Result<(), DiskError> {
         let at = self.path.join(place).join(FILES);
         let (manifest, files) =
             self.manifest(place).and_then(|it| Ok((it, self.vfs.open_dir(&at)?))).map_err(|e| {
@@ -133,8 +152,14 @@ impl Repository {
         manifest::check(&manifest, &files, &at, content, depth, &self.hashed)
     }
 
-    /// Checks a version that has its name already, and makes it durable. Only `Damaged` calls for a repair.
-    pub(crate) fn adopt(&self, version: u64, content: &Content, depth: Depth) -> Result<(), DiskError> {
+    /// Checks a version that has its name already, and makes it durable. Only `Damaged` calls for a
+    /// repair.
+    pub(crate) fn adopt(
+        &self,
+        version: u64,
+        content: &Content,
+        depth: Depth,
+    ) -> Result<(), DiskError> {
         let place = installed(version);
         let Err(damage) = self.verify(&place, content, depth) else {
             if self.durable.lock().contains(&version) {
@@ -150,14 +175,16 @@ impl Repository {
         let own = self.manifest(&place).and_then(|manifest| manifest::summarize(&manifest));
         if own.is_ok_and(|own| own != *content && self.verify(&place, &own, Depth::Full).is_ok()) {
             let path = display_path(&self.path.join(place));
-            let message =
-                format!("{path} is a version of another cluster: remove it, or choose a new directory");
+            let message = format!(
+                "{path} is a version of another cluster: remove it, or choose a new directory"
+            );
             return Err(DiskError::new(Cause::Unusable, message));
         }
         Err(damage)
     }
 
-    /// Removes the hidden files of a repair that a crash has interrupted after its last file. No transfer would follow.
+    /// Removes the hidden files of a repair that a crash has interrupted after its last file. No
+    /// transfer would follow.
     fn sweep(&self, place: &Path) -> Result<(), DiskError> {
         let path = self.path.join(place);
         let hidden = |dir: &Path| {
@@ -191,7 +218,8 @@ impl Repository {
             .map_err(failed(&self.path.join(place)))
     }
 
-    /// Locks a directory against transfers. `Busy` means that one is running, or that a rival has taken the directory.
+    /// Locks a directory against transfers. `Busy` means that one is running, or that a rival has
+    /// taken the directory.
     pub(crate) fn lock(&self, place: &Path) -> Result<Option<Box<dyn LockGuard>>, DiskError> {
         self.dir.lock_dir(place).map_err(|e| match e.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => {
@@ -201,8 +229,8 @@ impl Repository {
         })
     }
 
-    /// Writes the manifest of an upload, and installs it if it has the announced content. A changed file gets a time that is
-    /// later than all that its path has had.
+    /// Writes the manifest of an upload, and installs it if it has the announced content. A changed
+    /// file gets a time that is later than all that its path has had.
     pub(crate) fn seal(&self, version: u64, content: &Content) -> Result<(), DiskError> {
         let place = unfinished(content, true);
         let at = self.path.join(&place).join(FILES);
@@ -212,37 +240,46 @@ impl Repository {
             unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
             let writer = Writer::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
             self.dir.set_attributes(&path, 0o444, None)?;
-            // The mode of the repository decides who can read. A source from `mktemp -d` would be closed to every service.
+            // The mode of the repository decides who can read. A source from `mktemp -d` would be
+            // closed to every service.
             self.dir.set_attributes(&place.join(FILES), 0o755, None)?;
             Ok((writer, self.vfs.open_dir(&at)?))
         };
         let (mut writer, files) = begin().map_err(failed(&at))?;
-        let found = manifest::scan(&files, &at, &|found| self.hashed.of(found), &mut |mut entry| {
-            if let Kind::File { mode, .. } = &entry.kind
-                && files.status(entry.path()).map_err(failed(&at))?.links == 1
-                && let Some(latest) = used.latest(entry.path()).filter(|latest| *latest >= entry.modified.0)
-            {
-                let later = Timestamp { seconds: latest.saturating_add(1), nanoseconds: 0 };
-                files.set_attributes(entry.path(), *mode, Some(later)).map_err(failed(&at))?;
-                entry.modified = (later.seconds, 0);
-            }
-            writer.add(&entry).map_err(failed(&at))
-        })?;
+        let found =
+            manifest::scan(&files, &at, &|found| self.hashed.of(found), &mut |mut entry| {
+                if let Kind::File { mode, .. } = &entry.kind
+                    && files.status(entry.path()).map_err(failed(&at))?.links == 1
+                    && let Some(latest) =
+                        used.latest(entry.path()).filter(|latest| *latest >= entry.modified.0)
+                {
+                    let later = Timestamp { seconds: latest.saturating_add(1), nanoseconds: 0 };
+                    files.set_attributes(entry.path(), *mode, Some(later)).map_err(failed(&at))?;
+                    entry.modified = (later.seconds, 0);
+                }
+                writer.add(&entry).map_err(failed(&at))
+            })?;
         if found != *content {
-            return Err(DiskError::new(Cause::Damaged, "the upload differs from the announced content"));
+            return Err(DiskError::new(
+                Cause::Damaged,
+                "the upload differs from the announced content",
+            ));
         }
         writer.finish().map_err(failed(&at))?;
         self.install(&place, version)
     }
 
-    /// Makes the verified version at `place` durable under its number. It can have that name already.
+    /// Makes the verified version at `place` durable under its number. It can have that name
+    /// already.
     pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), DiskError> {
         let install = || {
             self.sync(place)?;
             if place != installed(version) {
                 self.dir.rename(place, &installed(version), false)?;
             }
-            self.dir.sync_dir(Path::new(INCOMING)).and_then(|()| self.dir.sync_dir(Path::new(VERSIONS)))
+            self.dir
+                .sync_dir(Path::new(INCOMING))
+                .and_then(|()| self.dir.sync_dir(Path::new(VERSIONS)))
         };
         install().map_err(failed(&self.path.join(installed(version))))?;
         self.durable.lock().insert(version);
@@ -279,14 +316,16 @@ impl Repository {
         }
     }
 
-    /// Returns the digests that the large files of all versions should have, by device and inode. An upload would otherwise read
-    /// the weights of every kept model, because they all have the same size.
+    /// Returns the digests that the large files of all versions should have, by device and inode.
+    /// An upload would otherwise read the weights of every kept model, because they all have the
+    /// same size.
     pub(crate) fn known_digests(&self) -> Result<BTreeMap<(u64, u64), Digest>, DiskError> {
         let mut known = BTreeMap::new();
         for version in self.versions()? {
             self.for_each_file(version, |entry, digest| {
                 if matches!(entry.kind, Kind::File { size: LARGE.., .. })
-                    && let Ok(found) = self.dir.attributes(&installed(version).join(FILES).join(entry.path()))
+                    && let Ok(found) =
+                        self.dir.attributes(&installed(version).join(FILES).join(entry.path()))
                 {
                     known.insert(found.id, Digest(*digest));
                 }
@@ -302,10 +341,15 @@ impl Repository {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes.map_err(failed(&path))?,
         };
-        let checked =
-            bytes.split_last_chunk().filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
-        let damaged =
-            || DiskError::new(Cause::Unusable, format!("{} is damaged: remove it", display_path(&path)));
+        let checked = bytes
+            .split_last_chunk()
+            .filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
+        let damaged = || {
+            DiskError::new(
+                Cause::Unusable,
+                format!("{} is damaged: remove it", display_path(&path)),
+            )
+        };
         checked.and_then(|(rest, _)| Bincode::decode(rest).ok()).ok_or_else(damaged).map(Some)
     }
 

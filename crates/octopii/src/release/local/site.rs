@@ -21,7 +21,8 @@ use crate::certificates::now;
 /// Names the release. Octopii removes versions only from a directory with this file.
 pub const MARKER: &str = "octopii-release";
 const STATE: &str = "state";
-/// File with the version for which the command has last succeeded, once the state no longer names it.
+/// File with the version for which the command has last succeeded, once the state no longer names
+/// it.
 const GOOD: &str = "good";
 /// Empty file which says that a full disk has kept changes out of the state.
 const UNSAVED: &str = ".octopii-unsaved";
@@ -32,11 +33,13 @@ const NEXT: &str = ".octopii-current";
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// A file that a site removes when its disk is full. A switch needs a little space, and the way back must stay open.
+/// A file that a site removes when its disk is full. A switch needs a little space, and the way
+/// back must stay open.
 const RESERVE: &str = ".octopii-reserve";
 const RESERVE_BYTES: u64 = 64 << 10;
 
-/// Number of the latest current versions that stay, and the seconds for which every one stays. Programs can still run in them.
+/// Number of the latest current versions that stay, and the seconds for which every one stays.
+/// Programs can still run in them.
 const KEPT: usize = 3;
 const GRACE: u64 = 600;
 
@@ -52,7 +55,8 @@ pub(crate) struct Site {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct State {
-    /// Random. Each follower process chooses a new one, because machines from one image have the same state.
+    /// Random. Each follower process chooses a new one, because machines from one image have the
+    /// same state.
     pub(crate) id: u64,
     /// Formation of the cluster of the versions, or 0.
     pub(crate) formation: u64,
@@ -62,7 +66,8 @@ pub(crate) struct State {
     pub(crate) announced: Option<u64>,
     /// A version that was repaired while the link led to it, and has not passed the check since.
     pub(crate) unchecked: Option<u64>,
-    /// The versions that have been current, the latest last, each with the time of the switch away from it.
+    /// The versions that have been current, the latest last, each with the time of the switch away
+    /// from it.
     history: Vec<(u64, u64)>,
 }
 
@@ -101,8 +106,9 @@ fn has_lost(site: &DirHandle, version: u64) -> bool {
 }
 
 impl Site {
-    /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If it `is_reopened`, it can have
-    /// the remains of a site without their marker, because a step can write while somebody removes the directory.
+    /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If
+    /// it `is_reopened`, it can have the remains of a site without their marker, because a step can
+    /// write while somebody removes the directory.
     pub(crate) fn open(
         vfs: &Arc<dyn Vfs>,
         path: &Path,
@@ -110,7 +116,9 @@ impl Site {
         is_reopened: bool,
     ) -> Result<Self, DiskError> {
         let repository = Repository::create_empty(vfs, path)?;
-        let refuse = |cause, why: String| Err(DiskError::new(cause, format!("{} {why}", display_path(path))));
+        let refuse = |cause, why: String| {
+            Err(DiskError::new(cause, format!("{} {why}", display_path(path))))
+        };
         let lock = match repository.dir.lock_dir(Path::new("")) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return refuse(
@@ -121,8 +129,10 @@ impl Site {
             lock => lock.map_err(failed(path))?,
         };
         let marker = repository.path.join(MARKER);
-        let mark =
-            || write_file_durable(&**vfs, &marker, format!("{name}\n").as_bytes()).map_err(failed(&marker));
+        let mark = || {
+            write_file_durable(&**vfs, &marker, format!("{name}\n").as_bytes())
+                .map_err(failed(&marker))
+        };
         match read_file(&**vfs, &marker, 1024)
             .map(|text| String::from_utf8_lossy(&text).trim_end().to_owned())
         {
@@ -130,18 +140,23 @@ impl Site {
             // A mistyped name has left nothing to protect.
             Ok(_) if repository.versions().is_ok_and(|versions| versions.is_empty()) => mark()?,
             Ok(own) => {
-                return refuse(Cause::Unusable, format!("belongs to {own:?}: choose another directory"));
+                return refuse(
+                    Cause::Unusable,
+                    format!("belongs to {own:?}: choose another directory"),
+                );
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let mut names = repository.dir.list(Path::new("")).map_err(failed(path))?;
                 let is_own = |name: &str| match name.trim_end_matches(".tmp") {
-                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE | UNSAVED
-                    | UNCHECKED => is_reopened,
+                    VERSIONS | INCOMING | STATE | GOOD | LATEST_TIME | CURRENT | NEXT | RESERVE
+                    | UNSAVED | UNCHECKED => is_reopened,
                     own => own == MARKER || name == "lost+found",
                 };
                 if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
                     let other = display_path(other.as_ref());
-                    let why = format!("has other content, such as {other}: choose a new or empty directory");
+                    let why = format!(
+                        "has other content, such as {other}: choose a new or empty directory"
+                    );
                     return refuse(Cause::Unusable, why);
                 }
                 mark()?;
@@ -156,13 +171,20 @@ impl Site {
             good = state.announced.take().or(good);
         }
         if is_unsaved && repository.dir.attributes(Path::new(UNCHECKED)).is_ok() {
-            state.unchecked =
-                repository.dir.read_link(Path::new(CURRENT)).ok().and_then(|to| version_in(to.as_ref()));
+            state.unchecked = repository
+                .dir
+                .read_link(Path::new(CURRENT))
+                .ok()
+                .and_then(|to| version_in(to.as_ref()));
         }
         let site = Self {
             state: Arc::new(Mutex::new(state)),
             good: Arc::new(Mutex::new(good)),
-            updating: Arc::new(Mutex::new(if is_unsaved { Stored::Unsaved } else { Stored::Whole })),
+            updating: Arc::new(Mutex::new(if is_unsaved {
+                Stored::Unsaved
+            } else {
+                Stored::Whole
+            })),
             repository,
             _lock: Arc::new(lock),
         };
@@ -175,8 +197,9 @@ impl Site {
         self.state.lock().clone()
     }
 
-    /// Changes the state durably. On a full disk, only this process knows the change until a later call can store it. After a
-    /// crash, the command after the switch is then due again, and so is a check that was due.
+    /// Changes the state durably. On a full disk, only this process knows the change until a later
+    /// call can store it. After a crash, the command after the switch is then due again, and so is
+    /// a check that was due.
     pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), DiskError> {
         let mut stored = self.updating.lock();
         let before = self.state();
@@ -193,7 +216,8 @@ impl Site {
             }
             self.repository.store(STATE, &state)
         };
-        let concerns_hooks = state.announced != before.announced || state.unchecked != before.unchecked;
+        let concerns_hooks =
+            state.announced != before.announced || state.unchecked != before.unchecked;
         let now = match self.with_reserve(store) {
             Ok(()) => Stored::Whole,
             Err(error) if error.cause != Cause::Full => return Err(error),
@@ -201,7 +225,9 @@ impl Site {
             Err(_) => Stored::Behind,
         };
         let is_unsaved = now == Stored::Unsaved;
-        if is_unsaved != (*stored == Stored::Unsaved) || is_unsaved && state.unchecked != before.unchecked {
+        if is_unsaved != (*stored == Stored::Unsaved)
+            || is_unsaved && state.unchecked != before.unchecked
+        {
             self.mark(UNCHECKED, is_unsaved && state.unchecked.is_some())?;
             self.mark(UNSAVED, is_unsaved)?;
         }
@@ -216,19 +242,24 @@ impl Site {
         let dir = &self.repository.dir;
         let mark = Path::new(name);
         let changed = match is_set {
-            true => unless(io::ErrorKind::AlreadyExists, dir.open(mark, OpenMode::CreateNew).map(drop)),
+            true => {
+                unless(io::ErrorKind::AlreadyExists, dir.open(mark, OpenMode::CreateNew).map(drop))
+            }
             false => unless(io::ErrorKind::NotFound, dir.remove_file(mark)),
         };
-        changed.and_then(|()| dir.sync_dir(Path::new(""))).map_err(failed(&self.repository.path.join(mark)))
+        changed
+            .and_then(|()| dir.sync_dir(Path::new("")))
+            .map_err(failed(&self.repository.path.join(mark)))
     }
 
-    /// Returns the latest version for which the command after the switch has succeeded. A service can still run in it. Does not
-    /// block.
+    /// Returns the latest version for which the command after the switch has succeeded. A service
+    /// can still run in it. Does not block.
     pub(crate) fn last_good(&self) -> Option<u64> {
         self.state().announced.or(*self.good.lock())
     }
 
-    /// Returns the last good version before the one that [`last_good`](Self::last_good) returns, as far as it is known.
+    /// Returns the last good version before the one that [`last_good`](Self::last_good) returns, as
+    /// far as it is known.
     pub(crate) fn good_before(&self) -> Option<u64> {
         let good = *self.good.lock();
         good.filter(|good| self.last_good() != Some(*good))
@@ -242,37 +273,43 @@ impl Site {
     /// Returns the version of the link.
     pub(crate) fn current(&self) -> Option<u64> {
         let target = self.repository.dir.read_link(Path::new(CURRENT)).ok()?;
-        let exact =
-            |target: &Path| version_in(target).filter(|version| installed(*version).join(FILES) == target);
+        let exact = |target: &Path| {
+            version_in(target).filter(|version| installed(*version).join(FILES) == target)
+        };
         exact(target.as_ref()).or_else(|| exact(&self.resolve_link()?))
     }
 
-    /// Returns where the link really leads, if that is below the site. An operator can have written it in any form.
+    /// Returns where the link really leads, if that is below the site. An operator can have written
+    /// it in any form.
     fn resolve_link(&self) -> Option<PathBuf> {
         let Repository { vfs, path, .. } = &self.repository;
         Some(vfs.canonicalize(&path.join(CURRENT)).ok()?.strip_prefix(path).ok()?.to_owned())
     }
 
-    /// Returns what distinguishes this directory from its copies, also on other machines. It changes at each start of a Linux
-    /// machine, because the clones of a disk have the same inodes.
+    /// Returns what distinguishes this directory from its copies, also on other machines. It
+    /// changes at each start of a Linux machine, because the clones of a disk have the same inodes.
     pub(crate) fn instance(&self) -> Vec<u8> {
         let Repository { vfs, dir, .. } = &self.repository;
-        let (device, inode) = dir.attributes(Path::new("")).map(|found| found.id).unwrap_or_default();
+        let (device, inode) =
+            dir.attributes(Path::new("")).map(|found| found.id).unwrap_or_default();
         let boot = read_file(&**vfs, Path::new(BOOT_ID), 64).unwrap_or_default();
         [&device.to_le_bytes()[..], &inode.to_le_bytes(), &boot].concat()
     }
 
-    /// Returns the version of the link, unless its files are missing. The command after the switch is then due again. If the
-    /// site `is_reopened` and has lost its link, that comes back, because the head can be a version that fails its check.
+    /// Returns the version of the link, unless its files are missing. The command after the switch
+    /// is then due again. If the site `is_reopened` and has lost its link, that comes back, because
+    /// the head can be a version that fails its check.
     pub(crate) fn resume(&self, is_reopened: bool) -> Result<Option<u64>, DiskError> {
         let repository = &self.repository;
         let State { history, moved, .. } = self.state();
         let is_intact = |version: &u64| {
-            let content = repository.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
+            let content =
+                repository.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
             content.is_ok_and(|content| repository.adopt(*version, &content, Depth::Quick).is_ok())
         };
-        let is_missing =
-            |path: &Path| repository.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+        let is_missing = |path: &Path| {
+            repository.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
+        };
         if is_reopened
             && let Some((last, _)) = history.last()
             && is_missing(CURRENT.as_ref())
@@ -288,7 +325,8 @@ impl Site {
         }
     }
 
-    /// Returns whether somebody has removed or moved the directory, or a part that the version `current` or the next one needs.
+    /// Returns whether somebody has removed or moved the directory, or a part that the version
+    /// `current` or the next one needs.
     pub(crate) fn is_gone(&self, current: Option<u64>) -> bool {
         let Repository { vfs, path, dir, .. } = &self.repository;
         let mut parts = [VERSIONS, INCOMING].into_iter().chain(current.map(|_| CURRENT));
@@ -316,8 +354,12 @@ impl Site {
             state.moved = moved;
             if current != Some(version) {
                 state.announced = None;
-                state.history.retain(|(earlier, _)| ![Some(version), current].contains(&Some(*earlier)));
-                state.history.extend(current.into_iter().chain([version]).map(|version| (version, now())));
+                state
+                    .history
+                    .retain(|(earlier, _)| ![Some(version), current].contains(&Some(*earlier)));
+                state
+                    .history
+                    .extend(current.into_iter().chain([version]).map(|version| (version, now())));
             }
         })?;
         let switch = || {
@@ -333,7 +375,8 @@ impl Site {
 
     /// Removes the versions that nobody needs, and the old leftovers.
     pub(crate) fn prune(&self, retention: &Retention) -> Result<(), DiskError> {
-        // A switch can have failed before its sync. A power cut would then bring back a link to a removed version.
+        // A switch can have failed before its sync. A power cut would then bring back a link to a
+        // removed version.
         self.repository.dir.sync_dir(Path::new("")).map_err(failed(&self.repository.path))?;
         let mut history = self.state().history;
         let older = history.len().saturating_sub(KEPT);
@@ -343,7 +386,9 @@ impl Site {
         kept.extend(self.current().or_else(|| version_in(&self.resolve_link()?)));
         kept.extend(self.last_good());
         let recent = history.iter().rev().map(|(version, _)| *version);
-        for version in retention.previous.into_iter().chain(recent).filter(|it| present.contains(it)) {
+        for version in
+            retention.previous.into_iter().chain(recent).filter(|it| present.contains(it))
+        {
             if retention.limit.is_none_or(|limit| kept.len() < limit) {
                 kept.insert(version);
             }
@@ -356,18 +401,22 @@ impl Site {
         cleared.and(updated)
     }
 
-    /// Repeats a small `write` that has found the disk full, with the space of the reserve, and then of all unfinished copies.
+    /// Repeats a small `write` that has found the disk full, with the space of the reserve, and
+    /// then of all unfinished copies.
     fn with_reserve(&self, write: impl Fn() -> Result<(), DiskError>) -> Result<(), DiskError> {
         let repository = &self.repository;
-        let is_full =
-            |written: &Result<(), DiskError>| written.as_ref().is_err_and(|it| it.cause == Cause::Full);
+        let is_full = |written: &Result<(), DiskError>| {
+            written.as_ref().is_err_and(|it| it.cause == Cause::Full)
+        };
         let mut written = write();
         if is_full(&written) && repository.dir.remove_file(Path::new(RESERVE)).is_ok() {
             written = write();
         }
         if is_full(&written) {
             let tidied = repository.tidy(&[], Abandoned::All);
-            tidied.unwrap_or_else(|error| tracing::warn!("cannot remove a leftover: {}", error.message));
+            tidied.unwrap_or_else(|error| {
+                tracing::warn!("cannot remove a leftover: {}", error.message)
+            });
             written = write();
         }
         written
@@ -378,7 +427,8 @@ impl Site {
         let Repository { vfs, dir, path, .. } = &self.repository;
         let reserve = Path::new(RESERVE);
         let fill = || {
-            if dir.attributes(reserve).is_ok_and(|it| it.len > 0) || vfs.free_space(path)? < 2 * RESERVE_BYTES
+            if dir.attributes(reserve).is_ok_and(|it| it.len > 0)
+                || vfs.free_space(path)? < 2 * RESERVE_BYTES
             {
                 return Ok(());
             }
@@ -417,7 +467,8 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(Filled::default());
-        let open = || Site::open(&(Arc::clone(&disk) as Arc<dyn Vfs>), dir.path(), "site", false).unwrap();
+        let open =
+            || Site::open(&(Arc::clone(&disk) as Arc<dyn Vfs>), dir.path(), "site", false).unwrap();
         let site = open();
         site.switch(1, 0).and_then(|()| site.update(|state| state.announced = Some(1))).unwrap();
         disk.0.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -431,7 +482,11 @@ mod tests {
         // The service runs version 2, although the stored state still names version 1.
         let site = open();
         assert_eq!((site.current(), site.state().announced), (Some(1), None));
-        assert_eq!(site.state().unchecked, None, "the command must not wait for the cluster and a check");
+        assert_eq!(
+            site.state().unchecked,
+            None,
+            "the command must not wait for the cluster and a check"
+        );
         site.update(|state| state.unchecked = Some(1)).unwrap();
         drop(site);
         let site = open();
@@ -448,7 +503,8 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a pause lets real threads overlap")]
     fn updates_at_the_same_time_are_all_kept() {
-        let (dir, vfs) = (tempfile::tempdir().unwrap(), Arc::new(octopii_vfs::RealVfs) as Arc<dyn Vfs>);
+        let (dir, vfs) =
+            (tempfile::tempdir().unwrap(), Arc::new(octopii_vfs::RealVfs) as Arc<dyn Vfs>);
         let site = Site::open(&vfs, dir.path(), "site", false).unwrap();
         // Without the pause, the threads of a busy machine run one after the other.
         let count = |state: &mut State| {

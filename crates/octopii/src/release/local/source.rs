@@ -24,8 +24,8 @@ use super::site::MARKER;
 /// Number of the largest files that a publisher can name to a member. They fit into one request.
 const MAX_LARGEST: usize = 1 << 15;
 
-/// A directory without its excluded entries, or a file as the only entry of one. The digest and the upload both read this
-/// view, so they agree on the entries.
+/// A directory without its excluded entries, or a file as the only entry of one. The digest and the
+/// upload both read this view, so they agree on the entries.
 #[derive(Debug, Clone)]
 pub(crate) struct Selection {
     dir: DirHandle,
@@ -70,7 +70,8 @@ impl Selection {
         }
         let mut survey = Survey::default();
         match selection.scan(true, &mut |entry| survey.add(&selection.real, entry))? {
-            // That is often a failed build or a missing mount, and every follower would lose its files.
+            // That is often a failed build or a missing mount, and every follower would lose its
+            // files.
             (Content { files: 0, .. }, _) => Err(invalid(format!(
                 "{} has no files to publish: check the path and the build",
                 display_path(path)
@@ -79,7 +80,8 @@ impl Selection {
         }
     }
 
-    /// Returns whether the source still has its `content`. Unless it `is_suspect`, equal names, sizes and times suffice.
+    /// Returns whether the source still has its `content`. Unless it `is_suspect`, equal names,
+    /// sizes and times suffice.
     pub(crate) fn is_unchanged(&self, content: &Content, is_suspect: bool) -> bool {
         (!is_suspect && self.scan(false, &mut |_| ()).is_ok_and(|(_, stamp)| stamp == self.stamp))
             || self.scan(true, &mut |_| ()).is_ok_and(|(now, _)| now == *content)
@@ -105,21 +107,41 @@ impl Selection {
     fn open(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> io::Result<Self> {
         let real = vfs.canonicalize(path)?;
         let exclude = Arc::new(exclude);
-        Ok(match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name())) {
-            (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
-                let dir = vfs.open_dir(parent)?;
-                let file = Some((name.to_owned(), own.into()));
-                let typed = path.with_file_name("");
-                Self { dir, real: PathBuf::new(), typed, exclude, file, copies_links: false, stamp: 0 }
-            }
-            _ => {
-                let dir = vfs.open_dir(&real)?;
-                Self { dir, real, typed: path.to_owned(), exclude, file: None, copies_links: false, stamp: 0 }
-            }
-        })
+        Ok(
+            match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name()))
+            {
+                (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
+                    let dir = vfs.open_dir(parent)?;
+                    let file = Some((name.to_owned(), own.into()));
+                    let typed = path.with_file_name("");
+                    Self {
+                        dir,
+                        real: PathBuf::new(),
+                        typed,
+                        exclude,
+                        file,
+                        copies_links: false,
+                        stamp: 0,
+                    }
+                }
+                _ => {
+                    let dir = vfs.open_dir(&real)?;
+                    Self {
+                        dir,
+                        real,
+                        typed: path.to_owned(),
+                        exclude,
+                        file: None,
+                        copies_links: false,
+                        stamp: 0,
+                    }
+                }
+            },
+        )
     }
 
-    /// Replaces links by their content. In a copied directory, a link is unsafe if it leaves that directory.
+    /// Replaces links by their content. In a copied directory, a link is unsafe if it leaves that
+    /// directory.
     fn copy_links(&mut self, vfs: &Arc<dyn Vfs>, links: CopyLinks) -> io::Result<()> {
         let is_unsafe = |link: &Link<'_>| leaves(link.below_followed, link.target);
         let dir = Arc::clone(&self.dir);
@@ -146,19 +168,26 @@ impl Selection {
     }
 
     /// Returns the stamp, with the content if it `reads_files`.
-    fn scan(&self, reads_files: bool, each: &mut dyn FnMut(&Entry)) -> Result<(Content, u64), DiskError> {
+    fn scan(
+        &self,
+        reads_files: bool,
+        each: &mut dyn FnMut(&Entry),
+    ) -> Result<(Content, u64), DiskError> {
         let dir = Arc::new(self.clone()) as DirHandle;
         let mut stamp = DefaultHasher::new();
-        let content = scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {
-            match &entry.kind {
-                Kind::File { mode, size, .. } => (entry.path(), mode, size, entry.modified).hash(&mut stamp),
-                Kind::Link(target) => (entry.path(), target).hash(&mut stamp),
-                // An excluded entry changes the time of its directory.
-                Kind::Directory { mode } => (entry.path(), mode).hash(&mut stamp),
-            }
-            each(&entry);
-            Ok(())
-        })?;
+        let content =
+            scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {
+                match &entry.kind {
+                    Kind::File { mode, size, .. } => {
+                        (entry.path(), mode, size, entry.modified).hash(&mut stamp)
+                    }
+                    Kind::Link(target) => (entry.path(), target).hash(&mut stamp),
+                    // An excluded entry changes the time of its directory.
+                    Kind::Directory { mode } => (entry.path(), mode).hash(&mut stamp),
+                }
+                each(&entry);
+                Ok(())
+            })?;
         Ok((content, stamp.finish()))
     }
 }
@@ -193,7 +222,8 @@ impl DirLayer for Selection {
     }
 
     fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
-        let real = self.file.as_ref().filter(|(name, _)| path == *name).map(|(_, real)| real.as_path());
+        let real =
+            self.file.as_ref().filter(|(name, _)| path == *name).map(|(_, real)| real.as_path());
         (&*self.dir, real.unwrap_or(path).into())
     }
 

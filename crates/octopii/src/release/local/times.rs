@@ -1,8 +1,8 @@
 //! Gives the files of a new version their times. All methods block.
 //!
-//! Different content never gets a time that its path has had, not even in whole seconds. Transfers, HTTP caches and Python would
-//! otherwise take it for unchanged. For kept versions, the repository looks at the path. Of removed ones, it remembers only the
-//! latest time of any file.
+//! Different content never gets a time that its path has had, not even in whole seconds. Transfers,
+//! HTTP caches and Python would otherwise take it for unchanged. For kept versions, the repository
+//! looks at the path. Of removed ones, it remembers only the latest time of any file.
 
 use std::path::Path;
 
@@ -13,7 +13,8 @@ use crate::certificates::now;
 /// File with the latest time that a file of a removed version has had, in seconds since 1970.
 pub(super) const LATEST_TIME: &str = "latest-time";
 
-/// Seconds by which a time can lie in the future and still count. One file from a wrong clock must not move all others.
+/// Seconds by which a time can lie in the future and still count. One file from a wrong clock must
+/// not move all others.
 const MAX_AHEAD: i64 = 24 * 3600;
 
 /// The times that a release has used.

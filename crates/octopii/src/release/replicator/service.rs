@@ -35,10 +35,15 @@ impl Replicator {
                 self,
                 async |replicator, context, (name, change): (String, Change)| {
                     let change = admit(&context, &name, change)?;
-                    replicator.consensus.change_release(&name, change).await.map_err(|error| match error {
-                        // The usual message blames a state machine, which the user of releases does not know.
-                        ConsensusError::Rejected(why) => Status::new(Code::FailedPrecondition, why.reason()),
-                        error => change_status(error),
+                    replicator.consensus.change_release(&name, change).await.map_err(|error| {
+                        match error {
+                            // The usual message blames a state machine, which the user of releases
+                            // does not know.
+                            ConsensusError::Rejected(why) => {
+                                Status::new(Code::FailedPrecondition, why.reason())
+                            }
+                            error => change_status(error),
+                        }
                     })
                 },
             );
@@ -95,7 +100,8 @@ impl Replicator {
         let stored = consensus.stored_details(name, has_followers).await.map_err(query_status)?;
         Ok(View {
             formation: consensus.formation().id.unwrap_or(0),
-            members: status(consensus.node_id(), self.endpoint.local_addr(), Some(consensus)).members,
+            members: status(consensus.node_id(), self.endpoint.local_addr(), Some(consensus))
+                .members,
             stored,
         })
     }
@@ -113,7 +119,8 @@ impl Replicator {
         }
         let node = self.consensus.node_id();
         let (_, mut record) = self.read(&name).await?;
-        let gone = || Status::new(Code::NotFound, format!("version {version} of {name} no longer exists"));
+        let gone =
+            || Status::new(Code::NotFound, format!("version {version} of {name} no longer exists"));
         let known = record.versions.remove(&version).ok_or_else(gone)?;
         match work {
             Work::Upload if known.is_committed || !known.holders.is_empty() => Ok(done()),
@@ -132,12 +139,17 @@ impl Replicator {
                 let repository = self.repository(&name).await?;
                 // The publisher can have left between the end of an upload and its record.
                 let is_adopted = move |repository: &Repository| match repository.has(version) {
-                    true if repository.adopt(version, &known.content, Depth::Full).is_ok() => Ok(true),
+                    true if repository.adopt(version, &known.content, Depth::Full).is_ok() => {
+                        Ok(true)
+                    }
                     true => repository.remove(version).map(|()| false),
                     false => Ok(false),
                 };
                 if self.transfers.blocking(&repository, is_adopted).await? {
-                    return self.change(&name, Change::Hold { version, node }).await.map(|()| done());
+                    return self
+                        .change(&name, Change::Hold { version, node })
+                        .await
+                        .map(|()| done());
                 }
                 let (room, claim) = self.claim_room(&known.content).await;
                 let received = self
@@ -175,7 +187,8 @@ impl Replicator {
 /// Returns the change that a caller can make.
 fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, Status> {
     if let Change::Begin { content, created } = change {
-        change = Change::Publish { content, created, origin: Origin::default(), needs_ledger: false };
+        change =
+            Change::Publish { content, created, origin: Origin::default(), needs_ledger: false };
     }
     if let Change::Publish { origin, .. } = &mut change {
         origin.node = context.peer.node_id;
@@ -186,7 +199,10 @@ fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, St
             report.node = context.peer.node_id;
         }
         Change::Hold { .. } | Change::Lack { .. } | Change::Leftovers { .. } => {
-            return Err(Status::new(Code::PermissionDenied, "only a member itself records what it holds"));
+            return Err(Status::new(
+                Code::PermissionDenied,
+                "only a member itself records what it holds",
+            ));
         }
         Change::Pin | Change::Waive(_) => require_administrator(context)?,
         _ if name.is_empty() => require_administrator(context)?,

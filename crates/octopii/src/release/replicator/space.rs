@@ -1,4 +1,5 @@
-//! The room of a member for versions: how much there is, who shares it, and whether a new version can fit at all.
+//! The room of a member for versions: how much there is, who shares it, and whether a new version
+//! can fit at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -18,7 +19,8 @@ use crate::release::protocol::{Demand, Shortage};
 use crate::service::query_status;
 use crate::{Client, Settings};
 
-/// Space that releases leave beyond the reserve of the store, so that the member does not become short of space.
+/// Space that releases leave beyond the reserve of the store, so that the member does not become
+/// short of space.
 const STORE_MARGIN: u64 = 128 << 20;
 
 /// Time limit for the answer of another member about its room.
@@ -40,23 +42,27 @@ impl Room {
 }
 
 impl Replicator {
-    /// Makes room for a version, and returns the bytes that its new files can take from the disk of the store. Another disk has no
-    /// such limit. Versions that arrive at the same time share the room, so keep the claim until the end of the transfer.
+    /// Makes room for a version, and returns the bytes that its new files can take from the disk of
+    /// the store. Another disk has no such limit. Versions that arrive at the same time share the
+    /// room, so keep the claim until the end of the transfer.
     pub(super) async fn claim_room(&self, content: &Content) -> (u64, Arc<u64>) {
         let needed = whole_size(content).saturating_add(self.claimed());
         let room = self.make_room(needed).await.beside_store;
         let blocks = content.files.saturating_mul(BLOCK);
         let mut claims = self.claims.lock();
         claims.retain(|claim| claim.strong_count() > 0);
-        let taken =
-            claims.iter().filter_map(Weak::upgrade).fold(blocks, |sum, claim| sum.saturating_add(*claim));
+        let taken = claims
+            .iter()
+            .filter_map(Weak::upgrade)
+            .fold(blocks, |sum, claim| sum.saturating_add(*claim));
         let room = room.saturating_sub(taken);
         let claim = Arc::new(content.bytes.min(room).saturating_add(blocks));
         claims.push(Arc::downgrade(&claim));
         (room, claim)
     }
 
-    /// Gives up the leftovers of a release if the disk is full, and records the size of the rest for `status`.
+    /// Gives up the leftovers of a release if the disk is full, and records the size of the rest
+    /// for `status`.
     pub(super) async fn account_leftovers(
         &self,
         repository: &Repository,
@@ -64,8 +70,9 @@ impl Replicator {
     ) -> Result<(), Status> {
         let measure = async || {
             let record = record.clone();
-            let measure =
-                move |repository: &Repository| repository.leftover_bytes(&lacking(repository, &record));
+            let measure = move |repository: &Repository| {
+                repository.leftover_bytes(&lacking(repository, &record))
+            };
             self.transfers.blocking(repository, measure).await
         };
         let mut bytes = measure().await?;
@@ -78,7 +85,8 @@ impl Replicator {
             return Ok(());
         }
         let node = self.consensus.node_id();
-        let stored = self.consensus.stored_details(Some(name), false).await.map_err(query_status)?;
+        let stored =
+            self.consensus.stored_details(Some(name), false).await.map_err(query_status)?;
         let recorded = stored.ledgers.get(name).and_then(|ledger| ledger.leftovers.get(&node));
         if recorded.copied().unwrap_or(0) == bytes {
             return Ok(());
@@ -86,8 +94,8 @@ impl Replicator {
         self.change(name, Change::Leftovers { node, bytes }).await
     }
 
-    /// Returns the voters that lack room for a version, if the others are no majority. Otherwise, returns none. A member that does
-    /// not answer counts as having room.
+    /// Returns the voters that lack room for a version, if the others are no majority. Otherwise,
+    /// returns none. A member that does not answer counts as having room.
     pub(super) async fn shortages_of_voters(&self, demand: &Demand) -> Vec<Shortage> {
         let mut voters = self.consensus.status().members;
         voters.retain(|member| member.voter);
@@ -124,7 +132,10 @@ impl Replicator {
                     // What has arrived of this version need not fit again.
                     let mut wanted = lacking(repository, &record);
                     wanted.retain(|other| !is_own || *other != content);
-                    Ok::<_, Status>((repository.leftover_bytes(&wanted)?, held_bytes(repository, &largest)?))
+                    Ok::<_, Status>((
+                        repository.leftover_bytes(&wanted)?,
+                        held_bytes(repository, &largest)?,
+                    ))
                 };
                 let (leftovers, held) = self.transfers.blocking(&repository, measure).await?;
                 room = room.saturating_add(leftovers);
@@ -138,18 +149,29 @@ impl Replicator {
         let answer = if node == self.consensus.node_id() {
             self.own_shortage(demand).await
         } else {
-            let client =
-                Client::on_endpoint(self.endpoint.clone(), Vec::new(), ASK_TIMEOUT, &Settings::default());
+            let client = Client::on_endpoint(
+                self.endpoint.clone(),
+                Vec::new(),
+                ASK_TIMEOUT,
+                &Settings::default(),
+            );
             Box::pin(client.shortage_of(addr, demand)).await
         };
-        answer.inspect_err(|error| tracing::debug!("the room of node {node} is unknown: {error}")).ok()?
+        answer
+            .inspect_err(|error| tracing::debug!("the room of node {node} is unknown: {error}"))
+            .ok()?
     }
 
     fn claimed(&self) -> u64 {
-        self.claims.lock().iter().filter_map(Weak::upgrade).fold(0, |sum, claim| sum.saturating_add(*claim))
+        self.claims
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .fold(0, |sum, claim| sum.saturating_add(*claim))
     }
 
-    /// Gives up the leftovers of all releases unless there is room for `needed` bytes. Returns the room afterwards.
+    /// Gives up the leftovers of all releases unless there is room for `needed` bytes. Returns the
+    /// room afterwards.
     async fn make_room(&self, needed: u64) -> Room {
         let room = self.room().await;
         if room.bytes() >= needed {
@@ -184,13 +206,15 @@ impl Replicator {
         let mut names = self.repository_names().await;
         self.consensus.current_revision().await.map_err(query_status)?;
         let (_, records) = self.consensus.stored_releases(None).await.map_err(query_status)?;
-        let mut records: BTreeMap<_, _> = records.into_iter().map(|it| (it.name.clone(), it)).collect();
+        let mut records: BTreeMap<_, _> =
+            records.into_iter().map(|it| (it.name.clone(), it)).collect();
         names.extend(records.keys().cloned());
         let mut all = Vec::new();
         for name in names {
             // A release has no directory before its first upload.
             if let Ok(repository) = self.existing_repository(&name).await {
-                let record = records.remove(&name).unwrap_or_else(|| Record { name, ..Record::default() });
+                let record =
+                    records.remove(&name).unwrap_or_else(|| Record { name, ..Record::default() });
                 all.push((repository, record));
             }
         }
@@ -212,13 +236,17 @@ impl Replicator {
                 tracing::debug!("cannot measure the room of the store: {error}");
                 consensus.stats().store_room.unwrap_or(u64::MAX)
             });
-            Room { on_disk: transfers.room(dir), beside_store: store_room.saturating_sub(STORE_MARGIN) }
+            Room {
+                on_disk: transfers.room(dir),
+                beside_store: store_room.saturating_sub(STORE_MARGIN),
+            }
         };
         self.endpoint.executor().blocking(measure).await
     }
 }
 
-/// Returns the content of the versions that have a record, and that this member has yet to get. Their copies are no leftovers.
+/// Returns the content of the versions that have a record, and that this member has yet to get.
+/// Their copies are no leftovers.
 pub(super) fn lacking(repository: &Repository, record: &Record) -> Vec<Content> {
     record
         .versions
@@ -233,7 +261,8 @@ fn held_bytes(repository: &Repository, files: &[FileSize]) -> Result<u64, Status
     let mut missing: BTreeSet<_> = files.iter().map(|file| file.digest).collect();
     if !missing.is_empty() {
         for version in repository.versions()? {
-            repository.for_each_file(version, |_, digest| _ = missing.remove(&short_digest(digest)));
+            repository
+                .for_each_file(version, |_, digest| _ = missing.remove(&short_digest(digest)));
         }
     }
     let held = files.iter().filter(|file| !missing.contains(&file.digest));

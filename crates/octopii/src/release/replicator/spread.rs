@@ -1,7 +1,7 @@
 //! Sends a version to everyone who asks for it, through relay chains.
 //!
-//! Members and followers learn of a version at the same moment, and ask the same holder. It gathers them, so that it uploads
-//! one copy for a whole batch.
+//! Members and followers learn of a version at the same moment, and ask the same holder. It gathers
+//! them, so that it uploads one copy for a whole batch.
 //!
 //! This one path serves new versions, late joiners and repairs.
 
@@ -31,13 +31,15 @@ const QUIET: Duration = Duration::from_millis(200);
 /// Longest wait of a caller for further ones, and for the end of a batch that has just left.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Receivers in a batch, which is the number that a directory transfer serves at once, and batches of one version.
+/// Receivers in a batch, which is the number that a directory transfer serves at once, and batches
+/// of one version.
 const BATCH: usize = 32;
 const MAX_BATCHES: usize = 2;
 
 type Request = (String, u64, Sending);
 
-/// The callers that wait. A request has an entry as long as its task runs. The limits of the server bound their number.
+/// The callers that wait. A request has an entry as long as its task runs. The limits of the server
+/// bound their number.
 #[derive(Default)]
 pub(super) struct Callers(Mutex<BTreeMap<Request, Vec<Caller>>>);
 
@@ -51,7 +53,12 @@ struct Caller {
 
 impl Replicator {
     /// Adds the caller to the next batch.
-    pub(super) fn send(self: Arc<Self>, request: Request, content: Content, context: &Context) -> Steps {
+    pub(super) fn send(
+        self: Arc<Self>,
+        request: Request,
+        content: Content,
+        context: &Context,
+    ) -> Steps {
         let (sent, result) = oneshot::channel();
         let progress = Arc::<Mutex<_>>::default();
         let addr = context.remote_addr;
@@ -89,9 +96,12 @@ impl Replicator {
             }
             let has_waited = |time| move |caller: &Caller| caller.since.elapsed() >= time;
             let is_quiet = batches.is_empty() && waiting.iter().all(has_waited(QUIET));
-            let is_due = is_quiet || waiting.len() >= BATCH || waiting.iter().any(has_waited(PATIENCE));
+            let is_due =
+                is_quiet || waiting.len() >= BATCH || waiting.iter().any(has_waited(PATIENCE));
             // The commit waits for the members, so slow followers must not take their place.
-            if is_due && (batches.len() < MAX_BATCHES || waiting.iter().any(|caller| caller.is_member)) {
+            if is_due
+                && (batches.len() < MAX_BATCHES || waiting.iter().any(|caller| caller.is_member))
+            {
                 waiting.sort_by_key(|caller| !caller.is_member);
                 let batch = waiting.drain(..waiting.len().min(BATCH)).collect();
                 batches.push(Box::pin(self.send_batch(&request, content, batch)));
@@ -99,7 +109,12 @@ impl Replicator {
         }
     }
 
-    async fn send_batch(&self, (name, version, how): &Request, content: Content, batch: Vec<Caller>) {
+    async fn send_batch(
+        &self,
+        (name, version, how): &Request,
+        content: Content,
+        batch: Vec<Caller>,
+    ) {
         let sending = async {
             if how.is_suspect {
                 self.inspect(name, *version, content).await?;
@@ -124,9 +139,14 @@ impl Replicator {
                 .await)
         };
         let results: Vec<_> = match sending.await {
-            Ok(sent) => sent.iter().map(|sent| outcome(sent.as_ref().map(|it| it.tree.as_deref()))).collect(),
+            Ok(sent) => sent
+                .iter()
+                .map(|sent| outcome(sent.as_ref().map(|it| it.tree.as_deref())))
+                .collect(),
             // The callers ask the next holder.
-            Err(Status { message, .. }) => vec![Err(Status::new(Code::Unavailable, message)); batch.len()],
+            Err(Status { message, .. }) => {
+                vec![Err(Status::new(Code::Unavailable, message)); batch.len()]
+            }
         };
         // An error means that the caller has seen the end of its transfer, or has left.
         batch.into_iter().zip(results).for_each(|(caller, result)| drop(caller.sent.send(result)));

@@ -6,19 +6,25 @@ use octopii_transport::Ticket;
 
 /// Returns the port and the addresses for the ticket of a socket that `listens`.
 pub(super) fn for_ticket(listens: SocketAddr, advertised: &[SocketAddr]) -> (u16, Vec<IpAddr>) {
-    let port = advertised.first().map(SocketAddr::port).filter(|port| *port != 0).unwrap_or(listens.port());
+    let port = advertised
+        .first()
+        .map(SocketAddr::port)
+        .filter(|port| *port != 0)
+        .unwrap_or(listens.port());
     let mut addresses: Vec<_> = advertised.iter().map(SocketAddr::ip).collect();
     if port == listens.port() {
         addresses.extend(
-            reachable(listens.ip()).into_iter().filter(|ip| advertised.iter().all(|a| a.ip() != *ip)),
+            reachable(listens.ip())
+                .into_iter()
+                .filter(|ip| advertised.iter().all(|a| a.ip() != *ip)),
         );
     }
     addresses.truncate(Ticket::MAX_ADDRESSES);
     (port, addresses)
 }
 
-/// Returns the addresses at which other machines can reach a socket that is bound to `bound`, the most likely
-/// one first. Without any, returns a loopback address.
+/// Returns the addresses at which other machines can reach a socket that is bound to `bound`, the
+/// most likely one first. Without any, returns a loopback address.
 fn reachable(bound: IpAddr) -> Vec<IpAddr> {
     if !bound.is_unspecified() {
         return vec![bound];
@@ -30,10 +36,12 @@ fn reachable(bound: IpAddr) -> Vec<IpAddr> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let ipv4s = read("/proc/net/fib_trie");
     let ipv6s = read("/proc/net/if_inet6");
-    let found = routed.into_iter().flatten().chain(listed_ipv4s(&ipv4s)).chain(listed_ipv6s(&ipv6s));
+    let found =
+        routed.into_iter().flatten().chain(listed_ipv4s(&ipv4s)).chain(listed_ipv6s(&ipv6s));
     let mut addresses: Vec<IpAddr> = Vec::new();
     for ip in found.filter(|ip| is_usable(*ip) && (bound.is_ipv6() || ip.is_ipv4())) {
-        if addresses.len() < Ticket::MAX_ADDRESSES && !addresses.iter().any(|known| same_network(*known, ip))
+        if addresses.len() < Ticket::MAX_ADDRESSES
+            && !addresses.iter().any(|known| same_network(*known, ip))
         {
             addresses.push(ip);
         }
@@ -56,18 +64,23 @@ fn source_for(any: impl Into<IpAddr>, to: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Reads the local addresses in `/proc/net/fib_trie`. Each is a line `|-- ADDRESS`, followed by `/32 host
-/// LOCAL`.
+/// Reads the local addresses in `/proc/net/fib_trie`. Each is a line `|-- ADDRESS`, followed by
+/// `/32 host LOCAL`.
 fn listed_ipv4s(trie: &str) -> impl Iterator<Item = IpAddr> {
     let lines = trie.lines().zip(trie.lines().skip(1));
     lines.filter_map(|(line, next)| {
         let is_local = next.trim() == "/32 host LOCAL";
-        line.trim().strip_prefix("|-- ").filter(|_| is_local)?.parse::<Ipv4Addr>().ok().map(IpAddr::V4)
+        line.trim()
+            .strip_prefix("|-- ")
+            .filter(|_| is_local)?
+            .parse::<Ipv4Addr>()
+            .ok()
+            .map(IpAddr::V4)
     })
 }
 
-/// Reads the global addresses in `/proc/net/if_inet6`. A line has the address, the interface, the length of
-/// the prefix, the scope, flags and the name of the interface.
+/// Reads the global addresses in `/proc/net/if_inet6`. A line has the address, the interface, the
+/// length of the prefix, the scope, flags and the name of the interface.
 fn listed_ipv6s(table: &str) -> impl Iterator<Item = IpAddr> {
     table.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
@@ -90,8 +103,8 @@ fn is_usable(ip: IpAddr) -> bool {
     !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || is_link_local)
 }
 
-/// Returns whether one of the addresses is enough. With privacy extensions, a machine has several IPv6
-/// addresses in one network, and each would lengthen the ticket by 26 characters.
+/// Returns whether one of the addresses is enough. With privacy extensions, a machine has several
+/// IPv6 addresses in one network, and each would lengthen the ticket by 26 characters.
 fn same_network(a: IpAddr, b: IpAddr) -> bool {
     match (a, b) {
         (IpAddr::V6(a), IpAddr::V6(b)) => a.to_bits() >> 64 == b.to_bits() >> 64,

@@ -3,14 +3,14 @@
 use std::sync::OnceLock;
 
 use octopii_transport::{
-    Admission, Applicant, ClusterAuthority, IdentityError, IssuedCertificate, JoinRefusal, NodeId, NodeKey,
-    PeerRole, TokenVerifier,
+    Admission, Applicant, ClusterAuthority, IdentityError, IssuedCertificate, JoinRefusal, NodeId,
+    NodeKey, PeerRole, TokenVerifier,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Temporary authority of a pairing. Issues certificates to the issuer and to the holder of its ticket, and
-/// exists only in memory.
+/// Temporary authority of a pairing. Issues certificates to the issuer and to the holder of its
+/// ticket, and exists only in memory.
 #[derive(Debug)]
 pub(super) struct TicketAuthority {
     pub(super) authority: ClusterAuthority,
@@ -30,8 +30,8 @@ pub(super) enum Side {
     Holder = 1,
 }
 
-/// Derives a node id from a public key. It stays the same for each ticket, so that interrupted transfers
-/// resume with a new ticket.
+/// Derives a node id from a public key. It stays the same for each ticket, so that interrupted
+/// transfers resume with a new ticket.
 pub(super) fn node_id(public_key: &[u8; 32], side: Side) -> NodeId {
     let id = NodeId::from_le_bytes(*public_key.first_chunk().expect("8 of 32 bytes"));
     (id >> 1) & !1 | side as NodeId
@@ -45,7 +45,10 @@ impl TicketAuthority {
     }
 
     /// Issues the certificate of the issuer.
-    pub(super) fn own_identity(&self, key: NodeKey) -> Result<octopii_transport::Identity, IdentityError> {
+    pub(super) fn own_identity(
+        &self,
+        key: NodeKey,
+    ) -> Result<octopii_transport::Identity, IdentityError> {
         let public_key = key.public();
         let id = node_id(&public_key, Side::Issuer);
         let certified = self.authority.certify(id, PeerRole::Member, &public_key)?;
@@ -54,8 +57,8 @@ impl TicketAuthority {
 }
 
 impl Admission for TicketAuthority {
-    /// Admits the first key that asks, until the ticket expires. The same key can ask again at any time: its
-    /// process may have been killed.
+    /// Admits the first key that asks, until the ticket expires. The same key can ask again at any
+    /// time: its process may have been killed.
     fn admit(&self, applicant: &Applicant) -> Result<IssuedCertificate, JoinRefusal> {
         if self.ticket.get() != Some(&applicant.token) {
             return Err(JoinRefusal::Unknown);

@@ -21,7 +21,8 @@ pub enum PairingError {
         /// UDP port of the issuer.
         port: u16,
     },
-    /// The ticket was printed by another process than the one that answers. This side disclosed nothing.
+    /// The ticket was printed by another process than the one that answers. This side disclosed
+    /// nothing.
     #[error(
         "{0} is not the command that printed this ticket: use the ticket that the other machine shows now"
     )]
@@ -38,7 +39,9 @@ pub enum PairingError {
     #[error("the ticket has expired: start the command there again to get a new one")]
     Expired,
     /// No machine has used the ticket before its expiry, or the holder did not return.
-    #[error("the ticket has expired, and nobody is connected: start this command again to get a new one")]
+    #[error(
+        "the ticket has expired, and nobody is connected: start this command again to get a new one"
+    )]
     Unused,
     /// The other side did not answer again after a lost connection.
     #[error(

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_transfer::{
-    Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferOptions,
-    TreeDestination, TreeOffer, TreePolicy,
+    Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
+    TransferOptions, TreeDestination, TreeOffer, TreePolicy,
 };
 use octopii_transport::internal::join_with_ticket_over;
 use octopii_transport::{
@@ -32,12 +32,12 @@ use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Peer, Settings,
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
-/// One machine *issues* the ticket and listens. The other one *holds* it and connects. Files travel in either
-/// direction, always over a connection that the holder has opened. Both sides verify each other: the holder by
-/// the hash in the ticket, the issuer by its secret.
+/// One machine *issues* the ticket and listens. The other one *holds* it and connects. Files travel
+/// in either direction, always over a connection that the holder has opened. Both sides verify each
+/// other: the holder by the hash in the ticket, the issuer by its secret.
 ///
-/// After a lost connection, the holder connects again, and interrupted files resume. The same user can also
-/// use the ticket again on the same machine, for example after a crash.
+/// After a lost connection, the holder connects again, and interrupted files resume. The same user
+/// can also use the ticket again on the same machine, for example after a crash.
 ///
 /// ```no_run
 /// # async fn example(runtime: &octopii::OctopiiRuntime) -> Result<(), Box<dyn std::error::Error>> {
@@ -71,23 +71,28 @@ pub struct Pairing {
 /// Options of a [`Pairing`].
 #[derive(Debug, Clone)]
 pub struct PairingOptions {
-    /// UDP address on which the issuer listens. Default: port 4710 on all addresses, or any free port if that
-    /// one is in use.
+    /// UDP address on which the issuer listens. Default: port 4710 on all addresses, or any free
+    /// port if that one is in use.
     pub bind: Option<SocketAddr>,
-    /// Time for which a new machine can use the ticket. Without a connection for twice this time, the issuer
-    /// gives up. Reusable tickets do not expire. Default: 1 h.
+    /// Time for which a new machine can use the ticket. Without a connection for twice this time,
+    /// the issuer gives up. Reusable tickets do not expire. Default: 1 h.
     pub lifetime: Duration,
     /// Whether several machines can use the ticket, one after the other or at once. Default: no.
     pub reusable: bool,
     /// Directory for the key of this user and the state of interrupted transfers. Default:
-    /// [`state_dir`](crate::identity::state_dir). Without a directory, another process can neither use the
-    /// same ticket again nor resume transfers.
+    /// [`state_dir`](crate::identity::state_dir). Without a directory, another process can neither
+    /// use the same ticket again nor resume transfers.
     pub state_dir: Option<PathBuf>,
 }
 
 impl Default for PairingOptions {
     fn default() -> Self {
-        Self { bind: None, lifetime: Duration::from_secs(3600), reusable: false, state_dir: state_dir().ok() }
+        Self {
+            bind: None,
+            lifetime: Duration::from_secs(3600),
+            reusable: false,
+            state_dir: state_dir().ok(),
+        }
     }
 }
 
@@ -117,11 +122,12 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for short messages that the other side takes at once.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for which the holder waits until the issuer serves it. Issuers serve one holder after the other.
+/// Time for which the holder waits until the issuer serves it. Issuers serve one holder after the
+/// other.
 const TURN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Time for which a sender that has sent everything waits for a receiver whose connection was lost. That receiver
-/// may not have received the end message.
+/// Time for which a sender that has sent everything waits for a receiver whose connection was lost.
+/// That receiver may not have received the end message.
 const LAST_RETURN: Duration = Duration::from_secs(15);
 
 /// Number of attempts to find the connection of a message.
@@ -131,8 +137,8 @@ const POOL_ATTEMPTS: u32 = 5;
 const LAST_WORD: Duration = Duration::from_secs(3);
 
 impl Pairing {
-    /// Creates a ticket and listens for its holder. `permits` states whether the holder receives or sends files.
-    /// Cancel-safe.
+    /// Creates a ticket and listens for its holder. `permits` states whether the holder receives or
+    /// sends files. Cancel-safe.
     pub async fn issue(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -141,12 +147,13 @@ impl Pairing {
         Self::issue_advertised(runtime, permits, options, &[]).await
     }
 
-    /// Like [`issue`](Self::issue), for a machine that is reached through a forwarded port. The ticket contains the
-    /// `advertised` addresses, and those of this machine if it listens on the same port.
+    /// Like [`issue`](Self::issue), for a machine that is reached through a forwarded port. The
+    /// ticket contains the `advertised` addresses, and those of this machine if it listens on the
+    /// same port.
     ///
-    /// A ticket has one port: that of the first address, where 0 stands for the port of this machine. Without
-    /// [`PairingOptions::bind`], fails if port 4710 is in use, because no forwarding leads to a random port.
-    /// Cancel-safe.
+    /// A ticket has one port: that of the first address, where 0 stands for the port of this
+    /// machine. Without [`PairingOptions::bind`], fails if port 4710 is in use, because no
+    /// forwarding leads to a random port. Cancel-safe.
     pub async fn issue_advertised(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -156,7 +163,8 @@ impl Pairing {
         Self::issue_with(runtime, permits, options, advertised, &Settings::default()).await
     }
 
-    /// Like [`issue_advertised`](Self::issue_advertised), with settings for the node, such as `endpoint.tcp`.
+    /// Like [`issue_advertised`](Self::issue_advertised), with settings for the node, such as
+    /// `endpoint.tcp`.
     pub async fn issue_with(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -171,12 +179,15 @@ impl Pairing {
         let identity = authority.own_identity(key).map_err(own)?;
         let any: IpAddr =
             if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        let start_at =
-            |bind| start(runtime, &identity, bind, &options, settings, Some(Arc::clone(&authority)));
+        let start_at = |bind| {
+            start(runtime, &identity, bind, &options, settings, Some(Arc::clone(&authority)))
+        };
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
             None => match start_at(SocketAddr::new(any, PORT)).await {
-                Err(PairingError::Start(StartError::Bind(e))) if e.is_in_use() && advertised.is_empty() => {
+                Err(PairingError::Start(StartError::Bind(e)))
+                    if e.is_in_use() && advertised.is_empty() =>
+                {
                     start_at(SocketAddr::new(any, 0)).await
                 }
                 started => started,
@@ -187,14 +198,15 @@ impl Pairing {
         let (port, addresses) = addresses::for_ticket(listens, advertised);
         let ticket = Ticket::generate(permits, authority.authority.hash(), port, &addresses)?;
         authority.ticket.get_or_init(|| ticket.verifier());
-        // After the ticket has expired, refuses it for the same time again. A late machine then gets the reason
-        // instead of no answer.
-        let patience = if options.reusable { Duration::MAX } else { options.lifetime.saturating_mul(2) };
+        // After the ticket has expired, refuses it for the same time again. A late machine then
+        // gets the reason instead of no answer.
+        let patience =
+            if options.reusable { Duration::MAX } else { options.lifetime.saturating_mul(2) };
         Ok(Self { node, ticket, role: Role::Issuer { patience }, _dir: dir })
     }
 
-    /// Connects to the issuer of a ticket. Tries all its addresses at once. If the future is dropped, the issuer may
-    /// already count the ticket as used.
+    /// Connects to the issuer of a ticket. Tries all its addresses at once. If the future is
+    /// dropped, the issuer may already count the ticket as used.
     pub async fn join(
         runtime: &OctopiiRuntime,
         ticket: &Ticket,
@@ -212,7 +224,8 @@ impl Pairing {
     ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let transport = settings.endpoint.transport;
-        let joined = join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
+        let joined =
+            join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = crate::client::client_bind_address(&[issuer]);
         let (node, dir) = start(runtime, &identity, bind, &options, settings, None).await?;
@@ -235,12 +248,12 @@ impl Pairing {
         self.node.parts.transfer.receive_trees(INBOX, directories);
     }
 
-    /// Calls `send` for each item, in order, with the other side as the peer. Then reports the end to its
-    /// [`receive`](Self::receive). Waits until the other side is connected.
+    /// Calls `send` for each item, in order, with the other side as the peer. Then reports the end
+    /// to its [`receive`](Self::receive). Waits until the other side is connected.
     ///
-    /// Returns the result of each item. After a lost connection, waits for the next one, and calls `send` again
-    /// for the interrupted item. Interrupted files resume. Dropping the future cancels the current item, and the other side
-    /// keeps waiting.
+    /// Returns the result of each item. After a lost connection, waits for the next one, and calls
+    /// `send` again for the interrupted item. Interrupted files resume. Dropping the future cancels
+    /// the current item, and the other side keeps waiting.
     pub async fn send<I, T, E>(
         &self,
         items: &[I],
@@ -284,13 +297,14 @@ impl Pairing {
         }
     }
 
-    /// Receives files and directories until the other side has sent everything. Returns the number of
-    /// transfers that failed there.
+    /// Receives files and directories until the other side has sent everything. Returns the number
+    /// of transfers that failed there.
     ///
-    /// Call [`accept`](Self::accept) first. If several machines use the ticket, each call returns when one of
-    /// them has sent everything.
+    /// Call [`accept`](Self::accept) first. If several machines use the ticket, each call returns
+    /// when one of them has sent everything.
     ///
-    /// Not cancel-safe: a dropped future can have taken the report of the end. The received files stay.
+    /// Not cancel-safe: a dropped future can have taken the report of the end. The received files
+    /// stay.
     pub async fn receive(&self) -> Result<u32, PairingError> {
         match self.role {
             Role::Issuer { patience } => loop {
@@ -351,8 +365,8 @@ impl Pairing {
         self.connect().await
     }
 
-    /// Waits for the next connection of the holder, or connects to the issuer. Boxed, so that the callers of
-    /// [`send`](Self::send) do not compile it again.
+    /// Waits for the next connection of the holder, or connects to the issuer. Boxed, so that the
+    /// callers of [`send`](Self::send) do not compile it again.
     fn connect(&self) -> BoxFuture<'_, Result<Connected, PairingError>> {
         Box::pin(self.meet())
     }
@@ -372,7 +386,8 @@ impl Pairing {
                 let mut end = executor.deadline(RECONNECT);
                 loop {
                     let reason = match self.node.parts.endpoint.connect(issuer).await {
-                        // Other holders of the ticket have certificates too, but only the issuer is a member.
+                        // Other holders of the ticket have certificates too, but only the issuer is
+                        // a member.
                         Ok(connection) if connection.peer().role != PeerRole::Member => {
                             return Err(PairingError::Stranger(issuer.to_string()));
                         }
@@ -406,8 +421,8 @@ impl Pairing {
 
     /// Returns the connection of a holder that has sent a message from `addr`.
     ///
-    /// The connection enters the pool with the first bytes of another stream, which can arrive after the
-    /// message. A dial to the holder fails until then.
+    /// The connection enters the pool with the first bytes of another stream, which can arrive
+    /// after the message. A dial to the holder fails until then.
     async fn connected(&self, addr: SocketAddr) -> Option<Connected> {
         for _ in 0..POOL_ATTEMPTS {
             if let Ok(connection) = self.node.parts.endpoint.connect(addr).await {
@@ -417,8 +432,8 @@ impl Pairing {
         None
     }
 
-    /// Waits until the holder connects again although its connection is not lost yet, for example because its
-    /// process was killed and started again.
+    /// Waits until the holder connects again although its connection is not lost yet, for example
+    /// because its process was killed and started again.
     async fn replacement(&self, current: &Connected) -> Connected {
         let Role::Issuer { .. } = self.role else { return std::future::pending().await };
         loop {
@@ -471,8 +486,8 @@ impl Pairing {
         }
     }
 
-    /// Waits until the sender closes the connection. It does so when it has received the acknowledgement of
-    /// the end.
+    /// Waits until the sender closes the connection. It does so when it has received the
+    /// acknowledgement of the end.
     async fn last_word(&self, connection: Option<Connection>) {
         if let Some(connection) = connection {
             // If this side ends first, the sender waits for `LAST_RETURN`, and then succeeds.
@@ -481,17 +496,19 @@ impl Pairing {
     }
 }
 
-async fn own_key(runtime: &OctopiiRuntime, options: &PairingOptions) -> Result<NodeKey, PairingError> {
+async fn own_key(
+    runtime: &OctopiiRuntime,
+    options: &PairingOptions,
+) -> Result<NodeKey, PairingError> {
     match options.state_dir.clone() {
         Some(dir) => Ok(runtime.executor().blocking(move || user_key(&RealVfs, &dir)).await?),
-        None => {
-            NodeKey::generate().map_err(|e| PairingError::Join(octopii_transport::JoinError::Identity(e)))
-        }
+        None => NodeKey::generate()
+            .map_err(|e| PairingError::Join(octopii_transport::JoinError::Identity(e))),
     }
 }
 
-/// Starts the temporary node of one side. Only the issuer has an `authority`. The node refuses all files until it has
-/// a policy.
+/// Starts the temporary node of one side. Only the issuer has an `authority`. The node refuses all
+/// files until it has a policy.
 fn start<'a>(
     runtime: &'a OctopiiRuntime,
     identity: &Identity,
@@ -505,19 +522,34 @@ fn start<'a>(
     let identity = IdentitySource::Identity(identity.clone());
     let mut limits = Limits::default();
     if authority.is_none() {
-        // Only the holder opens connections. Other holders of the same ticket cannot connect to this one.
+        // Only the holder opens connections. Other holders of the same ticket cannot connect to
+        // this one.
         limits.handshakes = 0;
     }
     let settings = settings.clone();
     Box::pin(async move {
         let dir = runtime.executor().blocking(tempfile::tempdir).await;
         let dir = dir.map_err(PairingError::TemporaryDirectory)?;
-        let config = Config { bind, identity, consensus: false, limits, transfer, ..Config::new(dir.path()) };
+        let config = Config {
+            bind,
+            identity,
+            consensus: false,
+            limits,
+            transfer,
+            ..Config::new(dir.path())
+        };
         let mut builder = OctopiiNode::builder(config).settings(settings).temporary_data_dir();
         if let Some(authority) = authority {
             builder = builder.admission(authority);
         }
-        Ok((builder.receive(INBOX, RefuseAll).receive_trees(INBOX, RefuseAll).start(runtime).await?, dir))
+        Ok((
+            builder
+                .receive(INBOX, RefuseAll)
+                .receive_trees(INBOX, RefuseAll)
+                .start(runtime)
+                .await?,
+            dir,
+        ))
     })
 }
 

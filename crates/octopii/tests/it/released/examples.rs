@@ -1,9 +1,10 @@
 //! The examples of the releases, as unchanged copies. They only have to compile.
 //!
-//! An example that a release has not changed is here once, under the earlier release. `tests/compat/run examples` checks that.
+//! An example that a release has not changed is here once, under the earlier release.
+//! `tests/compat/run examples` checks that.
 //!
-//! Three examples of 5af57d0 are missing: `distribute`, `file_transfer` and `transfers` call `node.transfer()`
-//! without arguments, and 6830065 gave that name to another method.
+//! Three examples of 5af57d0 are missing: `distribute`, `file_transfer` and `transfers` call
+//! `node.transfer()` without arguments, and 6830065 gave that name to another method.
 #![allow(warnings, reason = "released code cannot change")]
 
 #[rustfmt::skip]

@@ -11,7 +11,8 @@ const _: () = {
 
 const _: () = {
     use octopii::rpc::middleware::{
-        BoxFuture, Call, CallService, Channel, HandlerService, Layer, OutgoingCall, Service, layer_fn,
+        BoxFuture, Call, CallService, Channel, HandlerService, Layer, OutgoingCall, Service,
+        layer_fn,
     };
 };
 
@@ -29,6 +30,7 @@ const _: () = {
 
 const _: () = {
     use octopii_rpc::middleware::{
-        BoxFuture, Call, CallService, Channel, HandlerService, Layer, OutgoingCall, Service, layer_fn,
+        BoxFuture, Call, CallService, Channel, HandlerService, Layer, OutgoingCall, Service,
+        layer_fn,
     };
 };

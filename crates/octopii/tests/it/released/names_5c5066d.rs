@@ -3,8 +3,8 @@
 
 const _: () = {
     use octopii::release::{
-        Finding, Follow, FollowEvent, Follower, Installed, Published, Put, Release, ReleaseSettings,
-        Releases, Version,
+        Finding, Follow, FollowEvent, Follower, Installed, Published, Put, Release,
+        ReleaseSettings, Releases, Version,
     };
 };
 

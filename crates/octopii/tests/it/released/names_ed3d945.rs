@@ -38,15 +38,16 @@ const _: () = {
 
 const _: () = {
     use octopii::metrics::{
-        ConsensusMetrics, ConsensusStats, DiskMetrics, Event, EventKind, Histogram, Metrics, Monitor,
-        NotReady, RequestStats, RunningTransfer, ServerStats, TransferStats, TransferTotals,
+        ConsensusMetrics, ConsensusStats, DiskMetrics, Event, EventKind, Histogram, Metrics,
+        Monitor, NotReady, RequestStats, RunningTransfer, ServerStats, TransferStats,
+        TransferTotals,
     };
 };
 
 const _: () = {
     use octopii::transfer::{
-        Depth, Download, Exclude, FetchEvent, FetchWatch, Pipe, SharedPath, TreeTerms, check_file_name,
-        decode_name, display_text, encode_name,
+        Depth, Download, Exclude, FetchEvent, FetchWatch, Pipe, SharedPath, TreeTerms,
+        check_file_name, decode_name, display_text, encode_name,
     };
 };
 
@@ -60,8 +61,8 @@ const _: () = {
 
 const _: () = {
     use octopii_transfer::{
-        Depth, Pipe, RunningTransfer, TransferStats, TransferTotals, TreeRequest, TreeTerms, decode_name,
-        display_text, encode_name,
+        Depth, Pipe, RunningTransfer, TransferStats, TransferTotals, TreeRequest, TreeTerms,
+        decode_name, display_text, encode_name,
     };
 };
 
@@ -73,8 +74,8 @@ const _: () = {
 
 const _: () = {
     use octopii_vfs::{
-        ExtendedAttributes, NOTE, Names, STAGING_PREFIX, SpecialFile, Status, VfsInode, decode_text,
-        describe_content, read_text, staging_name,
+        ExtendedAttributes, NOTE, Names, STAGING_PREFIX, SpecialFile, Status, VfsInode,
+        decode_text, describe_content, read_text, staging_name,
     };
 };
 

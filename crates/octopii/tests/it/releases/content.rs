@@ -1,4 +1,5 @@
-//! What a new version shares with the kept ones, the times of its files, and links that leave its source.
+//! What a new version shares with the kept ones, the times of its files, and links that leave its
+//! source.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -45,7 +46,8 @@ fn different_content_never_gets_a_time_that_its_path_has_had() {
         let mut times = BTreeSet::new();
         let mut put = async |text: &str| {
             write_with_fixed_time(world, "page", text);
-            let version = world.releases.put("site", world.path("build")).keep(1).await.unwrap().version();
+            let version =
+                world.releases.put("site", world.path("build")).keep(1).await.unwrap().version();
             let time = fs::metadata(world.copy(0, version).join("page")).unwrap().mtime();
             assert!(times.insert(time), "{text} has the time {time} again");
             version
@@ -102,12 +104,20 @@ fn links_that_leave_the_source_are_named_or_copied() {
             ("shared/near", b"link to inside".to_vec()),
             ("weights", weights),
         ];
-        assert!(tree(&world.path("copy")) == expected.map(|(path, content)| (path.into(), content)).into());
+        assert!(
+            tree(&world.path("copy"))
+                == expected.map(|(path, content)| (path.into(), content)).into()
+        );
 
-        for (target, cause) in [("../missing", "cannot copy the link"), ("../..", "a directory above it")] {
+        for (target, cause) in
+            [("../missing", "cannot copy the link"), ("../..", "a directory above it")]
+        {
             symlink(target, source.join("bad")).unwrap();
             let error = put().copy_unsafe_links().await.unwrap_err();
-            assert!(error.code == Code::InvalidArgument && error.message.contains(cause), "{error}");
+            assert!(
+                error.code == Code::InvalidArgument && error.message.contains(cause),
+                "{error}"
+            );
             fs::remove_file(source.join("bad")).unwrap();
         }
     });

@@ -25,7 +25,10 @@ fn readers_see_whole_versions_and_keep_an_old_one() {
         let reader = std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) && current.parent().unwrap().exists() {
                 let version = current.with_file_name("").join(fs::read_link(&current).unwrap());
-                assert_eq!(fs::read(version.join("a")).unwrap(), fs::read(version.join("sub/b")).unwrap());
+                assert_eq!(
+                    fs::read(version.join("a")).unwrap(),
+                    fs::read(version.join("sub/b")).unwrap()
+                );
                 std::thread::yield_now();
             }
         });
@@ -42,7 +45,10 @@ fn readers_see_whole_versions_and_keep_an_old_one() {
         is_over.store(true, Ordering::Relaxed);
         reader.join().unwrap();
         assert_eq!(world.text("srv/current/a"), "3");
-        assert_eq!(world.releases.switch_to("site", first, None).await.unwrap_err().code, Code::NotFound);
+        assert_eq!(
+            world.releases.switch_to("site", first, None).await.unwrap_err().code,
+            Code::NotFound
+        );
         assert_eq!(fs::read(running.path().join("a")).unwrap(), b"0");
     });
 }
@@ -57,12 +63,17 @@ fn failed_check_leaves_the_old_version() {
         });
         let publishing = async {
             world.releases.wait("site", first, SOON).await.unwrap();
-            let error = world.releases.wait("site", world.put("bad").await, SOON).await.unwrap_err();
-            assert!(error.message.contains("web1") && error.message.contains("it is bad"), "{error}");
+            let error =
+                world.releases.wait("site", world.put("bad").await, SOON).await.unwrap_err();
+            assert!(
+                error.message.contains("web1") && error.message.contains("it is bad"),
+                "{error}"
+            );
             assert_eq!(world.text("srv/current/a"), "good");
 
             world.write("build/a", "good too");
-            let staged = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
+            let staged =
+                world.releases.put("site", world.path("build")).stage().await.unwrap().version();
             world.releases.wait("site", staged, SOON).await.unwrap();
             assert_eq!(world.text("srv/current/a"), "good");
             world.releases.switch_to("site", staged, None).await.unwrap();
@@ -96,8 +107,10 @@ fn hook_is_repeated_after_a_crash_but_not_for_ever() {
                 ready(if is_successful { Ok(()) } else { Err("no".to_owned()) })
             })
         };
-        let error =
-            world.beside(counting(0), world.releases.wait("site", version, 3 * SOON)).await.unwrap_err();
+        let error = world
+            .beside(counting(0), world.releases.wait("site", version, 3 * SOON))
+            .await
+            .unwrap_err();
         assert!(error.message.contains("the command after the switch has failed"), "{error}");
         assert_eq!(runs.load(Ordering::Relaxed), 5);
         for _ in 0..2 {
@@ -122,7 +135,10 @@ fn write_through_a_hard_link_reaches_no_new_version() {
         // The way back must not lead to the changed file.
         world.releases.undo("site").await.unwrap();
         world.follow().once().await.unwrap();
-        assert_eq!([world.text("srv/current/a"), world.text("srv/current/shared")], ["1", "original"]);
+        assert_eq!(
+            [world.text("srv/current/a"), world.text("srv/current/shared")],
+            ["1", "original"]
+        );
     });
 }
 
@@ -209,7 +225,8 @@ fn follower_sets_up_a_removed_directory_again() {
 #[test]
 fn follower_restores_its_version_and_runs_the_hook_again() {
     run(1, async |world| {
-        let (first, runs, home) = (world.put("good").await, Arc::new(AtomicU32::new(0)), world.path("srv"));
+        let (first, runs, home) =
+            (world.put("good").await, Arc::new(AtomicU32::new(0)), world.path("srv"));
         let counted = Arc::clone(&runs);
         let follow = world.follow().exec(move |_| {
             // The follower then writes its state into an empty directory.
@@ -218,9 +235,11 @@ fn follower_restores_its_version_and_runs_the_hook_again() {
             }
             ready(Ok(()))
         });
-        let follow = follow
-            .check(move |it| ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned())));
-        let has_run = async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
+        let follow = follow.check(move |it| {
+            ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned()))
+        });
+        let has_run =
+            async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
         let removing = async {
             has_run(2).await;
             fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
@@ -265,7 +284,11 @@ fn repair_of_the_served_version_keeps_added_files() {
         });
         assert_eq!(preparing.await.unwrap().version(), first);
         world.follow().once().await.unwrap();
-        assert_eq!(fs::metadata(&other).unwrap().mode(), mode | 0o200, "the work of the check must stay");
+        assert_eq!(
+            fs::metadata(&other).unwrap().mode(),
+            mode | 0o200,
+            "the work of the check must stay"
+        );
         assert_eq!(fs::metadata(&file).unwrap().mode(), mode);
         assert_eq!(world.text("srv/current/app.db"), "mine");
 
@@ -278,7 +301,10 @@ fn repair_of_the_served_version_keeps_added_files() {
         world.put("bad").await;
         let refusing = world.follow().check(async |_| Err("no".to_owned()));
         world.beside(refusing, until("the repair", || other.exists())).await;
-        assert_eq!([world.text("srv/current/sub/b"), world.text("srv/current/app.db")], ["good", "mine"]);
+        assert_eq!(
+            [world.text("srv/current/sub/b"), world.text("srv/current/app.db")],
+            ["good", "mine"]
+        );
     });
 }
 
@@ -299,9 +325,13 @@ fn one_client_follows_into_two_directories() {
 fn revoked_follower_ends() {
     run(1, async |world| {
         let version = world.put("1").await;
-        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else { unreachable!() };
-        let revocation =
-            local_authority(&RealVfs, dir).unwrap().revoke(RevocationSubject::Node(100), 1).unwrap();
+        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else {
+            unreachable!()
+        };
+        let revocation = local_authority(&RealVfs, dir)
+            .unwrap()
+            .revoke(RevocationSubject::Node(100), 1)
+            .unwrap();
         let revoking = async {
             world.releases.wait("site", version, SOON).await.unwrap();
             world.nodes[0].revoke(&revocation).await.unwrap();
@@ -323,7 +353,10 @@ fn stopped_follower_leaves_the_status_but_keeps_its_version() {
         let publishing = async {
             world.follow().until(stopping).await.unwrap();
             let release = world.releases.status("site").await.unwrap();
-            assert_eq!(release.followers().iter().map(Follower::label).collect::<Vec<_>>(), ["other"]);
+            assert_eq!(
+                release.followers().iter().map(Follower::label).collect::<Vec<_>>(),
+                ["other"]
+            );
             for text in ["2", "3", "4"] {
                 assert_eq!(world.releases.wait("site", world.put(text).await, SOON).await, Ok(1));
             }
@@ -361,7 +394,8 @@ fn repaired_version_gets_no_hook_before_it_passes_the_check() {
         let (version, runs) = (world.put("1").await, Arc::new(AtomicU32::new(0)));
         let follow = |passes: bool| {
             let runs = Arc::clone(&runs);
-            let follow = world.follow().check(move |_| ready(passes.then_some(()).ok_or("no".to_owned())));
+            let follow =
+                world.follow().check(move |_| ready(passes.then_some(()).ok_or("no".to_owned())));
             follow.exec(move |_| ready(Ok(_ = runs.fetch_add(1, Ordering::Relaxed))))
         };
         follow(true).once().await.unwrap();
@@ -390,7 +424,8 @@ fn refusal_stands_while_the_head_is_checked_again() {
         let publishing = async {
             world.releases.wait("site", bad, SOON).await.unwrap_err();
             world.write("build/a", "fix");
-            let fix = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
+            let fix =
+                world.releases.put("site", world.path("build")).stage().await.unwrap().version();
             world.until("the next report", |it| it.followers()[0].error().is_none()).await;
             world.releases.switch_to("site", fix, None).await.unwrap();
             assert_eq!(world.releases.undo("site").await, Ok(good));
@@ -406,7 +441,9 @@ fn hidden_files_of_an_interrupted_repair_are_removed() {
         world.follow().once().await.unwrap();
         let place = world.path(&format!("srv/versions/{version}"));
         let before = tree(&place);
-        for name in [".octopii-partial/lock", "files/.octopii-1-1.new", "files/sub/.octopii-1-2.new"] {
+        for name in
+            [".octopii-partial/lock", "files/.octopii-1-1.new", "files/sub/.octopii-1-2.new"]
+        {
             world.write(&format!("srv/versions/{version}/{name}"), "");
         }
         world.follow().once().await.unwrap();

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use super::{World, run};
 use crate::{SOON, until};
 
-/// What the hooks of several followers have done. The text of a version says how its hook behaves: it fails for `broken`, and
-/// waits for `hanging` until that is released.
+/// What the hooks of several followers have done. The text of a version says how its hook behaves:
+/// it fails for `broken`, and waits for `hanging` until that is released.
 #[derive(Clone, Default)]
 struct Hooks(Arc<Mutex<Seen>>);
 
@@ -44,12 +44,16 @@ fn text_of(version: &Installed) -> String {
 impl Hooks {
     fn follow(&self, world: &World, number: usize) -> Follow {
         let name = format!("web{number}");
-        let follow = world.with(&Rights::default().with_follow("site")).follow("site", world.path(&name));
+        let follow =
+            world.with(&Rights::default().with_follow("site")).follow("site", world.path(&name));
         let hooks = self.clone();
-        let follow = follow.label(name).exec(move |version| hooks.clone().exec(number, text_of(&version)));
-        follow.check_with(async move |version| match text_of(&version) == format!("refused by {number}") {
-            true => Err("it is refused".to_owned()),
-            false => Ok(()),
+        let follow =
+            follow.label(name).exec(move |version| hooks.clone().exec(number, text_of(&version)));
+        follow.check_with(async move |version| {
+            match text_of(&version) == format!("refused by {number}") {
+                true => Err("it is refused".to_owned()),
+                false => Ok(()),
+            }
         })
     }
 
@@ -70,7 +74,8 @@ impl Hooks {
 
     /// Returns the follower of each hook for this text.
     fn runs(&self, text: &str) -> Vec<usize> {
-        let mut runs: Vec<_> = self.0.lock().begun.iter().filter(|it| it.1 == text).map(|it| it.0).collect();
+        let mut runs: Vec<_> =
+            self.0.lock().begun.iter().filter(|it| it.1 == text).map(|it| it.0).collect();
         runs.sort_unstable();
         runs
     }
@@ -144,14 +149,16 @@ fn broken_version_halts_at_its_first_batch() {
             let version = roll_out(world, "broken", batches(1)).await;
             let error = world.releases.wait("site", version, SOON).await.unwrap_err();
             assert!(
-                error.message.contains("has halted (web0: ") && error.message.contains("it is broken"),
+                error.message.contains("has halted (web0: ")
+                    && error.message.contains("it is broken"),
                 "{error}"
             );
             assert_eq!(served(world, 3), ["broken", "good", "good"]);
             // A new machine gets the last good version.
             assert_eq!(hooks.follow(world, 3).once().await.unwrap().version(), first);
 
-            // The failed follower is tried first, so a blind repetition does not spread the version.
+            // The failed follower is tried first, so a blind repetition does not spread the
+            // version.
             world.releases.switch_with("site", version, None, batches(1)).await.unwrap();
             world.releases.wait("site", version, SOON).await.unwrap_err();
             assert_eq!(hooks.runs("broken"), [0, 0]);
@@ -175,7 +182,9 @@ fn failed_rollout_is_taken_back_by_itself() {
                 let error = world.releases.wait("site", version, SOON).await.unwrap_err();
                 assert!(error.message.contains(cause), "{error}");
                 assert!(
-                    error.message.ends_with(&format!("all running followers are back at version {first}")),
+                    error
+                        .message
+                        .ends_with(&format!("all running followers are back at version {first}")),
                     "{error}"
                 );
                 assert_eq!(served(world, 4), ["good"; 4]);
@@ -227,8 +236,10 @@ fn follower_that_restarts_in_its_turn_halts_the_rollout() {
                 version
             };
             let version = world.beside(first_in_turn(), beginning).await;
-            let error =
-                world.beside(first_in_turn(), world.releases.wait("site", version, SOON)).await.unwrap_err();
+            let error = world
+                .beside(first_in_turn(), world.releases.wait("site", version, SOON))
+                .await
+                .unwrap_err();
             assert!(error.message.contains("a first one has stopped during its turn"), "{error}");
             assert_eq!(served(world, 2), ["good", "hanging"]);
         };
@@ -294,7 +305,9 @@ fn last_good_version_stays_on_cluster_and_follower() {
             let version = world.put(text).await;
             let failing = world.follow().keep(1).exec(async |_| Err("no".to_owned()));
             let has_failed = |it: &octopii::release::Release| {
-                it.followers().iter().any(|it| it.current() == Some(version) && it.error().is_some())
+                it.followers()
+                    .iter()
+                    .any(|it| it.current() == Some(version) && it.error().is_some())
             };
             world.beside(failing, world.until("the failure", has_failed)).await;
         }
@@ -307,25 +320,34 @@ fn last_good_version_stays_on_cluster_and_follower() {
 #[test]
 fn wait_can_expect_a_number_and_versions_have_their_origin() {
     run(1, async |world| {
-        let put =
-            world.releases.put("site", world.write("build/a", "1")).publisher("ci").note("é".repeat(300));
+        let put = world
+            .releases
+            .put("site", world.write("build/a", "1"))
+            .publisher("ci")
+            .note("é".repeat(300));
         let version = put.await.unwrap().version();
         let waiting = async {
             assert_eq!(world.releases.wait("site", version, SOON).await, Ok(1));
-            world.releases.wait_expecting("site", version, Duration::from_millis(300), 2).await.unwrap_err()
+            world
+                .releases
+                .wait_expecting("site", version, Duration::from_millis(300), 2)
+                .await
+                .unwrap_err()
         };
         let error = world.beside(world.follow(), waiting).await;
         assert!(error.message.contains("only 1 of the 2 expected"), "{error}");
-        for release in
-            [world.releases.status("site").await.unwrap(), world.releases.list().await.unwrap().remove(0)]
-        {
+        for release in [
+            world.releases.status("site").await.unwrap(),
+            world.releases.list().await.unwrap().remove(0),
+        ] {
             let version = &release.versions()[0];
             assert_eq!((version.publisher(), version.publisher_node()), (Some("ci"), Some(100)));
             assert_eq!(version.note(), Some(&*"é".repeat(200)));
         }
         let keeping_none = world.follow().once().keep(0);
         assert_eq!(keeping_none.await.unwrap_err().code, Code::InvalidArgument);
-        let staged = world.releases.put("site", world.path("build")).stage().switch_options(batches(1));
+        let staged =
+            world.releases.put("site", world.path("build")).stage().switch_options(batches(1));
         assert_eq!(staged.await.unwrap_err().code, Code::InvalidArgument);
     });
 }
@@ -379,7 +401,10 @@ fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
             let version = staging.await.unwrap().version();
             world.releases.switch_with("site", version, None, batches(1)).await.unwrap();
             world.releases.switch_to("site", first, None).await.unwrap();
-            assert_eq!(world.releases.wait("site", version, SOON).await.unwrap_err().code, Code::Aborted);
+            assert_eq!(
+                world.releases.wait("site", version, SOON).await.unwrap_err().code,
+                Code::Aborted
+            );
         };
         hooks.beside(world, 1, overriding).await;
     });

@@ -17,7 +17,8 @@ use crate::{SOON, until};
 
 const FILE: usize = 100_000;
 
-/// A disk with `capacity` bytes for the files of releases below `dir`, beyond the `reserve` that transfers leave.
+/// A disk with `capacity` bytes for the files of releases below `dir`, beyond the `reserve` that
+/// transfers leave.
 #[derive(Debug)]
 struct SmallDisk {
     dir: PathBuf,
@@ -38,7 +39,8 @@ impl VfsLayer for SmallDisk {
     }
 }
 
-/// Returns the size of the files below `dir`, without the inodes that were `seen`. They can vanish meanwhile.
+/// Returns the size of the files below `dir`, without the inodes that were `seen`. They can vanish
+/// meanwhile.
 fn used(dir: &Path, seen: &mut Vec<u64>) -> usize {
     use std::os::unix::fs::MetadataExt;
     let mut bytes = 0;
@@ -62,10 +64,15 @@ fn run_on_small_disk(test: impl AsyncFnOnce(&World)) {
     runtime.block_on(Box::pin(async {
         let config = configs[0].clone();
         let dir = config.data_dir.join("releases");
-        let disk = SmallDisk { dir, capacity: 10 * FILE + FILE / 2, reserve: config.transfer.min_free_space };
+        let disk = SmallDisk {
+            dir,
+            capacity: 10 * FILE + FILE / 2,
+            reserve: config.transfer.min_free_space,
+        };
         let node = OctopiiNode::builder(config).vfs(Arc::new(disk)).start(&runtime).await.unwrap();
         node.wait_for_leader(SOON).await.unwrap();
-        let releases = client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
+        let releases =
+            client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
         let home = tempfile::tempdir().unwrap();
         let world = World { runtime: runtime.clone(), nodes: vec![node], configs, home, releases };
         tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
@@ -133,7 +140,8 @@ fn live_upload_never_gives_way() {
         // Between two attempts, only its record protects an upload.
         write_files(world, "slow", 0..1);
         let slow = world.releases.put("site", world.path("slow")).plan(&super::slowly(10_000));
-        let uploads = || std::fs::read_dir(repository.join("incoming")).into_iter().flatten().flatten();
+        let uploads =
+            || std::fs::read_dir(repository.join("incoming")).into_iter().flatten().flatten();
         tokio::select! {
             ended = slow.into_future() => panic!("{ended:?}"),
             () = until("the upload", || uploads().count() == 1) => {}
@@ -154,14 +162,19 @@ fn follower_with_a_limit_fits_a_disk_for_two_versions() {
         let dir = world.path("srv");
         let disk = Arc::new(SmallDisk { dir: dir.clone(), capacity: 5 * FILE, reserve: 0 });
         let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
-        let follows =
-            client(&world.runtime, &world.configs, PeerRole::Client, &Rights::default().with_follow("site"));
+        let follows = client(
+            &world.runtime,
+            &world.configs,
+            PeerRole::Client,
+            &Rights::default().with_follow("site"),
+        );
         let follow = follows.releases_on(disk, options).follow("site", &dir).keep(2);
         let publishing = async {
             let mut versions = Vec::new();
             for _ in 0..4 {
                 write_files(world, "build", 0..2);
-                versions.push(world.releases.put("site", world.path("build")).await.unwrap().version());
+                versions
+                    .push(world.releases.put("site", world.path("build")).await.unwrap().version());
                 world.releases.wait("site", *versions.last().unwrap(), SOON).await.unwrap();
             }
             assert_eq!(std::fs::read_dir(dir.join("versions")).unwrap().count(), 2);
@@ -181,12 +194,16 @@ fn follower_with_a_limit_fits_a_disk_for_two_versions() {
 fn repeated_upload_waits_for_the_copy_of_its_killed_publisher() {
     run(3, async |world| {
         write_files(world, "build", 0..1);
-        // This client always begins with the first member, and knows the others only from the cluster.
+        // This client always begins with the first member, and knows the others only from the
+        // cluster.
         let publisher = world.nodes[0].releases();
         let put = || publisher.put("site", world.path("build"));
         let incoming = world.configs[0].data_dir.join("releases/site/incoming");
         let copy = || {
-            std::fs::File::open(std::fs::read_dir(&incoming).ok()?.next()?.ok()?.path().join("files")).ok()
+            std::fs::File::open(
+                std::fs::read_dir(&incoming).ok()?.next()?.ok()?.path().join("files"),
+            )
+            .ok()
         };
         tokio::select! {
             ended = put().plan(&super::slowly(10_000)).into_future() => panic!("{ended:?}"),

@@ -29,7 +29,8 @@ fn staging_and_rollouts_repair_no_running_version() {
             world.releases.wait("site", first, SOON).await.unwrap();
             fs::remove_file(world.path("srv/current/sub/b")).unwrap();
             world.write("build/a", "2");
-            let staged = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
+            let staged =
+                world.releases.put("site", world.path("build")).stage().await.unwrap().version();
             world.releases.wait("site", staged, SOON).await.unwrap();
             world.releases.wait("site", first, SOON).await.unwrap();
             assert_eq!(runs.load(Ordering::Relaxed), 1);
@@ -67,14 +68,18 @@ fn rewritten_bytecode_is_no_damage() {
 fn clones_count_each_and_a_restart_counts_once() {
     run(1, async |world| {
         let follow = |dir| {
-            world.with(&Rights::default().with_follow("site")).follow("site", world.path(dir)).label("web")
+            world
+                .with(&Rights::default().with_follow("site"))
+                .follow("site", world.path(dir))
+                .label("web")
         };
         let first = world.put("1").await;
         world.beside(follow("one"), world.releases.wait("site", first, SOON)).await.unwrap();
         let cloning = async {
             let second = world.put("2").await;
             assert_eq!(world.releases.wait("site", second, SOON).await, Ok(1));
-            let copied = Command::new("cp").arg("-a").args([world.path("one"), world.path("two")]).status();
+            let copied =
+                Command::new("cp").arg("-a").args([world.path("one"), world.path("two")]).status();
             assert!(copied.unwrap().success());
             let publishing = async {
                 let has_clone = |it: &Release| it.followers().iter().any(|it| it.error().is_some());
@@ -96,18 +101,27 @@ fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
             world.releases.wait("site", first, SOON).await.unwrap();
             let second = world.put("2").await;
             world.releases.wait("site", second, SOON).await.unwrap();
-            symlink(world.path(&format!("srv/versions/{first}/files/")), world.path("srv/mine")).unwrap();
+            symlink(world.path(&format!("srv/versions/{first}/files/")), world.path("srv/mine"))
+                .unwrap();
             fs::rename(world.path("srv/mine"), world.path("srv/current")).unwrap();
-            let release = world.until("the truth", |it| it.followers()[0].current() == Some(first)).await;
+            let release =
+                world.until("the truth", |it| it.followers()[0].current() == Some(first)).await;
             assert!(release.followers()[0].error().unwrap().contains("has changed the link"));
 
             world.write("build/a", "3");
-            let staged = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
+            let staged =
+                world.releases.put("site", world.path("build")).stage().await.unwrap().version();
             world.releases.wait("site", staged, SOON).await.unwrap();
-            assert_eq!((world.text("srv/current/a"), runs.load(Ordering::Relaxed)), ("1".into(), 2));
+            assert_eq!(
+                (world.text("srv/current/a"), runs.load(Ordering::Relaxed)),
+                ("1".into(), 2)
+            );
             world.releases.switch_to("site", second, None).await.unwrap();
             world.releases.wait("site", second, SOON).await.unwrap();
-            assert_eq!((world.text("srv/current/a"), runs.load(Ordering::Relaxed)), ("2".into(), 3));
+            assert_eq!(
+                (world.text("srv/current/a"), runs.load(Ordering::Relaxed)),
+                ("2".into(), 3)
+            );
         };
         world.beside(counting(world, &runs), meddling).await;
     });
@@ -116,10 +130,14 @@ fn link_that_was_switched_by_hand_shows_and_stays_until_the_next_order() {
 #[test]
 fn follower_outlives_the_only_member_that_it_was_given() {
     run(3, async |world| {
-        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else { unreachable!() };
+        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else {
+            unreachable!()
+        };
         let rights = Rights::default().with_follow("site");
-        let identity =
-            local_authority(&RealVfs, dir).unwrap().issue_with(101, PeerRole::Client, &rights).unwrap();
+        let identity = local_authority(&RealVfs, dir)
+            .unwrap()
+            .issue_with(101, PeerRole::Client, &rights)
+            .unwrap();
         let client = Client::new(&world.runtime, &identity, [world.configs[2].bind], SOON).unwrap();
         let first = world.put("1").await;
         let publishing = async {

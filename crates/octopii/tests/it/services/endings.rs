@@ -5,7 +5,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_can_be_asked_again_after_their_end() {
     let (caller, server, _configs) = pair(counting()).await;
-    let responses = caller.rpc().server_stream::<_, u64>(server.local_addr(), "count", &2u64, SOON).await;
+    let responses =
+        caller.rpc().server_stream::<_, u64>(server.local_addr(), "count", &2u64, SOON).await;
     let mut responses = responses.unwrap();
     while responses.next().await.is_some() {}
     assert!(responses.next().await.is_none());
@@ -57,12 +58,16 @@ async fn a_slow_reader_learns_of_the_deadline() {
 async fn an_expired_certificate_is_not_worth_a_retry() {
     let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(1);
-    let node = OctopiiNode::builder(configs[0].clone()).router(counting()).start(&runtime).await.unwrap();
+    let node =
+        OctopiiNode::builder(configs[0].clone()).router(counting()).start(&runtime).await.unwrap();
     node.wait_for_leader(SOON).await.unwrap();
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let client = client(&configs, 9, &Rights::default().until(now + 4), &runtime);
     let call = async || {
-        client.rpc().call::<_, u64>(node.local_addr(), "double", &1u64, Duration::from_secs(5)).await
+        client
+            .rpc()
+            .call::<_, u64>(node.local_addr(), "double", &1u64, Duration::from_secs(5))
+            .await
     };
     assert_eq!(call().await, Ok(2));
     sleep(Duration::from_secs(8)).await;
@@ -107,11 +112,15 @@ async fn a_follower_and_a_wait_end_with_their_node() {
     let check = async move |new: octopii::release::Installed| {
         new.path().join(&page).metadata().map(drop).map_err(|e| e.to_string())
     };
-    let follower = tokio::spawn(releases.follow("site", dir.path()).check_with(check).into_future());
+    let follower =
+        tokio::spawn(releases.follow("site", dir.path()).check_with(check).into_future());
     let waiter = tokio::spawn(async move { releases.wait("other", unfollowed, 10 * SOON).await });
     until("the first version", || dir.path().join("current").exists()).await;
     nodes[0].shutdown().await;
-    assert_eq!(soon("the follower", follower).await.unwrap().unwrap_err().code, Code::FailedPrecondition);
+    assert_eq!(
+        soon("the follower", follower).await.unwrap().unwrap_err().code,
+        Code::FailedPrecondition
+    );
     assert_eq!(soon("the wait", waiter).await.unwrap().unwrap_err().code, Code::FailedPrecondition);
 }
 

@@ -9,7 +9,10 @@ async fn a_fetch_by_digest_needs_no_peer_for_a_file_that_it_has() {
     let fetch = || nodes[1].fetch_digest(Digest::of(b"content"), [nodes[0].local_addr()], &dirs[1]);
     let first = fetch().await.unwrap();
     std::fs::remove_file(dirs[0].join("file")).unwrap();
-    assert_eq!(fetch().await.map(|again| again.path).map_err(|error| error.to_string()), Ok(first.path));
+    assert_eq!(
+        fetch().await.map(|again| again.path).map_err(|error| error.to_string()),
+        Ok(first.path)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,11 +28,14 @@ async fn large_chunks_wait_for_a_busy_receiver() {
     let peers = Vec::from_iter(nodes[1..].iter().map(OctopiiNode::local_addr));
     let chunks = Vec::from_iter((0..5).map(|n| ChunkSource::Memory(noise(8 << 20, n).into())));
     let results = join_all(
-        chunks.into_iter().map(|chunk| nodes[0].transfer_chunk_to_peers(chunk, peers.clone(), 2 * SOON)),
+        chunks
+            .into_iter()
+            .map(|chunk| nodes[0].transfer_chunk_to_peers(chunk, peers.clone(), 2 * SOON)),
     )
     .await;
-    let errors =
-        Vec::from_iter(results.concat().into_iter().filter_map(|result| Some(result.error?.to_string())));
+    let errors = Vec::from_iter(
+        results.concat().into_iter().filter_map(|result| Some(result.error?.to_string())),
+    );
     assert!(errors.is_empty(), "{errors:?}");
 }
 
@@ -39,7 +45,8 @@ async fn stopped_peers_do_not_delay_a_fetch_by_digest() {
     std::fs::write(dirs[0].join("file"), "content").unwrap();
     let peers = (0..20).map(|_| crate::free_address()).chain([nodes[0].local_addr()]);
     let fetched =
-        soon("twenty timeouts", nodes[1].fetch_digest(Digest::of(b"content"), peers, &dirs[1])).await;
+        soon("twenty timeouts", nodes[1].fetch_digest(Digest::of(b"content"), peers, &dirs[1]))
+            .await;
     assert_eq!(fetched.unwrap().peer, nodes[0].local_addr());
 }
 

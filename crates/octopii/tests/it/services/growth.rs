@@ -11,7 +11,9 @@ async fn a_value_arrives_whole_or_its_error_names_the_addition() {
     let runtime = OctopiiRuntime::new(2);
     let configs = testing::configs(3);
     let mut nodes = Vec::new();
-    for (config, register) in configs.iter().zip([old::register, new::register, extensible::register]) {
+    for (config, register) in
+        configs.iter().zip([old::register, new::register, extensible::register])
+    {
         let mut router = Router::new();
         register(&mut router, ());
         nodes.push(serve(config, router, &runtime).await);
@@ -23,7 +25,9 @@ async fn a_value_arrives_whole_or_its_error_names_the_addition() {
         for way in REQUESTS {
             // The word changes nothing for requests.
             match extensible::Client::carry(rpc, at_old, way, value).await {
-                Err(status) if case.is_hidden => assert!(status.message.contains("would lose"), "{status}"),
+                Err(status) if case.is_hidden => {
+                    assert!(status.message.contains("would lose"), "{status}")
+                }
                 outcome => case.check::<Old>(way, outcome),
             }
             if case.addition.is_none() {

@@ -47,7 +47,10 @@ async fn a_leader_that_is_cut_off_says_so() {
     testing::heal_replicas(&nodes);
     assert!(soon("the next leader", leaders.next()).await.unwrap().is_some());
     old.shutdown().await;
-    assert_eq!([leaders.next().await, leaders.next().await, leaders.next().await], [Some(None), None, None]);
+    assert_eq!(
+        [leaders.next().await, leaders.next().await, leaders.next().await],
+        [Some(None), None, None]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,8 +103,12 @@ async fn a_typed_command_of_a_client_loses_no_field() {
     let _nodes = replicas::<Counter<Old>>(&configs, &runtime).await;
     let client = client(&configs, 9, &Rights::default(), &runtime);
     assert_eq!(client.propose_command::<Counter<Old>>(Old { id: 1 }).await, Ok(1));
-    let lossy = client.propose_command::<Counter<New>>(New { id: 2, priority: 7 }).await.unwrap_err();
-    assert!(lossy.code == Code::FailedPrecondition && lossy.message.contains("`priority`"), "{lossy}");
+    let lossy =
+        client.propose_command::<Counter<New>>(New { id: 2, priority: 7 }).await.unwrap_err();
+    assert!(
+        lossy.code == Code::FailedPrecondition && lossy.message.contains("`priority`"),
+        "{lossy}"
+    );
     assert_eq!(
         client.propose_command::<Queue>(QueueCommand::Pop).await.unwrap_err().code,
         Code::FailedPrecondition

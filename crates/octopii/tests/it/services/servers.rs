@@ -17,11 +17,15 @@ async fn a_killed_worker_is_noticed_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let caller = serve(&config(dir.path(), "caller"), Router::new(), &runtime).await;
     let mut worker = std::process::Command::new(std::env::current_exe().unwrap());
-    worker.args(["--exact", std::thread::current().name().unwrap()]).env("HOME_OF_THE_WORKER", dir.path());
+    worker
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .env("HOME_OF_THE_WORKER", dir.path());
     let mut worker = worker.stdout(std::process::Stdio::null()).spawn().unwrap();
-    let address = || std::fs::read_to_string(dir.path().join("address")).ok()?.parse::<SocketAddr>().ok();
+    let address =
+        || std::fs::read_to_string(dir.path().join("address")).ok()?.parse::<SocketAddr>().ok();
     until("the worker", || address().is_some()).await;
-    let call = async |limit| caller.rpc().call::<_, u64>(address().unwrap(), "double", &1u64, limit).await;
+    let call =
+        async |limit| caller.rpc().call::<_, u64>(address().unwrap(), "double", &1u64, limit).await;
     let first = call(SOON).await;
     worker.kill().unwrap();
     worker.wait().unwrap();
@@ -55,7 +59,8 @@ async fn a_rolling_restart_leaves_no_call_in_doubt() {
             tokio::spawn(async move {
                 let mut doubts = Vec::new();
                 while !stop.load(SeqCst) {
-                    let outcome = rpc.call::<_, u64>(addr, "double", &1u64, Duration::from_secs(2)).await;
+                    let outcome =
+                        rpc.call::<_, u64>(addr, "double", &1u64, Duration::from_secs(2)).await;
                     doubts.extend(outcome.err().filter(|status| !status.code.is_retryable()));
                     sleep(ms(1)).await;
                 }
@@ -89,10 +94,12 @@ async fn an_idempotent_call_leaves_a_draining_server_of_its_host_name() {
         servers.push(serve(&configs[n], router, &runtime).await);
     }
     let names = Arc::new(Names(servers.iter().map(OctopiiNode::local_addr).collect()));
-    let caller = OctopiiNode::builder(alone(&configs[2])).resolver(names).start(&runtime).await.unwrap();
+    let caller =
+        OctopiiNode::builder(alone(&configs[2])).resolver(names).start(&runtime).await.unwrap();
     let name: Address = "workers:4700".parse().unwrap();
-    let who =
-        async || caller.rpc().call::<_, usize>(&name, "who", &(), CallOptions::new(SOON).idempotent()).await;
+    let who = async || {
+        caller.rpc().call::<_, usize>(&name, "who", &(), CallOptions::new(SOON).idempotent()).await
+    };
     let first = who().await.unwrap();
     let _events = caller.rpc().server_stream::<_, u8>(&name, "events", &(), SOON).await.unwrap();
     sleep(ms(300)).await;

@@ -18,10 +18,12 @@ impl Etcd {
 
     /// Renews leases on one stream, like the client of etcd. Returns only after an error.
     pub(in super::super) async fn keep_alive(&self, ids: &[u64], period: Duration) -> Outcome<()> {
-        let (response, mut stream) = self.open("https://127.0.0.1/etcdserverpb.Lease/LeaseKeepAlive").await?;
+        let (response, mut stream) =
+            self.open("https://127.0.0.1/etcdserverpb.Lease/LeaseKeepAlive").await?;
         let renewing = async {
             loop {
-                ids.iter().try_for_each(|id| stream.send_data(frame(&number_field(1, *id)), false))?;
+                ids.iter()
+                    .try_for_each(|id| stream.send_data(frame(&number_field(1, *id)), false))?;
                 tokio::time::sleep(period).await;
             }
         };
@@ -34,7 +36,11 @@ impl Etcd {
     pub(in super::super) async fn lock_and_unlock(&self, name: &str, lease: u64) -> Outcome<()> {
         let message = [bytes_field(1, name.as_bytes()), number_field(2, lease)].concat();
         self.send("https://127.0.0.1/v3lockpb.Lock/Lock", &message).await?;
-        self.call("https://127.0.0.1/v3lockpb.Lock/Unlock", &[format!("{name}/{lease:x}").as_bytes()]).await
+        self.call(
+            "https://127.0.0.1/v3lockpb.Lock/Unlock",
+            &[format!("{name}/{lease:x}").as_bytes()],
+        )
+        .await
     }
 }
 

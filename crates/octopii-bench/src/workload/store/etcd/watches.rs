@@ -9,12 +9,19 @@ use super::{Etcd, bytes_field, frame};
 use crate::workload::store::load::Watched;
 
 impl Watched for Etcd {
-    async fn watch(&self, keys: Vec<String>, events: UnboundedSender<()>) -> Outcome<JoinSet<Outcome<()>>> {
-        let (response, mut stream) = self.open("https://127.0.0.1/etcdserverpb.Watch/Watch").await?;
+    async fn watch(
+        &self,
+        keys: Vec<String>,
+        events: UnboundedSender<()>,
+    ) -> Outcome<JoinSet<Outcome<()>>> {
+        let (response, mut stream) =
+            self.open("https://127.0.0.1/etcdserverpb.Watch/Watch").await?;
         // The key is the first field of `create_request`, which is the first field of the message.
-        let requests = keys.iter().flat_map(|key| frame(&bytes_field(1, &bytes_field(1, key.as_bytes()))));
+        let requests =
+            keys.iter().flat_map(|key| frame(&bytes_field(1, &bytes_field(1, key.as_bytes()))));
         stream.send_data(requests.collect(), false)?;
-        let mut responses = Responses { body: response.await?.into_body(), unread: BytesMut::new() };
+        let mut responses =
+            Responses { body: response.await?.into_body(), unread: BytesMut::new() };
         // etcd confirms each watch. Every later response is an event.
         for _ in keys {
             responses.skip_one().await?;

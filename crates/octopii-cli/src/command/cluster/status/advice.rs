@@ -1,4 +1,5 @@
-//! The next step for a member of a cluster that commits writes. A cause is named only if there is evidence for it.
+//! The next step for a member of a cluster that commits writes. A cause is named only if there is
+//! evidence for it.
 
 use octopii::Address;
 use octopii::raft::{Member, NodeStatus};
@@ -6,13 +7,16 @@ use octopii::raft::{Member, NodeStatus};
 use super::health::Health;
 use crate::output::CommandLine;
 
-/// Returns the next step for a member that does not work as a voter, or that the command does not reach.
+/// Returns the next step for a member that does not work as a voter, or that the command does not
+/// reach.
 pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     let Member { id, addr, voter, .. } = member;
     let verdict = &health.verdict;
     let command = |words| CommandLine::new(words).arg(id).same_peers();
-    let promotion = || format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote"));
-    let Some((found, node)) = health.cluster.answering_at().find(|(_, node)| node.node_id == *id) else {
+    let promotion =
+        || format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote"));
+    let Some((found, node)) = health.cluster.answering_at().find(|(_, node)| node.node_id == *id)
+    else {
         return Some(if verdict.standing.running.contains(id) {
             format!("node {id} answers the members, but this command does not reach it at {addr}")
         } else if verdict.silent.contains(id) {
@@ -47,8 +51,8 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     (!voter).then(promotion)
 }
 
-/// Returns whether the `member`, which has answered at `found`, is no longer at its address. A forwarded port or a balancer
-/// is no move.
+/// Returns whether the `member`, which has answered at `found`, is no longer at its address. A
+/// forwarded port or a balancer is no move.
 fn has_moved(health: &Health, member: &Member, found: &Address, node: &NodeStatus) -> bool {
     let at_its_address = health.cluster.answers.get(&member.addr);
     let is_there =
@@ -74,7 +78,8 @@ mod tests {
     use super::*;
     use crate::members::ClusterStatus;
 
-    /// Node 1 does not answer the command at its address `listed`. It may answer at `found`, and then `listens` there or elsewhere.
+    /// Node 1 does not answer the command at its address `listed`. It may answer at `found`, and
+    /// then `listens` there or elsewhere.
     struct Case {
         listed: &'static str,
         found: Option<&'static str>,
@@ -88,12 +93,14 @@ mod tests {
     const UNSEEN: Case = Case { listed: LISTED, found: None, listens: LISTED, is_dialled: None };
 
     fn advice(case: &Case) -> Option<String> {
-        let member = Member { id: 1, addr: case.listed.parse().unwrap(), voter: true, matched: None };
+        let member =
+            Member { id: 1, addr: case.listed.parse().unwrap(), voter: true, matched: None };
         let status = json!({
             "node_id": 1, "addr": case.listens, "version": "", "role": "follower", "term": 1, "members": [member],
         });
-        let found =
-            case.found.map(|found| (found.parse().unwrap(), Ok(serde_json::from_value(status).unwrap())));
+        let found = case
+            .found
+            .map(|found| (found.parse().unwrap(), Ok(serde_json::from_value(status).unwrap())));
         let listed = (member.addr.clone(), Err(Status::new(Code::Unavailable, "no answer")));
         let answers = found.into_iter().chain([listed]).collect();
         let cluster = ClusterStatus { answers, members: vec![member.clone()] };

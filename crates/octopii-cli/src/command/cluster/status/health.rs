@@ -1,6 +1,7 @@
 //! Decides whether the nodes that answer are one cluster that can commit a write.
 //!
-//! Only a write that fails shows that there is no quorum. The command may reach a single member of a healthy cluster.
+//! Only a write that fails shows that there is no quorum. The command may reach a single member of
+//! a healthy cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,13 +59,22 @@ impl Health {
         };
         let has_majority = quorum.is_ok() || lacks_majority(&cluster, &verdict).is_none();
         let outcome = one_cluster.and(quorum);
-        verdict.may_fail = outcome.is_ok().then(|| verdict.may_fail.filter(|_| survey.is_ok()).unwrap_or(0));
+        verdict.may_fail =
+            outcome.is_ok().then(|| verdict.may_fail.filter(|_| survey.is_ok()).unwrap_or(0));
         if !has_majority {
             // Nothing is committed any more, so a dead member would seem up to date.
             verdict.lag.retain(|id, _| verdict.standing.running.contains(id));
         }
         let survey_error = survey.err();
-        Ok(Self { cluster, reports, verdict, survey_error, failed_writes: failed, has_majority, outcome })
+        Ok(Self {
+            cluster,
+            reports,
+            verdict,
+            survey_error,
+            failed_writes: failed,
+            has_majority,
+            outcome,
+        })
     }
 
     /// Fails unless the cluster works, also without the member `may_stop`.
@@ -82,9 +92,11 @@ impl Health {
         }
         let running = &self.verdict.standing.running;
         let voters = self.cluster.members.iter().filter(|member| member.voter && member.id != id);
-        let missing =
-            voters.filter(|voter| !running.contains(&voter.id) && !self.verdict.revoked.contains(&voter.id));
-        let mut causes: Vec<_> = missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
+        let missing = voters.filter(|voter| {
+            !running.contains(&voter.id) && !self.verdict.revoked.contains(&voter.id)
+        });
+        let mut causes: Vec<_> =
+            missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
         causes.extend(self.verdict.ailments());
         if causes.is_empty() && self.verdict.standing.is_lag_unknown {
             return Err(Failure::failed(format!(
@@ -99,7 +111,8 @@ impl Health {
     }
 }
 
-/// Leaves the only member that has answered, if that member is cut off and its address is that of a balancer.
+/// Leaves the only member that has answered, if that member is cut off and its address is that of a
+/// balancer.
 async fn has_found_other_member(client: &Client, cluster: &ClusterStatus) -> bool {
     let [(addr, only)] = cluster.answering_at().collect::<Vec<_>>()[..] else { return false };
     let is_own_address = only.members.iter().any(|member| member.addr == *addr);
@@ -161,7 +174,11 @@ fn leads_without(node: &NodeStatus, other: &NodeStatus) -> bool {
 }
 
 /// Says why no write commits, as far as there is evidence.
-fn explain_outage(cluster: &ClusterStatus, verdict: &Verdict, failed: &BTreeMap<NodeId, String>) -> Failure {
+fn explain_outage(
+    cluster: &ClusterStatus,
+    verdict: &Verdict,
+    failed: &BTreeMap<NodeId, String>,
+) -> Failure {
     if cluster.members.is_empty() {
         return Failure::failed(
             "the nodes that answer belong to no cluster: start all initial members, or name a member with --node",
@@ -203,11 +220,14 @@ fn explain_outage(cluster: &ClusterStatus, verdict: &Verdict, failed: &BTreeMap<
     ))
 }
 
-/// Returns the voters that neither the members nor the command reach, if the others are no majority.
+/// Returns the voters that neither the members nor the command reach, if the others are no
+/// majority.
 fn lacks_majority<'a>(cluster: &'a ClusterStatus, verdict: &Verdict) -> Option<Vec<&'a Member>> {
-    let answers = |id| cluster.answering_at().any(|(_, node)| node.node_id == id && node.is_active());
-    let works =
-        |id| (verdict.standing.running.contains(&id) || answers(id)) && !verdict.revoked.contains(&id);
+    let answers =
+        |id| cluster.answering_at().any(|(_, node)| node.node_id == id && node.is_active());
+    let works = |id| {
+        (verdict.standing.running.contains(&id) || answers(id)) && !verdict.revoked.contains(&id)
+    };
     let (up, down): (Vec<_>, Vec<_>) =
         cluster.members.iter().filter(|member| member.voter).partition(|member| works(member.id));
     (up.len() <= down.len()).then_some(down)
@@ -222,8 +242,12 @@ mod tests {
     #[test]
     fn removed_node_is_no_evidence_of_an_outage() {
         let addr = |id| format!("192.0.2.{id}:4701").parse::<Address>().unwrap();
-        let members =
-            Vec::from([1, 2, 3].map(|id| Member { id, addr: addr(id), voter: true, matched: None }));
+        let members = Vec::from([1, 2, 3].map(|id| Member {
+            id,
+            addr: addr(id),
+            voter: true,
+            matched: None,
+        }));
         let status = json!({
             "node_id": 1, "addr": "192.0.2.1:4701", "version": "", "role": "removed", "term": 1, "members": members,
         });
@@ -231,7 +255,8 @@ mod tests {
             answers: [(addr(1), Ok(serde_json::from_value(status).unwrap()))].into(),
             members,
         };
-        let message = explain_outage(&cluster, &cluster.verdict(None, &[]), &BTreeMap::new()).to_string();
+        let message =
+            explain_outage(&cluster, &cluster.verdict(None, &[]), &BTreeMap::new()).to_string();
         assert!(
             message.starts_with("no working member answers this command (node 1 has the role"),
             "{message}"

@@ -23,9 +23,9 @@ impl Tree {
         report: Report,
     ) -> Result<Self, Error> {
         if let (Some(_), [dir]) = (&options.files_from, sources) {
-            RealVfs
-                .open_dir(&Path::new(".").join(dir).join("."))
-                .map_err(|e| Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {e}")))?;
+            RealVfs.open_dir(&Path::new(".").join(dir).join(".")).map_err(|e| {
+                Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {e}"))
+            })?;
         }
         let rule_files = RuleFiles::new(options, Arc::clone(&report));
         let errors = Errors::new(options, report);
@@ -47,9 +47,12 @@ impl Tree {
             let base = Path::new(".").join(&argument.base).components().collect::<PathBuf>();
             let parent = argument.name.parent().map(Path::to_owned);
             // Long lists have many arguments in each directory.
-            latest.take_if(|(known, dir, _): &mut (Arc<Path>, _, _)| **known != *base || *dir != parent);
-            let (base, _, filter) =
-                latest.get_or_insert_with(|| (base.as_path().into(), parent, filter.at(&base))).clone();
+            latest.take_if(|(known, dir, _): &mut (Arc<Path>, _, _)| {
+                **known != *base || *dir != parent
+            });
+            let (base, _, filter) = latest
+                .get_or_insert_with(|| (base.as_path().into(), parent, filter.at(&base)))
+                .clone();
             if let Err(Error { message: why, .. }) =
                 tree.add(&argument, Place { order, base, role: argument.role, filter, id: None })
             {
@@ -60,7 +63,11 @@ impl Tree {
         Ok(tree)
     }
 
-    fn add(&mut self, Argument { name, implies_root, .. }: &Argument, mut place: Place) -> Result<(), Error> {
+    fn add(
+        &mut self,
+        Argument { name, implies_root, .. }: &Argument,
+        mut place: Place,
+    ) -> Result<(), Error> {
         if *implies_root
             && self.options.implied_dirs
             && !self.has_root()
@@ -79,11 +86,11 @@ impl Tree {
         let implied = name.ancestors().skip(1).collect::<Vec<_>>();
         let typed_rules = place.filter.clone();
         if options.relative {
-            let above = place.filter.scan_above(Path::new(""), &|path| self.rule_files.read(path))?;
-            place.filter = implied
-                .iter()
-                .rev()
-                .try_fold(above, |filter, dir| filter.enter(dir, &|path| self.rule_files.read(path)))?;
+            let above =
+                place.filter.scan_above(Path::new(""), &|path| self.rule_files.read(path))?;
+            place.filter = implied.iter().rev().try_fold(above, |filter, dir| {
+                filter.enter(dir, &|path| self.rule_files.read(path))
+            })?;
         }
         let found = match self.open_place(&Arc::new(place.clone()), name) {
             Err(e) => {
@@ -100,7 +107,8 @@ impl Tree {
         let hides = |filter: &Filter| filter.excludes(Question::Hide, name, found.is_dir());
         if *name != Path::new("") && hides(&place.filter) {
             // The rule files of a directory count only once that directory is in the list.
-            let is_listed = options.implied_dirs && implied.len() > 1 && (options.dirs || !found.is_dir());
+            let is_listed =
+                options.implied_dirs && implied.len() > 1 && (options.dirs || !found.is_dir());
             if is_listed && !hides(&typed_rules) {
                 self.arguments += 1;
                 self.insert_above(name, &Place { filter: typed_rules, ..place });
@@ -115,7 +123,10 @@ impl Tree {
         }
         self.arguments += 1;
         self.insert_above(name, &place);
-        self.insert(name, Place { id: found.has_content.then_some(found.status.attributes.id), ..place });
+        self.insert(
+            name,
+            Place { id: found.has_content.then_some(found.status.attributes.id), ..place },
+        );
         Ok(())
     }
 

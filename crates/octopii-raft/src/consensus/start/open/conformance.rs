@@ -32,7 +32,8 @@ fn open(dir: &TempDir) -> (LogStore, RaftMachine) {
     let options = Options { segment_size: 64 << 10, ..Options::default() };
     let wal = WriteAheadLog::open(dir.path().join("wal"), options).unwrap();
     let log = LogStore::open(executor.clone(), wal).unwrap();
-    let store = SnapshotStore::open(Arc::new(RealVfs), &dir.path().join("state"), |_, _| Ok(false)).unwrap();
+    let store = SnapshotStore::open(Arc::new(RealVfs), &dir.path().join("state"), |_, _| Ok(false))
+        .unwrap();
     (log, RaftMachine::for_tests(store))
 }
 
@@ -83,10 +84,13 @@ async fn log_survives_a_restart() {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
     assert_eq!(log.read_committed().await.unwrap(), Some(id(2, 16)));
     let entries = log.try_get_log_entries(0..100).await.unwrap();
-    assert_eq!(entries.iter().map(|e| (e.log_id.leader_id.term, e.log_id.index)).collect::<Vec<_>>(), {
-        let first = (5..15).map(|i| (1, i));
-        first.chain((15..18).map(|i| (2, i))).collect::<Vec<_>>()
-    });
+    assert_eq!(
+        entries.iter().map(|e| (e.log_id.leader_id.term, e.log_id.index)).collect::<Vec<_>>(),
+        {
+            let first = (5..15).map(|i| (1, i));
+            first.chain((15..18).map(|i| (2, i))).collect::<Vec<_>>()
+        }
+    );
 }
 
 #[tokio::test]

@@ -147,7 +147,10 @@ fn rollout_without_any_confirmation_moves_no_head() {
     let mut fleet = Fleet::new(1);
     fleet.roll_out(Batch::Count(1), false);
     fleet.expire(0);
-    assert_eq!((fleet.rollout().state, fleet.store.record().head), (RolloutState::Halted, Some(fleet.first)));
+    assert_eq!(
+        (fleet.rollout().state, fleet.store.record().head),
+        (RolloutState::Halted, Some(fleet.first))
+    );
 }
 
 #[test]
@@ -164,7 +167,10 @@ fn undone_and_cancelled_rollouts_leave_the_head() {
         };
         assert_eq!((fleet.rollout().state, fleet.ledger().interrupted), (state, revision));
         let after = fleet.store.record();
-        assert_eq!((after.head, after.previous, after.moved), (before.head, before.previous, before.moved));
+        assert_eq!(
+            (after.head, after.previous, after.moved),
+            (before.head, before.previous, before.moved)
+        );
         // A late copy must not cancel the next attempt.
         fleet.roll_out(Batch::Count(1), true);
         fleet.store.change("site", cancel).unwrap_err();
@@ -213,7 +219,8 @@ fn origins_and_ledger_end_with_their_versions() {
     let mut store = Store::new();
     let origin = Origin { node: 7, publisher: None, note: Some("fix".to_owned()) };
     let content = Content::default();
-    let publish = Change::Publish { content, created: 0, origin: origin.clone(), needs_ledger: true };
+    let publish =
+        Change::Publish { content, created: 0, origin: origin.clone(), needs_ledger: true };
     let version = store.change("site", publish).unwrap();
     store.change("site", Change::Leftovers { node: 1, bytes: 9 }).unwrap();
     assert_eq!(stored(&store.state, Some("site"), true).unwrap().origins["site"][&version], origin);

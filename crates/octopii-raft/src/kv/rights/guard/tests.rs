@@ -45,8 +45,11 @@ impl Store {
     fn once(&mut self, token: u64, key: usize, command: &KvCommand) -> Result<u64, TokenRefusal> {
         let command = command.encode().to_vec();
         let idempotency = Some(Idempotency::new(&key.to_le_bytes(), &command));
-        let reply = self.apply(&AccessCommand::ForToken { token, idempotency, command }.encode()).unwrap();
-        wire::decode::<Guarded>(&reply).unwrap().map(|reply| KvReply::decode(&reply).unwrap().revision)
+        let reply =
+            self.apply(&AccessCommand::ForToken { token, idempotency, command }.encode()).unwrap();
+        wire::decode::<Guarded>(&reply)
+            .unwrap()
+            .map(|reply| KvReply::decode(&reply).unwrap().revision)
     }
 
     /// Lets the only timer expire, and returns its delay.
@@ -68,14 +71,19 @@ impl Store {
 fn keys_last_for_their_lifetime_and_then_leave_nothing() {
     let mut store = Store::new();
     let first = store.once(1, 0, &put("first")).unwrap();
-    let later: Vec<_> = (1..=BATCH + 1).map(|key| store.once(1, key, &put("later")).unwrap()).collect();
+    let later: Vec<_> =
+        (1..=BATCH + 1).map(|key| store.once(1, key, &put("later")).unwrap()).collect();
     assert_eq!(store.once(1, 0, &put("first")), Ok(first));
     assert_eq!(keys::get(&store.0, b"a").unwrap().unwrap().value, b"later");
     assert_eq!(store.expire(), LIFETIME);
     // These keys are younger than the timer.
     assert_eq!(store.once(1, 1, &put("later")), Ok(later[0]));
     assert_eq!([store.expire(), store.expire()], [LIFETIME, Duration::ZERO]);
-    assert_eq!((store.0.timers(0).count(), store.entries()), (0, 3), "two tokens and the empty table");
+    assert_eq!(
+        (store.0.timers(0).count(), store.entries()),
+        (0, 3),
+        "two tokens and the empty table"
+    );
     assert!(store.once(1, 0, &put("first")).unwrap() > first);
 }
 
@@ -92,7 +100,8 @@ fn key_of_a_grant_ends_after_the_lease() {
 fn full_table_refuses_new_keys_of_one_token_and_keeps_the_old_ones() {
     let mut store = Store::new();
     store.apply(&put(vec![0_u8; 4 << 20]).encode()).unwrap();
-    let (get, fitting) = (run(vec![Operation::Get(b"a".to_vec())]), (MAX_TOKEN_WEIGHT >> 22) as usize);
+    let (get, fitting) =
+        (run(vec![Operation::Get(b"a".to_vec())]), (MAX_TOKEN_WEIGHT >> 22) as usize);
     let revisions: Vec<_> = (0..fitting).map(|key| store.once(1, key, &get).unwrap()).collect();
     assert_eq!(store.once(1, fitting, &put("new")), Err(TokenRefusal::TableFull));
     assert_eq!(store.once(1, 0, &get), Ok(revisions[0]));
@@ -106,7 +115,8 @@ fn only_expired_tokens_make_room() {
     let mut store = Store::new();
     let mut state = Changes::new();
     for id in 1..=MAX_TOKENS as u64 {
-        let key = crate::store::state::Space::Application.key(&[&b"ht"[..], &id.to_be_bytes()].concat());
+        let key =
+            crate::store::state::Space::Application.key(&[&b"ht"[..], &id.to_be_bytes()].concat());
         state.insert(key, Some(wire::encode(&token(id, if id == 7 { 50 } else { 100 })).into()));
     }
     store.0 = StateView::new(Arc::new(state), 1);
@@ -131,7 +141,8 @@ fn tokens_need_version_three_and_cannot_manage_tokens() {
 fn certificates_need_version_four_and_share_no_lease_with_a_token() {
     let for_node = |command: &[u8]| [&[132][..], &1_u64.to_le_bytes(), command].concat();
     let (mut store, grant) = (Store::new(), KvCommand::GrantLease(Duration::from_secs(1)));
-    let early = store.0.apply(&KvStore, 10, version::THIRD, &for_node(&grant.encode()), &mut Vec::new());
+    let early =
+        store.0.apply(&KvStore, 10, version::THIRD, &for_node(&grant.encode()), &mut Vec::new());
     assert!(early.unwrap_err().to_string().contains("needs cluster version 4"));
     let of_token = store.once(1, 0, &grant).unwrap();
     let reply = store.apply(&for_node(&KvCommand::RevokeLease(of_token).encode())).unwrap();

@@ -4,7 +4,9 @@ use super::*;
 use crate::protocol::version;
 use crate::store::lsm::read_cost::bytes_read_by;
 use crate::store::state::StateView;
-use crate::{Condition, KeyRange, KvCommand, KvQuery, KvResponse, KvStore, KvTransaction, Operation};
+use crate::{
+    Condition, KeyRange, KvCommand, KvQuery, KvResponse, KvStore, KvTransaction, Operation,
+};
 
 const VALUE: usize = 200_000;
 
@@ -13,7 +15,13 @@ const LEASE: u64 = 1 << 40;
 
 fn run(state: &mut StateView, command: &KvCommand) -> Bytes {
     let mut events = Vec::new();
-    let reply = state.apply(&KvStore, state.revision() + 1, version::LATEST, &command.encode(), &mut events);
+    let reply = state.apply(
+        &KvStore,
+        state.revision() + 1,
+        version::LATEST,
+        &command.encode(),
+        &mut events,
+    );
     state.extend_history(&events, u64::MAX).unwrap();
     reply.unwrap()
 }
@@ -48,11 +56,13 @@ fn write_without_heads(store: &LsmStore, changes: &Changes) {
     ingestion.finish().unwrap();
 }
 
-/// Asserts that each command reads less than a value, or at most `values`, and has the same effect as in memory.
+/// Asserts that each command reads less than a value, or at most `values`, and has the same effect
+/// as in memory.
 #[track_caller]
 fn check(store: &LsmStore, memory: &StateView, commands: &[KvCommand], values: usize) {
     for (at, command) in commands.iter().enumerate() {
-        let (mut memory, mut state) = (memory.clone(), StateView::new(store.view(), memory.revision()));
+        let (mut memory, mut state) =
+            (memory.clone(), StateView::new(store.view(), memory.revision()));
         let expected = run(&mut memory, command);
         let read = bytes_read_by(|| assert_eq!(run(&mut state, command), expected));
         assert!(read < ((values + 1) * VALUE) as u64, "command {at} has read {read} bytes");
@@ -73,13 +83,17 @@ fn removals() -> [KvCommand; 4] {
 
 fn overwrites() -> [KvCommand; 2] {
     let unchanged = Condition::Revision { key: "a/0".into(), revision: LEASE + 1 };
-    [transaction(Vec::new(), put("a/1", 1, None)), transaction(vec![unchanged], put("b/7", 1, Some(LEASE)))]
+    [
+        transaction(Vec::new(), put("a/1", 1, None)),
+        transaction(vec![unchanged], put("b/7", 1, Some(LEASE))),
+    ]
 }
 
 #[test]
 fn overwrites_and_removals_read_no_value() {
     let (dir, (memory, changes)) = (tempfile::tempdir().unwrap(), filled(1));
-    let check_all = |store: &LsmStore| check(store, &memory, &[&removals()[..], &overwrites()].concat(), 0);
+    let check_all =
+        |store: &LsmStore| check(store, &memory, &[&removals()[..], &overwrites()].concat(), 0);
     let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
     store.apply(&changes).unwrap();
     assert_eq!(RealVfs.read_dir(&store.keyspace.path().join(TABLES_FOLDER)).unwrap().len(), 1);
@@ -98,14 +112,20 @@ fn values_of_an_earlier_release_are_removed_unread() {
     let (dir, (memory, changes)) = (tempfile::tempdir().unwrap(), filled(1));
     let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
     write_without_heads(&store, &changes);
-    assert_eq!(store.view().head(b"\x01ka/0").unwrap(), Some(Head { len: 24 + VALUE, numbers: None }));
+    assert_eq!(
+        store.view().head(b"\x01ka/0").unwrap(),
+        Some(Head { len: 24 + VALUE, numbers: None })
+    );
     check(&store, &memory, &removals(), 0);
     check(&store, &memory, &overwrites(), 2);
 
     let state = StateView::new(store.view(), memory.revision());
     let ask = |query: Bytes| KvResponse::decode(&state.query(&KvStore, &query).unwrap()).unwrap();
     let end = KvResponse::Value(Some("a/6".into()));
-    assert!(bytes_read_by(|| assert_eq!(ask(KeyRange::prefix("a/").page_end_query()), end)) < VALUE as u64);
+    assert!(
+        bytes_read_by(|| assert_eq!(ask(KeyRange::prefix("a/").page_end_query()), end))
+            < VALUE as u64
+    );
     assert!(KvQuery::decode(&KeyRange::prefix("a/").page_end_query()).is_err());
 
     // A value gets its head when the collector moves it.
@@ -140,10 +160,12 @@ fn history_is_trimmed_unread() {
 fn each_pointer_gets_the_head_of_its_own_value() {
     let dir = tempfile::tempdir().unwrap();
     let lens = [0, 23, 24, 255, 256, 300, 5000];
-    let value =
-        |n: u8| Bytes::from_iter((0..lens[usize::from(n) % 7]).map(|at: usize| n.wrapping_mul(at as u8)));
+    let value = |n: u8| {
+        Bytes::from_iter((0..lens[usize::from(n) % 7]).map(|at: usize| n.wrapping_mul(at as u8)))
+    };
     let keys = || (0..3).flat_map(|space| (0..=255).map(move |n| [space, n]));
-    let changes = keys().map(|key| (Key::from(key), (key[1] % 11 != 0).then(|| value(key[1])))).collect();
+    let changes =
+        keys().map(|key| (Key::from(key), (key[1] % 11 != 0).then(|| value(key[1])))).collect();
     let mut store = LsmStore::open(dir.path(), 1 << 20).unwrap();
     store.apply(&changes).unwrap();
     let view = store.view();
@@ -153,13 +175,20 @@ fn each_pointer_gets_the_head_of_its_own_value() {
             .iter_mut()
             .filter(|head| key[0] != 1 && head.len >= 256)
             .for_each(|head| head.numbers = None);
-        assert_eq!((view.head(&key).unwrap(), view.get(&key).unwrap()), (expected, value), "{key:?}");
+        assert_eq!(
+            (view.head(&key).unwrap(), view.get(&key).unwrap()),
+            (expected, value),
+            "{key:?}"
+        );
     }
     drop((view, store));
 
     std::fs::remove_dir_all(dir.path().join("keyspaces/1/blobs")).unwrap();
     Verifier::new(dir.path()).record_failure();
-    assert_eq!(LsmStore::open(dir.path(), 1 << 20).err().unwrap().kind(), io::ErrorKind::InvalidData);
+    assert_eq!(
+        LsmStore::open(dir.path(), 1 << 20).err().unwrap().kind(),
+        io::ErrorKind::InvalidData
+    );
 }
 
 #[test]
@@ -168,7 +197,11 @@ fn one_long_value_does_not_double_a_large_write() {
     let (mut store, value) =
         (LsmStore::open(dir.path(), 1 << 20).unwrap(), |len| Some(Bytes::from(vec![7; len])));
     store
-        .apply(&(0..=255).map(|n| (Key::from([1, n]), value(if n == 9 { 300 } else { 100 }))).collect())
+        .apply(
+            &(0..=255)
+                .map(|n| (Key::from([1, n]), value(if n == 9 { 300 } else { 100 })))
+                .collect(),
+        )
         .unwrap();
     assert!(store.keyspace.path().join("tables/0").exists());
     assert_eq!(store.view().head(&[1, 9]).unwrap(), Some(Head { len: 300, numbers: None }));

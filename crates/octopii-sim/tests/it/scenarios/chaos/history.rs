@@ -29,13 +29,15 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Returns whether the history of `node` can begin at the revision `first`, because of a snapshot without history. A
-    /// machine that is short of space gets such a snapshot, and passes its short history on. `latest` is the current revision.
+    /// Returns whether the history of `node` can begin at the revision `first`, because of a
+    /// snapshot without history. A machine that is short of space gets such a snapshot, and passes
+    /// its short history on. `latest` is the current revision.
     pub(super) fn has_lean_snapshot(&self, node: &str, first: u64, latest: u64) -> bool {
         let has_applied =
             |name, revision| self.revisions.get(name).is_some_and(|own| own.contains(&revision));
-        let has_resumed =
-            |name| !has_applied(name, first - 1) && (has_applied(name, first) || first == latest + 1);
+        let has_resumed = |name| {
+            !has_applied(name, first - 1) && (has_applied(name, first) || first == latest + 1)
+        };
         !has_applied(node, first - 1) && self.short.iter().copied().any(has_resumed)
     }
 }
@@ -70,9 +72,14 @@ impl DiskStateMachine for RecordingStore {
         let reply = KvStore.apply(state, command)?;
         if self.machine.is_on() {
             self.machine.record(format_args!("revision {}", state.revision()), command);
-            let (mut history, command) = (self.history.lock().unwrap(), KvCommand::decode(command).unwrap());
+            let (mut history, command) =
+                (self.history.lock().unwrap(), KvCommand::decode(command).unwrap());
             history.log.entry(state.revision()).or_insert((command.clone(), world::elapsed()));
-            history.revisions.entry(self.machine.name().to_owned()).or_default().insert(state.revision());
+            history
+                .revisions
+                .entry(self.machine.name().to_owned())
+                .or_default()
+                .insert(state.revision());
             history.applied.push((command, KvReply::decode(&reply).unwrap()));
         }
         Ok(reply)

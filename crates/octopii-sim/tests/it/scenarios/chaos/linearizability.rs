@@ -14,18 +14,24 @@ pub(super) struct Access {
 }
 
 pub(super) fn check(accesses: &[Access]) -> bool {
-    let was_read = |value: &[u8]| accesses.iter().any(|access| !access.is_write && access.value == *value);
+    let was_read =
+        |value: &[u8]| accesses.iter().any(|access| !access.is_write && access.value == *value);
     let effective =
         (0..accesses.len()).filter(|n| accesses[*n].end.is_some() || was_read(&accesses[*n].value));
     // A state has the accesses that are not in the order yet, and the value of the register.
-    let (mut states, mut visited) = (vec![(effective.collect::<Vec<_>>(), &[][..])], BTreeSet::new());
+    let (mut states, mut visited) =
+        (vec![(effective.collect::<Vec<_>>(), &[][..])], BTreeSet::new());
     while let Some((left, value)) = states.pop() {
-        let Some(first_end) = left.iter().filter_map(|n| accesses[*n].end).min() else { return true };
+        let Some(first_end) = left.iter().filter_map(|n| accesses[*n].end).min() else {
+            return true;
+        };
         for &next in &left {
             let access = &accesses[next];
             if access.start <= first_end && (access.is_write || access.value == value) {
-                let state =
-                    (left.iter().copied().filter(|n| *n != next).collect::<Vec<_>>(), &access.value[..]);
+                let state = (
+                    left.iter().copied().filter(|n| *n != next).collect::<Vec<_>>(),
+                    &access.value[..],
+                );
                 states.extend(visited.insert(state.clone()).then_some(state));
             }
         }
@@ -41,8 +47,10 @@ fn stale_reads_are_detected() {
         is_write,
         value: value.into(),
     };
-    let (write, read) =
-        (|start, end| access(start, end, true, "a"), |at, value| access(at, Some(at), false, value));
+    let (write, read) = (
+        |start, end| access(start, end, true, "a"),
+        |at, value| access(at, Some(at), false, value),
+    );
     assert!(check(&[write(1, Some(4)), read(2, ""), read(3, "a")]));
     assert!(check(&[write(1, None), read(8, ""), read(9, "a")]));
     assert!(!check(&[write(1, Some(4)), read(2, "a"), read(3, "")]));

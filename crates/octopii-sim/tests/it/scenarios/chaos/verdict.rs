@@ -1,7 +1,7 @@
 //! Takes the verdict of `cluster status` at its word, while a fault lasts.
 //!
-//! If it says that a voter may stop, that voter stops, and a write must commit. If it finds no quorum, a write must
-//! fail. Without a fault, it must find a spare voter.
+//! If it says that a voter may stop, that voter stops, and a write must commit. If it finds no
+//! quorum, a write must fail. Without a fault, it must find a spare voter.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -50,8 +50,12 @@ impl Errands {
                 standing: Some(consensus.survey().await.unwrap().standing),
             },
             Some(Errand::Put { key, bytes }) => {
-                let put = KvCommand::Put { key: format!("verdict/{key}").into(), value: vec![7; bytes] };
-                Report { has_committed: consensus.propose(put.encode()).await.is_ok(), standing: None }
+                let put =
+                    KvCommand::Put { key: format!("verdict/{key}").into(), value: vec![7; bytes] };
+                Report {
+                    has_committed: consensus.propose(put.encode()).await.is_ok(),
+                    standing: None,
+                }
             }
         };
         self.done.replace(Some(report));
@@ -61,7 +65,9 @@ impl Errands {
 /// Checks the verdicts of the cluster with the `members`, which are positions in [`HOSTS`].
 pub(super) fn check(scenario: &mut Scenario, world: &World, mut members: [usize; 3]) {
     let mut rng = scenario.rng("verdict");
-    scenario.run_until(PATIENCE, || world.replacement.get().is_none()).expect("the replacement ends");
+    scenario
+        .run_until(PATIENCE, || world.replacement.get().is_none())
+        .expect("the replacement ends");
     for round in 1..=ROUNDS {
         members.rotate_left(rng.below(3) as usize);
         let mut trial = Trial { scenario, world, members };
@@ -87,7 +93,10 @@ impl Trial<'_> {
             if standing.may_fail() == Some(1) {
                 return;
             }
-            assert!(self.scenario.elapsed() < end, "a healthy cluster has no spare voter: {standing:?}");
+            assert!(
+                self.scenario.elapsed() < end,
+                "a healthy cluster has no spare voter: {standing:?}"
+            );
         }
     }
 
@@ -98,7 +107,9 @@ impl Trial<'_> {
             0 => {}
             1 | 2 => self.scenario.partition(first, second),
             3 => self.scenario.reject(first, second),
-            4 => [second, third].into_iter().for_each(|other| self.scenario.partition(first, other)),
+            4 => {
+                [second, third].into_iter().for_each(|other| self.scenario.partition(first, other))
+            }
             5 => self.scenario.disk(first).set_capacity(48 << 20),
             6 => self.stop(self.members[0], rng),
             7 => {
@@ -108,7 +119,10 @@ impl Trial<'_> {
             _ => {
                 self.stop(self.members[0], rng);
                 for key in 0..40 {
-                    assert!(self.writes(Errand::Put { key, bytes: 3000 }), "two voters take no write");
+                    assert!(
+                        self.writes(Errand::Put { key, bytes: 3000 }),
+                        "two voters take no write"
+                    );
                 }
                 self.scenario.boot(first);
             }
@@ -136,7 +150,11 @@ impl Trial<'_> {
         }
         let victim = spare[rng.below(spare.len() as u64) as usize];
         self.stop(victim, rng);
-        assert!(self.writes(put), "writes stop with {}, which was spare: {standing:?}", HOSTS[victim]);
+        assert!(
+            self.writes(put),
+            "writes stop with {}, which was spare: {standing:?}",
+            HOSTS[victim]
+        );
     }
 
     fn end_faults(&mut self) {
@@ -177,7 +195,9 @@ impl Trial<'_> {
     fn ask(&mut self, at: usize, errand: Errand) -> Report {
         let errands = &self.world.nodes[at].errands;
         errands.next.set(Some(errand));
-        self.scenario.run_until(PATIENCE, || errands.done.borrow().is_some()).expect("an errand ends");
+        self.scenario
+            .run_until(PATIENCE, || errands.done.borrow().is_some())
+            .expect("an errand ends");
         errands.done.take().unwrap()
     }
 }

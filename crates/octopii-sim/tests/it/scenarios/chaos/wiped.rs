@@ -19,8 +19,8 @@ pub(super) enum State {
     Refusing,
 }
 
-/// Checks that the node never forms a cluster while the members can reach it. If it `is_cut_off`, it forms one, which
-/// must end with the partition.
+/// Checks that the node never forms a cluster while the members can reach it. If it `is_cut_off`,
+/// it forms one, which must end with the partition.
 pub(super) fn wipe_first_node(scenario: &mut Scenario, world: &World, is_cut_off: bool) {
     let (name, others) = (HOSTS[0], &HOSTS[1..]);
     let restart = |scenario: &mut Scenario| {
@@ -40,7 +40,11 @@ pub(super) fn wipe_first_node(scenario: &mut Scenario, world: &World, is_cut_off
         let refuses = || world.wiped_state.get() == State::Refusing;
         scenario.run_until(Duration::from_secs(5), refuses).expect("the second cluster ends");
     } else {
-        assert_eq!(restart(scenario), State::Refusing, "the wiped node has formed a second cluster");
+        assert_eq!(
+            restart(scenario),
+            State::Refusing,
+            "the wiped node has formed a second cluster"
+        );
     }
     // The node must not depend on another call.
     scenario.run_for(Duration::from_millis(100));
@@ -57,14 +61,23 @@ pub(super) async fn run(
     config: RaftConfig,
     world: &World,
 ) -> Outcome {
-    match member::start(machine, identity, config, AnyStateMachine::on_disk(KvStore), Default::default())
-        .await
+    match member::start(
+        machine,
+        identity,
+        config,
+        AnyStateMachine::on_disk(KvStore),
+        Default::default(),
+    )
+    .await
     {
         Err(error) if matches!(error.downcast_ref(), Some(StartError::SecondCluster { .. })) => {}
         Err(error) => return Err(error),
         Ok(consensus) => {
             consensus.wait_for_earlier_cluster().await;
-            match consensus.bootstrap(BTreeMap::from([(1, machine.lookup(HOSTS[0], member::PORT))])).await {
+            match consensus
+                .bootstrap(BTreeMap::from([(1, machine.lookup(HOSTS[0], member::PORT))]))
+                .await
+            {
                 Err(BootstrapError::DataLost { .. }) => {}
                 formed => {
                     formed?;

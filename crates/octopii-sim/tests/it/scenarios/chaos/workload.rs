@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use octopii_raft::{
-    Condition, Consensus, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation,
+    Condition, Consensus, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction,
+    Operation,
 };
 use tokio::time::sleep;
 
@@ -58,12 +59,20 @@ impl Client<'_> {
                     self.call(Request::Get(key.clone())).await
             {
                 conditions.push(match found.pop() {
-                    Some(entry) if self.rng.one_in(2) => Condition::Value { key, value: entry.value },
-                    entry => Condition::Revision { key, revision: entry.map_or(0, |entry| entry.modified) },
+                    Some(entry) if self.rng.one_in(2) => {
+                        Condition::Value { key, value: entry.value }
+                    }
+                    entry => Condition::Revision {
+                        key,
+                        revision: entry.map_or(0, |entry| entry.modified),
+                    },
                 });
             }
-            let transaction =
-                KvTransaction { conditions, then: self.operations(None), otherwise: self.operations(None) };
+            let transaction = KvTransaction {
+                conditions,
+                then: self.operations(None),
+                otherwise: self.operations(None),
+            };
             self.call(Request::Command(KvCommand::Transaction(transaction))).await;
         }
     }
@@ -71,8 +80,11 @@ impl Client<'_> {
     /// Only reads, so that a node without a quorum receives new reads.
     async fn read(mut self) {
         while self.pause(200).await {
-            let request =
-                if self.rng.one_in(2) { Request::Get(self.key()) } else { Request::List(self.range()) };
+            let request = if self.rng.one_in(2) {
+                Request::Get(self.key())
+            } else {
+                Request::List(self.range())
+            };
             self.call(request).await;
         }
     }
@@ -81,7 +93,8 @@ impl Client<'_> {
     async fn hold_leases(mut self) {
         while self.pause(100).await {
             let grant = KvCommand::GrantLease(Duration::from_millis(150 + self.rng.below(500)));
-            let Some(KvReply { revision: lease, .. }) = self.call(Request::Command(grant)).await else {
+            let Some(KvReply { revision: lease, .. }) = self.call(Request::Command(grant)).await
+            else {
                 continue;
             };
             while !self.rng.one_in(5) && self.pause(250).await {
@@ -103,7 +116,9 @@ impl Client<'_> {
         let (keys, mut from, mut pause) = (self.range(), 0, 1);
         while self.pause(pause).await {
             match self.call(Request::Watch(keys.clone(), from)).await.map(|reply| reply.response) {
-                Some(KvResponse::Changes { next, .. } | KvResponse::Compacted { first: next }) => from = next,
+                Some(KvResponse::Changes { next, .. } | KvResponse::Compacted { first: next }) => {
+                    from = next
+                }
                 other => assert_eq!(other, None),
             }
             pause = if self.rng.one_in(20) { 3000 } else { 100 };
@@ -127,9 +142,16 @@ impl Client<'_> {
             } else if let Some(KvReply { response: KvResponse::Found(mut found), .. }) =
                 self.call(Request::Get(key)).await
             {
-                let (end, value) =
-                    (Some(world::elapsed()), found.pop().map(|entry| entry.value).unwrap_or_default());
-                self.history.lock().unwrap().register.push(Access { start, end, is_write: false, value });
+                let (end, value) = (
+                    Some(world::elapsed()),
+                    found.pop().map(|entry| entry.value).unwrap_or_default(),
+                );
+                self.history.lock().unwrap().register.push(Access {
+                    start,
+                    end,
+                    is_write: false,
+                    value,
+                });
             }
         }
     }
@@ -151,7 +173,8 @@ impl Client<'_> {
                 let (revision, mut pages) = node.list_keys(keys).await.ok()?;
                 // Commands and checkpoints during the read must not appear in it.
                 sleep(Duration::from_millis(100)).await;
-                let page = pages.try_next().await.unwrap().map(|page| KvResponse::decode(&page).unwrap());
+                let page =
+                    pages.try_next().await.unwrap().map(|page| KvResponse::decode(&page).unwrap());
                 KvReply { revision, response: page.unwrap_or(KvResponse::Found(Vec::new())) }
             }
         };
@@ -167,7 +190,8 @@ impl Client<'_> {
         Some(reply)
     }
 
-    /// Returns random operations. The last one sets a unique value, which identifies the transaction.
+    /// Returns random operations. The last one sets a unique value, which identifies the
+    /// transaction.
     fn operations(&mut self, lease: Option<u64>) -> Vec<Operation> {
         let mut operations = Vec::new();
         while self.rng.one_in(2) {

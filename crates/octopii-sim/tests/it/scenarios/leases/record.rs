@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_raft::{
-    DiskStateMachine, KvCommand, KvEntry, KvQuery, KvResponse, KvStore, MachineError, StateView, StateWriter,
+    DiskStateMachine, KvCommand, KvEntry, KvQuery, KvResponse, KvStore, MachineError, StateView,
+    StateWriter,
 };
 
 use crate::simulator::{Machine, world};
@@ -47,28 +48,51 @@ impl Record {
 
     pub(super) fn check(&self) {
         for (lease, until) in &self.promises {
-            let lasts = |state: &&State| state.entries.iter().any(|entry| entry.lease == Some(*lease));
-            let end =
-                self.states.values().skip_while(|state| !lasts(state)).find(|state| !lasts(state)).unwrap();
-            assert!(end.time >= *until, "lease {lease} has ended at {:?} instead of {until:?}", end.time);
+            let lasts =
+                |state: &&State| state.entries.iter().any(|entry| entry.lease == Some(*lease));
+            let end = self
+                .states
+                .values()
+                .skip_while(|state| !lasts(state))
+                .find(|state| !lasts(state))
+                .unwrap();
+            assert!(
+                end.time >= *until,
+                "lease {lease} has ended at {:?} instead of {until:?}",
+                end.time
+            );
         }
         let mut tokens = BTreeSet::new();
         for (token, until) in &self.holders {
-            let holds = |state: &&State| state.holder().is_some_and(|holder| holder.modified == *token);
+            let holds =
+                |state: &&State| state.holder().is_some_and(|holder| holder.modified == *token);
             assert!(
                 tokens.insert(token) && holds(&&self.states[token]),
                 "token {token} is not that of a holder"
             );
-            let end = self.states.range(token..).map(|(_, state)| state).find(|state| !holds(state)).unwrap();
-            assert!(!end.is_expiry || end.time >= *until, "the lock with token {token} has expired early");
+            let end = self
+                .states
+                .range(token..)
+                .map(|(_, state)| state)
+                .find(|state| !holds(state))
+                .unwrap();
+            assert!(
+                !end.is_expiry || end.time >= *until,
+                "the lock with token {token} has expired early"
+            );
         }
         for (before, (revision, state)) in self.states.values().zip(self.states.iter().skip(1)) {
             let Some(first) = state.waiters().map(|waiter| waiter.created).min() else { continue };
-            let holder =
-                state.holder().unwrap_or_else(|| panic!("a free lock has waiters at revision {revision}"));
-            let was_first =
-                before.waiters().any(|waiter| waiter.lease == holder.lease && waiter.created < first);
-            assert!(holder.modified < *revision || was_first, "a waiter is overtaken at revision {revision}");
+            let holder = state
+                .holder()
+                .unwrap_or_else(|| panic!("a free lock has waiters at revision {revision}"));
+            let was_first = before
+                .waiters()
+                .any(|waiter| waiter.lease == holder.lease && waiter.created < first);
+            assert!(
+                holder.modified < *revision || was_first,
+                "a waiter is overtaken at revision {revision}"
+            );
         }
     }
 }
@@ -99,7 +123,9 @@ impl DiskStateMachine for RecordingStore {
 }
 
 fn entries(state: &StateView) -> Vec<KvEntry> {
-    let ask = |query: KvQuery| KvResponse::decode(&KvStore.query(state, &query.encode()).unwrap()).unwrap();
+    let ask = |query: KvQuery| {
+        KvResponse::decode(&KvStore.query(state, &query.encode()).unwrap()).unwrap()
+    };
     let KvResponse::Entries { entries, .. } =
         ask(KvQuery::Range { start: Vec::new(), end: None, limit: u32::MAX })
     else {

@@ -22,7 +22,8 @@ use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, SimDis
 
 const FOLLOWERS: usize = 200;
 
-/// Followers on one machine, each with its own disk and uplink. A step takes a time that is cubic in the number of machines.
+/// Followers on one machine, each with its own disk and uplink. A step takes a time that is cubic
+/// in the number of machines.
 const NEIGHBOURS: usize = 10;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -41,7 +42,11 @@ impl DatagramSocket for Counted {
         self.0.try_send(payload, to)
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         self.0.poll_recv(cx, buf)
     }
 }
@@ -65,8 +70,10 @@ async fn software(machine: Machine, identity: Identity, world: Rc<World>) -> Out
     if let Some(number) = machine.name().strip_prefix("web") {
         let own = world.followers.chunks(NEIGHBOURS).nth(number.parse()?).unwrap();
         let follow = async |((disk, identity), port): (&(SimDisk, Identity), u16)| -> Outcome {
-            let (releases, switched) =
-                (connect_from(&machine, identity, port, disk.vfs()).await?, Arc::clone(&world.switched));
+            let (releases, switched) = (
+                connect_from(&machine, identity, port, disk.vfs()).await?,
+                Arc::clone(&world.switched),
+            );
             let count = move |_| {
                 switched.fetch_add(1, Ordering::Relaxed);
                 std::future::ready(Ok(()))
@@ -93,7 +100,11 @@ fn members_upload_one_copy_for_16_followers() {
         let uplink = Some(Uplink { rate: 12_500_000, queue: 1 << 20, rival: None });
         let (packet_faults, step) =
             (PacketFaults { uplink, ..PacketFaults::default() }, Duration::from_millis(5));
-        Scenario::run(seed, Options { packet_faults, step, kept_events: 0, ..Options::default() }, spread);
+        Scenario::run(
+            seed,
+            Options { packet_faults, step, kept_events: 0, ..Options::default() },
+            spread,
+        );
     }
 }
 
@@ -113,7 +124,9 @@ fn spread(scenario: &mut Scenario) {
     let builder = client(11, Rights::default().with_publish(NAME));
     let webs: Vec<_> = (0..FOLLOWERS / NEIGHBOURS).map(|number| format!("web{number}")).collect();
     let hosts = (NODES.into_iter().zip(1..).map(|(name, id)| (name, authority.issue(id).unwrap())))
-        .chain(webs.iter().map(String::as_str).chain(["builder"]).map(|name| (name, builder.clone())));
+        .chain(
+            webs.iter().map(String::as_str).chain(["builder"]).map(|name| (name, builder.clone())),
+        );
     for (name, identity) in hosts {
         let world = Rc::clone(&world);
         scenario.host(name, move |machine| software(machine, identity.clone(), Rc::clone(&world)));
@@ -125,7 +138,9 @@ fn spread(scenario: &mut Scenario) {
         .expect("all followers switch");
     let (copies, time) =
         (world.sent.load(Ordering::Relaxed) as f64 / size as f64, scenario.elapsed() - began);
-    println!("the members have sent {copies:.2} copies of {size} B for {FOLLOWERS} followers in {time:?}");
+    println!(
+        "the members have sent {copies:.2} copies of {size} B for {FOLLOWERS} followers in {time:?}"
+    );
     for (disk, _) in &world.followers {
         let found = tree::read(&*disk.vfs(), format!("{SITE}/current").as_ref()).unwrap();
         assert!(found == world.source, "a follower has another tree");

@@ -30,23 +30,40 @@ fn small_version_does_not_wait_for_the_rest_of_two() {
 fn run(sizes: &'static [usize]) {
     let uplink = Some(Uplink { rate: 1 << 20, queue: 64 << 10, rival: None });
     let packet_faults = PacketFaults { uplink, ..PacketFaults::default() };
-    Scenario::run(0, Options { packet_faults, kept_events: 0, ..Options::default() }, move |scenario| {
-        let (authority, is_done) = (ClusterAuthority::generate().unwrap(), Rc::new(Cell::new(false)));
-        let builder =
-            authority.issue_with(11, PeerRole::Client, &Rights::default().with_publish(NAME)).unwrap();
-        let members = NODES.into_iter().zip(1..).map(|(name, id)| (name, authority.issue(id).unwrap()));
-        for (name, identity) in members.chain([("builder", builder)]) {
-            let is_done = Rc::clone(&is_done);
+    Scenario::run(
+        0,
+        Options { packet_faults, kept_events: 0, ..Options::default() },
+        move |scenario| {
+            let (authority, is_done) =
+                (ClusterAuthority::generate().unwrap(), Rc::new(Cell::new(false)));
+            let builder = authority
+                .issue_with(11, PeerRole::Client, &Rights::default().with_publish(NAME))
+                .unwrap();
+            let members =
+                NODES.into_iter().zip(1..).map(|(name, id)| (name, authority.issue(id).unwrap()));
+            for (name, identity) in members.chain([("builder", builder)]) {
+                let is_done = Rc::clone(&is_done);
+                scenario.host(name, move |machine| {
+                    software(machine, identity.clone(), sizes, Rc::clone(&is_done))
+                });
+            }
             scenario
-                .host(name, move |machine| software(machine, identity.clone(), sizes, Rc::clone(&is_done)));
-        }
-        scenario.run_until(Duration::from_secs(120), || is_done.get()).expect("all versions are published");
-    });
+                .run_until(Duration::from_secs(120), || is_done.get())
+                .expect("all versions are published");
+        },
+    );
 }
 
-async fn software(machine: Machine, identity: Identity, sizes: &[usize], is_done: Rc<Cell<bool>>) -> Outcome {
+async fn software(
+    machine: Machine,
+    identity: Identity,
+    sizes: &[usize],
+    is_done: Rc<Cell<bool>>,
+) -> Outcome {
     if NODES.contains(&machine.name()) {
-        let _node = start_node(&machine, identity, machine.bind(PORT).await?, RaftConfig::default()).await?;
+        let _node =
+            start_node(&machine, identity, machine.bind(PORT).await?, RaftConfig::default())
+                .await?;
         return std::future::pending().await;
     }
     let (releases, mut rng) = (connect(&machine, &identity).await?, machine.rng("source"));
@@ -59,8 +76,9 @@ async fn software(machine: Machine, identity: Identity, sizes: &[usize], is_done
         version.map_or(0, |it| it.holders().len())
     };
     let (&large, earlier) = sizes.split_last().unwrap();
-    let is_time =
-        |it: Release| holders(&it, large) > 0 && earlier.iter().all(|len| holders(&it, *len) == NODES.len());
+    let is_time = |it: Release| {
+        holders(&it, large) > 0 && earlier.iter().all(|len| holders(&it, *len) == NODES.len())
+    };
     let hotfix = async {
         while !releases.status(NAME).await.is_ok_and(is_time) {
             sleep(Duration::from_millis(100)).await;

@@ -48,7 +48,10 @@ pub(super) async fn start_node(
 }
 
 /// Starts a client. Like a real one, it has another port after each start.
-pub(super) async fn connect(machine: &Machine, identity: &Identity) -> Result<Releases, Box<dyn Error>> {
+pub(super) async fn connect(
+    machine: &Machine,
+    identity: &Identity,
+) -> Result<Releases, Box<dyn Error>> {
     connect_with(machine, identity, TransferOptions::default()).await
 }
 
@@ -57,7 +60,9 @@ pub(super) async fn connect_with(
     identity: &Identity,
     options: TransferOptions,
 ) -> Result<Releases, Box<dyn Error>> {
-    Ok(client(machine, identity, PORT + machine.boot() as u16).await?.releases_on(machine.vfs(), options))
+    Ok(client(machine, identity, PORT + machine.boot() as u16)
+        .await?
+        .releases_on(machine.vfs(), options))
 }
 
 pub(super) async fn connect_from(
@@ -69,18 +74,32 @@ pub(super) async fn connect_from(
     Ok(client(machine, identity, port).await?.releases_on(vfs, TransferOptions::default()))
 }
 
-async fn client(machine: &Machine, identity: &Identity, port: u16) -> Result<Client, Box<dyn Error>> {
+async fn client(
+    machine: &Machine,
+    identity: &Identity,
+    port: u16,
+) -> Result<Client, Box<dyn Error>> {
     let options = EndpointOptions {
         socket: Some(machine.bind(port).await?),
         rng_seed: Some(machine.rng_seed(&format!("quic {port}"))),
         ..EndpointOptions::default()
     };
     let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
-    Ok(Client::on_endpoint(endpoint, addresses(machine), Duration::from_secs(5), &Settings::default()))
+    Ok(Client::on_endpoint(
+        endpoint,
+        addresses(machine),
+        Duration::from_secs(5),
+        &Settings::default(),
+    ))
 }
 
-/// Follows the release. The hook takes a while, so that faults interrupt it, and sometimes fails once.
-pub(super) async fn follower(machine: Machine, identity: Identity, model: Arc<Mutex<Model>>) -> Outcome {
+/// Follows the release. The hook takes a while, so that faults interrupt it, and sometimes fails
+/// once.
+pub(super) async fn follower(
+    machine: Machine,
+    identity: Identity,
+    model: Arc<Mutex<Model>>,
+) -> Outcome {
     let shared = Arc::new((machine.clone(), model, Mutex::new((machine.rng("hook"), false))));
     let [checking, running, hearing] = [(); 3].map(|()| Arc::clone(&shared));
     let follow = connect(&machine, &identity).await?.follow(NAME, SITE).label(machine.name());

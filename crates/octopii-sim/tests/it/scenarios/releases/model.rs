@@ -64,23 +64,37 @@ fn shelf(host: &str) -> &'static Path {
 
 /// Returns the version of a follower's link.
 pub(super) fn current(disk: &SimDisk) -> Option<u64> {
-    let target = PathBuf::from(disk.vfs().open_dir(SITE.as_ref()).ok()?.read_link("current".as_ref()).ok()?);
-    Some(target.iter().nth(1).and_then(|name| name.to_str()?.parse().ok()).expect("a link to a version"))
+    let target =
+        PathBuf::from(disk.vfs().open_dir(SITE.as_ref()).ok()?.read_link("current".as_ref()).ok()?);
+    Some(
+        target
+            .iter()
+            .nth(1)
+            .and_then(|name| name.to_str()?.parse().ok())
+            .expect("a link to a version"),
+    )
 }
 
 /// Publishers.
 impl Model {
     /// Returns the number of the new order.
     pub(super) fn begin_order(&mut self, build: Option<usize>) -> usize {
-        self.orders.push(Order { build, began: world::elapsed(), acknowledged: None, is_refused: false });
+        self.orders.push(Order {
+            build,
+            began: world::elapsed(),
+            acknowledged: None,
+            is_refused: false,
+        });
         self.orders.len() - 1
     }
 
     /// Ends an order with its version, or with an error that promises no change.
     pub(super) fn end_order(&mut self, order: usize, version: Option<u64>) {
         let order = &mut self.orders[order];
-        order.build = order.build.or(version.and_then(|version| self.versions.get(&version).copied()));
-        (order.acknowledged, order.is_refused) = (version.map(|_| world::elapsed()), version.is_none());
+        order.build =
+            order.build.or(version.and_then(|version| self.versions.get(&version).copied()));
+        (order.acknowledged, order.is_refused) =
+            (version.map(|_| world::elapsed()), version.is_none());
     }
 
     pub(super) fn build_of(&self, version: u64) -> Option<usize> {
@@ -98,7 +112,8 @@ impl Model {
     pub(super) fn check_record(&self, release: &Release, acknowledged: &BTreeSet<u64>) -> Verdict {
         let committed = || release.versions().iter().filter(|it| it.committed());
         let has = |version: u64| committed().any(|it| it.version() == version);
-        let is_old = |version: u64| committed().filter(|it| it.version() > version).count() >= KEEP.into();
+        let is_old =
+            |version: u64| committed().filter(|it| it.version() > version).count() >= KEEP.into();
         let named = [release.current(), release.previous(), release.staged()].into_iter().flatten();
         if let Some(lost) =
             acknowledged.iter().copied().filter(|it| !is_old(*it)).chain(named).find(|it| !has(*it))
@@ -106,29 +121,35 @@ impl Model {
             return Err(format!("the record has lost version {lost}: {release:?}"));
         }
         // Only one member suffers damage.
-        let least = if self.damage.iter().any(|(host, ..)| host.starts_with("node")) { 1 } else { 2 };
+        let least =
+            if self.damage.iter().any(|(host, ..)| host.starts_with("node")) { 1 } else { 2 };
         match committed().find(|it| it.holders().len() < least) {
             Some(version) => Err(format!("too few holders: {version:?}")),
             None => Ok(()),
         }
     }
 
-    /// Returns each version and holder whose copy would not survive a power cut now, with the reason.
+    /// Returns each version and holder whose copy would not survive a power cut now, with the
+    /// reason.
     pub(super) fn doubt_holders(&mut self, release: &Release) -> BTreeMap<(u64, u64), String> {
         let (mut images, mut doubts) = (BTreeMap::new(), BTreeMap::new());
-        for (version, node) in
-            release.versions().iter().flat_map(|it| it.holders().iter().map(|node| (it.version(), *node)))
+        for (version, node) in release
+            .versions()
+            .iter()
+            .flat_map(|it| it.holders().iter().map(|node| (it.version(), *node)))
         {
             let host = format!("node{node}");
             let disk = self.disks[&host].clone();
             let image = images.entry(node).or_insert_with(|| disk.after_crash(Survivors::Nothing));
             let manifest = place(&host, version).join("manifest");
-            let [live, durable] = [&disk, &*image].map(|it| read_file(&*it.vfs(), &manifest, 1 << 20).ok());
-            let verdict =
-                match live == durable || self.damage.contains(&(host.clone(), version, "manifest".into())) {
-                    true => self.check_copy(&host, image, version),
-                    false => Err(format!("the manifest of version {version} on {host} is not durable")),
-                };
+            let [live, durable] =
+                [&disk, &*image].map(|it| read_file(&*it.vfs(), &manifest, 1 << 20).ok());
+            let verdict = match live == durable
+                || self.damage.contains(&(host.clone(), version, "manifest".into()))
+            {
+                true => self.check_copy(&host, image, version),
+                false => Err(format!("the manifest of version {version} on {host} is not durable")),
+            };
             if let Some(doubt) = verdict.err().filter(|_| self.erased != Some(host)) {
                 doubts.insert((version, node), doubt);
             }
@@ -136,26 +157,35 @@ impl Model {
         doubts
     }
 
-    /// Checks that the last order has set the head, and that no follower has switched without an order.
+    /// Checks that the last order has set the head, and that no follower has switched without an
+    /// order.
     pub(super) fn check_orders(&self, head: u64) -> Verdict {
-        let last = self.orders.iter().filter(|it| it.acknowledged.is_some()).map(|it| it.began).max();
+        let last =
+            self.orders.iter().filter(|it| it.acknowledged.is_some()).map(|it| it.began).max();
         let mut possible = self.orders.iter().filter(|it| !it.is_refused);
         for version in self.followers.values().flat_map(|it| &it.seen) {
             if !possible.clone().any(|it| it.build == self.build_of(*version)) {
-                return Err(format!("a follower has switched to version {version} without an order"));
+                return Err(format!(
+                    "a follower has switched to version {version} without an order"
+                ));
             }
         }
         let is_latest = |it: &Order| it.acknowledged.is_none() || it.acknowledged >= last;
-        match possible.any(|it| is_latest(it) && (it.build.is_none() || it.build == self.build_of(head))) {
+        match possible
+            .any(|it| is_latest(it) && (it.build.is_none() || it.build == self.build_of(head)))
+        {
             true => Ok(()),
-            false => Err(format!("the head is version {head}, although a later order was acknowledged")),
+            false => {
+                Err(format!("the head is version {head}, although a later order was acknowledged"))
+            }
         }
     }
 }
 
 /// Followers.
 impl Model {
-    /// Checks what a reader of `current` sees on `disk`, which is the follower's own or a possible one after a crash.
+    /// Checks what a reader of `current` sees on `disk`, which is the follower's own or a possible
+    /// one after a crash.
     pub(super) fn check_reader(&mut self, host: &str, disk: &SimDisk) -> Verdict {
         let follower = self.followers.entry(host.to_owned()).or_default();
         match current(disk) {
@@ -185,7 +215,9 @@ impl Model {
     pub(super) fn begin_hook(&mut self, host: &str, version: u64) -> Verdict {
         match current(&self.disks[host].after_crash(Survivors::Nothing)) {
             durable if durable == Some(version) => Ok(()),
-            durable => Err(format!("{host} runs the hook for version {version}, but {durable:?} is durable")),
+            durable => Err(format!(
+                "{host} runs the hook for version {version}, but {durable:?} is durable"
+            )),
         }
     }
 
@@ -210,7 +242,10 @@ impl Model {
         let build = match found.get(Path::new(BUILD)) {
             Some(Entry::File(_, number)) if number.len() == 1 => usize::from(number[0]),
             other => {
-                return Err(format!("{BUILD} of version {version} on {host} is {}", tree::describe(other)));
+                return Err(format!(
+                    "{BUILD} of version {version} on {host} is {}",
+                    tree::describe(other)
+                ));
             }
         };
         self.identify(version, build)?;
@@ -218,41 +253,55 @@ impl Model {
         if found == *expected {
             return Ok(());
         }
-        let damage = || self.damage.iter().filter(|it| it.0 == host && it.1 == version).map(|it| &it.2);
+        let damage =
+            || self.damage.iter().filter(|it| it.0 == host && it.1 == version).map(|it| &it.2);
         // A repair has its unfinished files beside the damaged ones.
         let is_excused = |path: &Path| {
-            let is_hidden = path.iter().any(|name| name.as_encoded_bytes().starts_with(b".octopii-"));
+            let is_hidden =
+                path.iter().any(|name| name.as_encoded_bytes().starts_with(b".octopii-"));
             damage().any(|damaged| is_hidden || *damaged == Path::new("files").join(path))
         };
         let mut paths = found.keys().chain(expected.keys());
         paths.find(|path| found.get(*path) != expected.get(*path) && !is_excused(path)).map_or(
             Ok(()),
             |path| {
-                let [found, expected] = [&found, expected].map(|tree| tree::describe(tree.get(path)));
-                Err(format!("{} of version {version} on {host} is {found}, not {expected}", path.display()))
+                let [found, expected] =
+                    [&found, expected].map(|tree| tree::describe(tree.get(path)));
+                Err(format!(
+                    "{} of version {version} on {host} is {found}, not {expected}",
+                    path.display()
+                ))
             },
         )
     }
 
     /// Removes or changes a file of a version, if the machine has one.
     pub(super) fn damage(&mut self, host: &str, rng: &mut Rng) {
-        let (disk, path) = (&self.disks[host], Path::new(rng.pick(&["files/a", "files/dir/b", "manifest"])));
+        let (disk, path) =
+            (&self.disks[host], Path::new(rng.pick(&["files/a", "files/dir/b", "manifest"])));
         let (vfs, root) = (disk.vfs(), disk.vfs().open_dir("/".as_ref()).unwrap());
         let names = root.names(&shelf(host).join("versions")).unwrap_or_default();
         let versions = names.iter().map(|name| name.to_str().unwrap().parse::<u64>().unwrap());
-        let file = |version| Some((version, root.attributes(&place(host, version).join(path)).ok()?));
+        let file =
+            |version| Some((version, root.attributes(&place(host, version).join(path)).ok()?));
         let files: Vec<_> = versions.filter_map(file).collect();
-        let Some(&(version, found)) = files.get(rng.below(files.len() as u64) as usize) else { return };
+        let Some(&(version, found)) = files.get(rng.below(files.len() as u64) as usize) else {
+            return;
+        };
         let (at, kind) = (place(host, version).join(path), rng.below(3));
         tracing::info!("damage {kind} to {} on {host}", at.display());
         match kind {
             0 => vfs.remove_file(&at).unwrap(),
             // Bit rot leaves the size and the time.
             1 if found.len > 0 => disk.flip(&at, rng.below(found.len) as usize, 1),
-            _ => vfs.open(&at, OpenMode::ReadWrite).unwrap().write_all_at(b"overwritten", 0).unwrap(),
+            _ => {
+                vfs.open(&at, OpenMode::ReadWrite).unwrap().write_all_at(b"overwritten", 0).unwrap()
+            }
         }
         // Other versions share the file.
-        let shared = files.iter().filter(|(other, it)| *other == version || (kind != 0 && it.id == found.id));
+        let shared = files
+            .iter()
+            .filter(|(other, it)| *other == version || (kind != 0 && it.id == found.id));
         self.damage.extend(shared.map(|(version, _)| (host.to_owned(), *version, path.to_owned())));
     }
 

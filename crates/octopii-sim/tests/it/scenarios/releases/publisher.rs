@@ -1,4 +1,5 @@
-//! The software of a publisher: random orders, each followed by an audit of the record and the holders.
+//! The software of a publisher: random orders, each followed by an audit of the record and the
+//! holders.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -37,7 +38,12 @@ pub(super) async fn run(machine: Machine, identity: Identity, world: Rc<World>) 
 }
 
 /// Puts, stages, uses or undoes a version.
-async fn act(machine: &Machine, releases: &Releases, world: &World, rng: &mut Rng) -> Result<(), Status> {
+async fn act(
+    machine: &Machine,
+    releases: &Releases,
+    world: &World,
+    rng: &mut Rng,
+) -> Result<(), Status> {
     let known: Vec<_> = world.model.lock().acknowledged.iter().rev().take(3).copied().collect();
     let kind = if known.len() < 2 { 0 } else { rng.below(8) };
     let begin = |build| Some(world.model.lock().begin_order(build));
@@ -45,7 +51,8 @@ async fn act(machine: &Machine, releases: &Releases, world: &World, rng: &mut Rn
         0..6 => {
             let (build, source) = write_source(machine, world, rng)?;
             let (put, is_staged) = (releases.put(NAME, source).keep(KEEP), kind >= 4);
-            let (order, put) = if is_staged { (None, put.stage()) } else { (begin(Some(build)), put) };
+            let (order, put) =
+                if is_staged { (None, put.stage()) } else { (begin(Some(build)), put) };
             let ended = put.await.map(|published| published.version());
             if let Ok(version) = ended {
                 let mut model = world.model.lock();
@@ -77,7 +84,11 @@ async fn act(machine: &Machine, releases: &Releases, world: &World, rng: &mut Rn
 }
 
 /// Writes a new build, or sometimes the last one again. Returns its number and its path.
-fn write_source(machine: &Machine, world: &World, rng: &mut Rng) -> Result<(usize, PathBuf), Status> {
+fn write_source(
+    machine: &Machine,
+    world: &World,
+    rng: &mut Rng,
+) -> Result<(usize, PathBuf), Status> {
     let builds = &mut world.model.lock().builds;
     if !rng.one_in(6) {
         let number = u8::try_from(builds.len()).unwrap();
@@ -97,7 +108,9 @@ fn write_source(machine: &Machine, world: &World, rng: &mut Rng) -> Result<(usiz
 async fn audit(releases: &Releases, world: &World) -> Result<Option<Release>, String> {
     let acknowledged = world.model.lock().acknowledged.clone();
     let release = match releases.status(NAME).await {
-        Err(error) if error.code == Code::NotFound && !acknowledged.is_empty() => return Err(error.message),
+        Err(error) if error.code == Code::NotFound && !acknowledged.is_empty() => {
+            return Err(error.message);
+        }
         Err(_) => return Ok(None),
         Ok(release) => release,
     };
@@ -108,7 +121,11 @@ async fn audit(releases: &Releases, world: &World) -> Result<Option<Release>, St
         && let Ok(later) = releases.status(NAME).await
     {
         for ((version, node), doubt) in doubts {
-            if later.versions().iter().any(|it| it.version() == version && it.holders().contains(&node)) {
+            if later
+                .versions()
+                .iter()
+                .any(|it| it.version() == version && it.holders().contains(&node))
+            {
                 return Err(format!("a holder has no durable copy: {doubt}"));
             }
         }
@@ -122,7 +139,8 @@ async fn conclude(releases: &Releases, world: &World) -> Outcome {
         sleep(POLL).await;
     }
     // `verify` reads only committed versions. That of a dead publisher must end with its lease.
-    while !releases.status(NAME).await.is_ok_and(|it| it.versions().iter().all(Version::committed)) {
+    while !releases.status(NAME).await.is_ok_and(|it| it.versions().iter().all(Version::committed))
+    {
         sleep(10 * POLL).await;
     }
     loop {

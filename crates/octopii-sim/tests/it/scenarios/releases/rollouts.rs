@@ -1,6 +1,8 @@
-//! Rollouts of good, failing, hanging and oversized versions, while machines die, links break and disks fill.
+//! Rollouts of good, failing, hanging and oversized versions, while machines die, links break and
+//! disks fill.
 //!
-//! `rollouts/model.rs` says what must hold during a rollout. After each one, every follower must serve the head.
+//! `rollouts/model.rs` says what must hold during a rollout. After each one, every follower must
+//! serve the head.
 
 mod model;
 mod software;
@@ -69,8 +71,12 @@ struct Run<'a> {
 
 pub(in crate::scenarios) fn run(seed: u64) -> Trace {
     let packet_faults = crate::scenarios::bad_network(seed);
-    let options =
-        Options { packet_faults, step: Duration::from_millis(10), kept_events: 0, ..Options::default() };
+    let options = Options {
+        packet_faults,
+        step: Duration::from_millis(10),
+        kept_events: 0,
+        ..Options::default()
+    };
     Scenario::run(seed, options, |scenario| {
         let _log = log();
         let mut run = Run::start(scenario);
@@ -102,18 +108,22 @@ impl<'a> Run<'a> {
         let world = Rc::new(World::default());
         for (name, id) in NODES.into_iter().zip(1..) {
             let identity = authority.issue(id).unwrap();
-            scenario.host(name, move |machine| node(machine, identity.clone(), Rc::default(), None));
+            scenario
+                .host(name, move |machine| node(machine, identity.clone(), Rc::default(), None));
         }
-        let follows =
-            authority.issue_with(10, PeerRole::Client, &Rights::default().with_follow(NAME)).unwrap();
+        let follows = authority
+            .issue_with(10, PeerRole::Client, &Rights::default().with_follow(NAME))
+            .unwrap();
         for name in FOLLOWERS {
             let identity = follows.clone();
             let model = Arc::clone(&world.model);
-            scenario
-                .host(name, move |machine| software::follower(machine, identity.clone(), Arc::clone(&model)));
+            scenario.host(name, move |machine| {
+                software::follower(machine, identity.clone(), Arc::clone(&model))
+            });
         }
-        let identity =
-            authority.issue_with(11, PeerRole::Client, &Rights::default().with_publish(NAME)).unwrap();
+        let identity = authority
+            .issue_with(11, PeerRole::Client, &Rights::default().with_publish(NAME))
+            .unwrap();
         let shared = Rc::clone(&world);
         scenario.host("operator", move |machine| {
             software::operator(machine, identity.clone(), Rc::clone(&shared))
@@ -151,7 +161,9 @@ impl<'a> Run<'a> {
         }
         self.request(Request::Put { build, batch: Some(batch), undoes_on_failure });
         let is_harmless = self.inject_fault(behaviour) && !is_full;
-        self.run_until("the rollout ends or halts", |world| world.state() != Some(RolloutState::Running));
+        self.run_until("the rollout ends or halts", |world| {
+            world.state() != Some(RolloutState::Running)
+        });
 
         let state = self.world.state();
         if behaviour != Behaviour::Good && self.world.model.lock().has_failed() {
@@ -160,10 +172,15 @@ impl<'a> Run<'a> {
         if behaviour == Behaviour::Good && is_harmless {
             assert_eq!(state, Some(RolloutState::Done), "{:?}", self.world.release);
         }
-        assert!(!(undoes_on_failure && state == Some(RolloutState::Halted)), "the rollout is not undone");
+        assert!(
+            !(undoes_on_failure && state == Some(RolloutState::Halted)),
+            "the rollout is not undone"
+        );
         match state {
             Some(RolloutState::Halted) => self.resolve_halt(behaviour, places),
-            Some(RolloutState::Undone | RolloutState::Cancelled) => assert_eq!(self.world.head(), before),
+            Some(RolloutState::Undone | RolloutState::Cancelled) => {
+                assert_eq!(self.world.head(), before)
+            }
             _ => {}
         }
         // The way back must not need any space.
@@ -174,7 +191,8 @@ impl<'a> Run<'a> {
         self.restore_disks();
     }
 
-    /// Causes a fault at some point of a rollout, and ends it. Returns whether a good version must pass all the same.
+    /// Causes a fault at some point of a rollout, and ends it. Returns whether a good version must
+    /// pass all the same.
     fn inject_fault(&mut self, behaviour: Behaviour) -> bool {
         let delay = self.rng.below(1500);
         self.run_for(delay);
@@ -190,7 +208,8 @@ impl<'a> Run<'a> {
             7 => self.request(Request::Undo),
             _ => return true,
         }
-        // After 30 s, a rollout goes on without a follower. A version that fails only there would then become the head.
+        // After 30 s, a rollout goes on without a follower. A version that fails only there would
+        // then become the head.
         let is_long = (3..6).contains(&kind) && self.rng.one_in(6) && !behaviour.hits_only(victim);
         let duration = if is_long { 34_000 } else { 200 + self.rng.below(1800) };
         self.run_for(duration);
@@ -247,7 +266,11 @@ impl<'a> Run<'a> {
 
     fn restore_disks(&self) {
         for name in NODES.into_iter().chain(FOLLOWERS) {
-            self.scenario.disk(name).set_capacity(if name == SMALL { 4 * PAYLOAD } else { 1 << 40 });
+            self.scenario.disk(name).set_capacity(if name == SMALL {
+                4 * PAYLOAD
+            } else {
+                1 << 40
+            });
         }
     }
 
@@ -259,7 +282,8 @@ impl<'a> Run<'a> {
             let followers = release.as_ref().map_or(&[][..], Release::followers);
             let has_confirmed =
                 followers.iter().filter(|it| it.current() == world.head() && it.ready()).count();
-            has_confirmed == FOLLOWERS.len() && world.head().is_some_and(|head| model.all_serve(head))
+            has_confirmed == FOLLOWERS.len()
+                && world.head().is_some_and(|head| model.all_serve(head))
         });
         self.world.model.lock().end_rollout();
     }

@@ -40,16 +40,21 @@ pub(super) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
             tree.insert(path, random_file(rng, len));
         }
     }
-    if let Some(Entry::File(_, large)) = tree.get_mut(Path::new("large")).filter(|_| rng.one_in(3)) {
+    if let Some(Entry::File(_, large)) = tree.get_mut(Path::new("large")).filter(|_| rng.one_in(3))
+    {
         large[rng.below(LARGE as u64) as usize] ^= 1;
     }
     if rng.one_in(2) {
         tree.retain(|path, _| !path.starts_with("any"));
         match rng.below(4) {
-            0 => tree.extend([("any".into(), Entry::Link(rng.pick(&["a", "dir", "/outside"]).into()))]),
+            0 => tree
+                .extend([("any".into(), Entry::Link(rng.pick(&["a", "dir", "/outside"]).into()))]),
             1 => tree.extend([("any".into(), random_file(rng, 100))]),
             2 => {
-                tree.extend([("any".into(), Entry::Directory(0o750)), ("any/d".into(), random_file(rng, 9))]);
+                tree.extend([
+                    ("any".into(), Entry::Directory(0o750)),
+                    ("any/d".into(), random_file(rng, 9)),
+                ]);
             }
             _ => {}
         }
@@ -62,7 +67,9 @@ pub(super) fn write(vfs: &dyn Vfs, root: &Path, tree: &Tree) -> io::Result<()> {
     vfs.create_dir_all(root)?;
     let (dir, time) = (vfs.open_dir(root)?, Some(Timestamp { seconds: 1000, nanoseconds: 0 }));
     tree.iter().try_for_each(|(path, entry)| match entry {
-        Entry::Directory(mode) => dir.create_dir(path).and_then(|()| dir.set_attributes(path, *mode, time)),
+        Entry::Directory(mode) => {
+            dir.create_dir(path).and_then(|()| dir.set_attributes(path, *mode, time))
+        }
         Entry::File(mode, content) => {
             dir.open(path, OpenMode::CreateNew)?.write_all_at(content, 0)?;
             dir.set_attributes(path, mode | 0o200, time)
@@ -80,7 +87,9 @@ fn read_below(dir: &dyn VfsDir, parent: &Path, tree: &mut Tree) -> io::Result<()
     for path in dir.names(parent)?.into_iter().map(|name| parent.join(name)) {
         let found = dir.attributes(&path)?;
         let entry = match found.kind {
-            EntryKind::Directory => read_below(dir, &path, tree).map(|()| Entry::Directory(found.mode))?,
+            EntryKind::Directory => {
+                read_below(dir, &path, tree).map(|()| Entry::Directory(found.mode))?
+            }
             EntryKind::Link => Entry::Link(dir.read_link(&path)?.into()),
             _ => {
                 let mut content = vec![0; found.len as usize];

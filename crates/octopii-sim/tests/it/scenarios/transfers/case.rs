@@ -98,10 +98,13 @@ impl Case {
             false => drop(source.insert(PathBuf::new(), random.file())),
         }
         let (mut older, mut moved) = random.older_copy(&source, options);
-        let changes = (0..random.rng.pick(&[0, 0, 1, 1, 3])).filter_map(|_| random.change(&source)).collect();
-        let faults = (0..random.rng.pick(&[0, 1, 1, 2])).filter_map(|_| random.fault(&source)).collect();
+        let changes =
+            (0..random.rng.pick(&[0, 0, 1, 1, 3])).filter_map(|_| random.change(&source)).collect();
+        let faults =
+            (0..random.rng.pick(&[0, 1, 1, 2])).filter_map(|_| random.fault(&source)).collect();
         let has_snapshot = is_tree && random.rng.one_in(3);
-        let snapshot = if has_snapshot { random.older_copy(&source, options).0 } else { Tree::new() };
+        let snapshot =
+            if has_snapshot { random.older_copy(&source, options).0 } else { Tree::new() };
         // A new snapshot often begins without a copy.
         if has_snapshot && random.rng.one_in(2) {
             (older, moved) = Default::default();
@@ -145,7 +148,8 @@ impl Generator {
             _ => &[0o777],
         });
         let owner = self.rng.pick(&[(0, 0), (33, 33), (1000, 100)]);
-        let modified = Timestamp { seconds: 1_700_000_000 + self.count as i64, nanoseconds: 987_654_321 };
+        let modified =
+            Timestamp { seconds: 1_700_000_000 + self.count as i64, nanoseconds: 987_654_321 };
         Entry { kind, content, metadata: Metadata { mode, owner, modified }, inode: self.count }
     }
 
@@ -194,7 +198,8 @@ impl Generator {
     }
 
     fn path(&mut self, tree: &Tree, fits: impl Fn(&Entry) -> bool) -> Option<PathBuf> {
-        let paths: Vec<_> = tree.iter().filter(|(_, entry)| fits(entry)).map(|(path, _)| path).collect();
+        let paths: Vec<_> =
+            tree.iter().filter(|(_, entry)| fits(entry)).map(|(path, _)| path).collect();
         (!paths.is_empty()).then(|| self.rng.pick(&paths).clone())
     }
 
@@ -219,10 +224,9 @@ impl Generator {
                 }
                 continue;
             }
-            if path
-                .parent()
-                .is_some_and(|dir| !(source[dir].is_dir() && older.get(dir).is_some_and(Entry::is_dir)))
-            {
+            if path.parent().is_some_and(|dir| {
+                !(source[dir].is_dir() && older.get(dir).is_some_and(Entry::is_dir))
+            }) {
                 continue;
             }
             let is_free = path.parent().is_some() && !path.ends_with(EXCLUDED);
@@ -261,7 +265,11 @@ impl Generator {
                 _ => entry.clone(),
             };
             if old.is_dir() && entry.is_dir() && self.rng.one_in(2) {
-                let extra = path.join(if self.rng.one_in(4) { EXCLUDED.to_owned() } else { self.new_name() });
+                let extra = path.join(if self.rng.one_in(4) {
+                    EXCLUDED.to_owned()
+                } else {
+                    self.new_name()
+                });
                 if !source.contains_key(&extra) {
                     older.insert(extra, self.file());
                 }
@@ -280,7 +288,8 @@ impl Generator {
             2 => {
                 let file = file?;
                 let mut saved = self.file_of(source[&file].content.len());
-                saved.metadata = Metadata { modified: saved.metadata.modified, ..source[&file].metadata };
+                saved.metadata =
+                    Metadata { modified: saved.metadata.modified, ..source[&file].metadata };
                 (file, Edit::Save(saved))
             }
             3 => (file?, Edit::Overwrite),
@@ -311,8 +320,9 @@ impl Generator {
     fn fault(&mut self, source: &Tree) -> Option<Fault> {
         let (entries, bytes) =
             (source.len() as u64, source.values().map(|it| it.content.len() as u64).sum::<u64>());
-        let mut inner =
-            |fits: fn(&Entry) -> bool| self.path(source, fits).filter(|path| path.parent().is_some());
+        let mut inner = |fits: fn(&Entry) -> bool| {
+            self.path(source, fits).filter(|path| path.parent().is_some())
+        };
         let (any, dir) = (inner(|entry| entry.kind != EntryKind::Link), inner(Entry::is_dir));
         let file = inner(|entry| entry.kind == EntryKind::File);
         let rng = &mut self.rng;

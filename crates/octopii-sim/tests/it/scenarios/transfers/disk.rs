@@ -1,7 +1,9 @@
-//! A layer on a [`SimDisk`] that shows every call to an observer. It keeps its own metadata and links, which include owners.
+//! A layer on a [`SimDisk`] that shows every call to an observer. It keeps its own metadata and
+//! links, which include owners.
 //!
-//! Metadata survives a power cut for sure only after a full sync. Each name of a file with hard links has its own copy
-//! of the content. That is exact as long as nobody writes to such a file, and a receiver never does.
+//! Metadata survives a power cut for sure only after a full sync. Each name of a file with hard
+//! links has its own copy of the content. That is exact as long as nobody writes to such a file,
+//! and a receiver never does.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::{
-    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, FileKind, FileVersion, LockGuard,
-    OpenMode, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer, read_file,
+    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, FileKind, FileVersion,
+    LockGuard, OpenMode, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode, VfsLayer, read_file,
 };
 use parking_lot::Mutex;
 
@@ -74,7 +76,8 @@ struct Inode {
 impl Table {
     fn tick(&mut self) -> Timestamp {
         self.clock += 1;
-        // The sender compares times with the real clock. A change must count as recent, whenever the test runs.
+        // The sender compares times with the real clock. A change must count as recent, whenever
+        // the test runs.
         Timestamp { seconds: 4_000_000_000 + self.clock, nanoseconds: 123_456_789 }
     }
 }
@@ -141,7 +144,9 @@ impl Mount {
         match entry.kind {
             EntryKind::Directory => self.create_dir(path),
             EntryKind::Link => self.create_link(path, OsStr::from_bytes(&entry.content)),
-            _ => VfsDir::open(self, path, OpenMode::CreateNew).unwrap().write_all_at(&entry.content, 0),
+            _ => VfsDir::open(self, path, OpenMode::CreateNew)
+                .unwrap()
+                .write_all_at(&entry.content, 0),
         }
         .unwrap();
         self.set_metadata(path, entry.metadata);
@@ -161,7 +166,8 @@ impl Mount {
     }
 
     pub(super) fn tree(&self, root: &Path) -> Tree {
-        let entry = |path: PathBuf| Some((path.strip_prefix(root).unwrap().to_owned(), self.entry(&path)?));
+        let entry =
+            |path: PathBuf| Some((path.strip_prefix(root).unwrap().to_owned(), self.entry(&path)?));
         self.paths(root).into_iter().filter_map(entry).collect()
     }
 
@@ -196,7 +202,9 @@ impl Mount {
         let number = table.copies.get(&number).copied().unwrap_or(number);
         if !table.inodes.contains_key(&number) {
             let new = Metadata { mode, owner: (0, 0), modified: table.tick() };
-            table.inodes.insert(number, Inode { kind, current: new, durable: new, changed: new.modified });
+            table
+                .inodes
+                .insert(number, Inode { kind, current: new, durable: new, changed: new.modified });
         }
         Ok((number, table.inodes[&number], len))
     }
@@ -225,7 +233,11 @@ impl Mount {
     }
 
     /// Runs a call that creates, replaces or removes the name `path`.
-    fn change_name<T>(&self, path: &Path, change: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    fn change_name<T>(
+        &self,
+        path: &Path,
+        change: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
         let path = self.begin(Call::Write, path)?;
         let result = change(&path)?;
         self.touch(self.find(path.parent().unwrap())?.0)?;
@@ -264,7 +276,8 @@ impl Mount {
     }
 }
 
-/// The file system for a node. [`Mount`] cannot be it, because both traits have methods with the same names.
+/// The file system for a node. [`Mount`] cannot be it, because both traits have methods with the
+/// same names.
 #[derive(Debug)]
 pub(super) struct FileSystem(pub(super) Mount);
 
@@ -393,7 +406,12 @@ impl VfsDir for Mount {
         self.change_name(path, |path| self.root.remove_dir(path))
     }
 
-    fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
+    fn set_attributes(
+        &self,
+        path: &Path,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> io::Result<()> {
         self.node(&below(&self.at, path))?.set_attributes(mode, modified)
     }
 
@@ -511,10 +529,18 @@ impl VfsFile for File {
     }
 
     fn version(&self) -> io::Result<FileVersion> {
-        let nanos = |time: Timestamp| i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds);
+        let nanos = |time: Timestamp| {
+            i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds)
+        };
         let Inode { current, changed, .. } = self.node.inode();
         let (modified_ns, changed_ns) = (nanos(current.modified), nanos(changed));
-        Ok(FileVersion { device: 1, inode: self.node.number, len: self.len()?, modified_ns, changed_ns })
+        Ok(FileVersion {
+            device: 1,
+            inode: self.node.number,
+            len: self.len()?,
+            modified_ns,
+            changed_ns,
+        })
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -543,6 +569,7 @@ impl VfsFile for File {
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.sync_data().map(|()| self.node.mount.sync_metadata(|number| number == self.node.number))
+        self.sync_data()
+            .map(|()| self.node.mount.sync_metadata(|number| number == self.node.number))
     }
 }

@@ -1,5 +1,5 @@
-//! Two sockets in one runtime. Its paused clock jumps to the next timer, so a timeout of minutes costs nothing. The
-//! network of a `Scenario` would take a step for each millisecond.
+//! Two sockets in one runtime. Its paused clock jumps to the next timer, so a timeout of minutes
+//! costs nothing. The network of a `Scenario` would take a step for each millisecond.
 
 use std::io;
 use std::net::SocketAddr;
@@ -48,9 +48,14 @@ pub(super) struct Socket {
 }
 
 /// Returns the sockets of two machines. A machine without power sends nothing.
-pub(super) fn connect(executor: &Executor, network: &Arc<Mutex<Network>>, power: [Power; 2]) -> [Socket; 2] {
+pub(super) fn connect(
+    executor: &Executor,
+    network: &Arc<Mutex<Network>>,
+    power: [Power; 2],
+) -> [Socket; 2] {
     let one_way = || {
-        let ((departures, mut in_flight), (arriving, arrivals)) = (unbounded_channel(), unbounded_channel());
+        let ((departures, mut in_flight), (arriving, arrivals)) =
+            (unbounded_channel(), unbounded_channel());
         executor.spawn(async move {
             while let Some((due, datagram)) = in_flight.recv().await {
                 sleep_until(due).await;
@@ -83,8 +88,14 @@ impl DatagramSocket for Socket {
         Ok(())
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
-        let Poll::Ready(Some(datagram)) = self.arrivals.lock().poll_recv(cx) else { return Poll::Pending };
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
+        let Poll::Ready(Some(datagram)) = self.arrivals.lock().poll_recv(cx) else {
+            return Poll::Pending;
+        };
         let len = datagram.len().min(buf.len());
         buf[..len].copy_from_slice(&datagram[..len]);
         Poll::Ready(Ok((len, self.peer)))

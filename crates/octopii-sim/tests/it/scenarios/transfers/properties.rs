@@ -10,7 +10,8 @@ use super::tree::{Entry, Metadata, Tree, is_hidden};
 
 pub(super) type Verdict = Result<(), String>;
 
-/// No name leads to partial content, or to content with a mode, an owner or a time that it never had.
+/// No name leads to partial content, or to content with a mode, an owner or a time that it never
+/// had.
 pub(super) fn name_is_whole(case: &Case, history: &History, path: &Path, found: &Entry) -> Verdict {
     // A directory gets its metadata after its entries.
     if found.is_dir() || is_hidden(path) {
@@ -21,7 +22,8 @@ pub(super) fn name_is_whole(case: &Case, history: &History, path: &Path, found: 
     let Metadata { mode, owner, modified } = found.metadata;
     // A file that has changed keeps its listed time, so that the next transfer compares it.
     let has_time = |version: &Entry| {
-        versions.iter().any(|other| other.metadata.modified == modified) || !keeps_time(case, version)
+        versions.iter().any(|other| other.metadata.modified == modified)
+            || !keeps_time(case, version)
     };
     let is_sent = |version: &&Entry| {
         found.has_content_of(version)
@@ -44,14 +46,16 @@ pub(super) fn name_is_whole(case: &Case, history: &History, path: &Path, found: 
     }
 }
 
-/// The receiver loses nothing that the source has, and nothing at all that it was not asked to remove.
+/// The receiver loses nothing that the source has, and nothing at all that it was not asked to
+/// remove.
 pub(super) fn nothing_is_lost(case: &Case, history: &History, copy: &Tree) -> Verdict {
     let History { versions, changes, .. } = history;
     let is_file = |tree: &Tree, path: &Path| tree.get(path).is_some_and(|entry| !entry.is_dir());
     for (path, old) in case.older.iter().filter(|(_, old)| !old.is_dir()) {
         let has_stayed = versions.iter().all(|tree| is_file(tree, path));
         // Also without `delete`, a directory replaces a file.
-        let is_spared = case.is_excluded(path) || !(case.options.delete || case.source.contains_key(path));
+        let is_spared =
+            case.is_excluded(path) || !(case.options.delete || case.source.contains_key(path));
         if has_stayed && !is_file(copy, path)
             || is_spared && copy.get(path).is_none_or(|it| !it.has_content_of(old))
         {
@@ -59,7 +63,11 @@ pub(super) fn nothing_is_lost(case: &Case, history: &History, copy: &Tree) -> Ve
         }
     }
     // The sender cannot know that what it cannot read is the new place of a file.
-    if case.faults.iter().any(|fault| matches!(fault, Fault::Unreadable(_) | Fault::SeemsRemoved(_))) {
+    if case
+        .faults
+        .iter()
+        .any(|fault| matches!(fault, Fault::Unreadable(_) | Fault::SeemsRemoved(_)))
+    {
         return Ok(());
     }
     let under_either = |old: &Path, new: &Path| match is_file(copy, old) || is_file(copy, new) {
@@ -68,7 +76,8 @@ pub(super) fn nothing_is_lost(case: &Case, history: &History, copy: &Tree) -> Ve
     };
     for (new, old) in &case.moved {
         // A hard link fails together with its first name.
-        let mut names = versions[0].iter().filter(|(_, entry)| entry.inode == versions[0][new].inode);
+        let mut names =
+            versions[0].iter().filter(|(_, entry)| entry.inode == versions[0][new].inode);
         if is_file(&case.source, new) && names.all(|(path, _)| is_untouched(versions, path)) {
             under_either(old, new)?;
         }
@@ -76,7 +85,10 @@ pub(super) fn nothing_is_lost(case: &Case, history: &History, copy: &Tree) -> Ve
     if let [change] = &changes[..]
         && let Edit::Rename(to) = &change.edit
     {
-        for old in case.source.keys().filter(|path| is_file(&case.source, path) && is_file(&case.older, path))
+        for old in case
+            .source
+            .keys()
+            .filter(|path| is_file(&case.source, path) && is_file(&case.older, path))
         {
             if let Ok(rest) = old.strip_prefix(&change.path)
                 && !case.is_excluded(old)
@@ -90,12 +102,16 @@ pub(super) fn nothing_is_lost(case: &Case, history: &History, copy: &Tree) -> Ve
     Ok(())
 }
 
-/// Without a fault, each file arrives in one of its versions, unless it is removed or changes while it is read.
+/// Without a fault, each file arrives in one of its versions, unless it is removed or changes while
+/// it is read.
 pub(super) fn live_files_arrive(case: &Case, history: &History, copy: &Tree) -> Verdict {
     let versions = &history.versions;
-    for (path, first) in versions[0].iter().filter(|(path, it)| !it.is_dir() && !case.is_excluded(path)) {
-        let names =
-            || versions[0].iter().filter(|(_, entry)| entry.inode == first.inode).map(|(path, _)| path);
+    for (path, first) in
+        versions[0].iter().filter(|(path, it)| !it.is_dir() && !case.is_excluded(path))
+    {
+        let names = || {
+            versions[0].iter().filter(|(_, entry)| entry.inode == first.inode).map(|(path, _)| path)
+        };
         let is_readable = |path| {
             versions.iter().all(|tree| tree.contains_key(path))
                 && !history.changed_after_opening.contains(path)
@@ -103,8 +119,10 @@ pub(super) fn live_files_arrive(case: &Case, history: &History, copy: &Tree) -> 
         };
         let is_missed =
             case.faults.iter().any(|fault| matches!(fault, Fault::MissedName(at, _) if at == path));
-        let has_arrived = |found: &Entry| versions.iter().any(|tree| found.has_content_of(&tree[path]));
-        // A hard link is sent as a reference to its first name, and fails if another file has taken that name.
+        let has_arrived =
+            |found: &Entry| versions.iter().any(|tree| found.has_content_of(&tree[path]));
+        // A hard link is sent as a reference to its first name, and fails if another file has taken
+        // that name.
         let is_saved = |name: &PathBuf| versions.iter().any(|tree| tree[name].inode != first.inode);
         let has_lost_first_name =
             || case.options.archive && names().next().is_some_and(|it| it != path && is_saved(it));
@@ -137,7 +155,10 @@ pub(super) fn is_equal(case: &Case, source: &Tree, copy: &Tree) -> Verdict {
                     || has.owner == wants.owner && first_name(copy) == first_name(source))
         });
         if !is_same {
-            return Err(format!("unequal: {path:?} is {:?}\n  the source has {wanted:?}", copy.get(path)));
+            return Err(format!(
+                "unequal: {path:?} is {:?}\n  the source has {wanted:?}",
+                copy.get(path)
+            ));
         }
     }
     let is_extra = |path: &&PathBuf| match case.options.delete {
@@ -154,9 +175,11 @@ pub(super) fn is_equal(case: &Case, source: &Tree, copy: &Tree) -> Verdict {
 /// The older snapshot has its entries, content and metadata from before the first transfer.
 pub(super) fn snapshot_is_intact(before: &Tree, now: &Tree) -> Verdict {
     match before.keys().chain(now.keys()).find(|path| before.get(*path) != now.get(*path)) {
-        Some(path) => {
-            Err(format!("changed snapshot: {path:?} is {:?}\n  it was {:?}", now.get(path), before.get(path)))
-        }
+        Some(path) => Err(format!(
+            "changed snapshot: {path:?} is {:?}\n  it was {:?}",
+            now.get(path),
+            before.get(path)
+        )),
         None => Ok(()),
     }
 }

@@ -43,7 +43,8 @@ pub(super) struct History {
 
 impl LiveSource {
     pub(super) fn new(case: &Arc<Case>, disk: &Disk, trace: &Trace) -> Self {
-        let history = History { versions: vec![disk.direct().tree(SOURCE.as_ref())], ..History::default() };
+        let history =
+            History { versions: vec![disk.direct().tree(SOURCE.as_ref())], ..History::default() };
         Self {
             case: Arc::clone(case),
             disk: disk.clone(),
@@ -74,8 +75,9 @@ impl LiveSource {
 fn edit(disk: &Mount, path: &Path, edit: &Edit) -> Option<()> {
     let only_name =
         || disk.status(path).ok().filter(|status| status.links == 1).and_then(|_| disk.entry(path));
-    let write =
-        |data: &[u8], at| disk.open(path, OpenMode::ReadWrite).unwrap().write_all_at(data, at).unwrap();
+    let write = |data: &[u8], at| {
+        disk.open(path, OpenMode::ReadWrite).unwrap().write_all_at(data, at).unwrap()
+    };
     match edit {
         Edit::Save(file) => {
             disk.entry(path.parent()?)?;
@@ -123,7 +125,9 @@ impl Observer for LiveSource {
             (Fault::Unreadable(at), Call::Open | Call::List) if at == path => {
                 Err(ErrorKind::PermissionDenied.into())
             }
-            (Fault::BadSector(at), Call::Read) if at == path => Err(io::Error::from_raw_os_error(EIO)),
+            (Fault::BadSector(at), Call::Read) if at == path => {
+                Err(io::Error::from_raw_os_error(EIO))
+            }
             (Fault::SeemsRemoved(at), Call::List) if at == path => Err(ErrorKind::NotFound.into()),
             _ => Ok(()),
         })
@@ -131,8 +135,9 @@ impl Observer for LiveSource {
 
     fn listed(&self, dir: &Path, names: &mut Vec<OsString>) {
         for fault in self.faults() {
-            let position =
-                |path: &Path| names.iter().position(|name| dir.join(name) == Path::new(SOURCE).join(path));
+            let position = |path: &Path| {
+                names.iter().position(|name| dir.join(name) == Path::new(SOURCE).join(path))
+            };
             match fault {
                 Fault::RepeatedName(path) => {
                     if let Some(at) = position(path) {
@@ -143,7 +148,11 @@ impl Observer for LiveSource {
                     if let Some(at) = position(path)
                         && !std::mem::replace(&mut self.history.lock().has_missed, true)
                     {
-                        self.apply(Change { after: 0, path: path.clone(), edit: Edit::Save(file.clone()) });
+                        self.apply(Change {
+                            after: 0,
+                            path: path.clone(),
+                            edit: Edit::Save(file.clone()),
+                        });
                         names.remove(at);
                     }
                 }
@@ -154,7 +163,8 @@ impl Observer for LiveSource {
 
     fn looked(&self, status: &mut Status) {
         for fault in self.faults() {
-            if let (Fault::LinkCount(links), EntryKind::Directory) = (fault, status.attributes.kind) {
+            if let (Fault::LinkCount(links), EntryKind::Directory) = (fault, status.attributes.kind)
+            {
                 status.links = *links;
             }
         }

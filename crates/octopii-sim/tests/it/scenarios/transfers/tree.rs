@@ -43,8 +43,14 @@ impl Entry {
 
 impl fmt::Debug for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, content, metadata: Metadata { mode, owner: (user, group), modified }, inode } = self;
-        let (len, start, time) = (content.len(), &content[..content.len().min(4)], modified.seconds);
+        let Self {
+            kind,
+            content,
+            metadata: Metadata { mode, owner: (user, group), modified },
+            inode,
+        } = self;
+        let (len, start, time) =
+            (content.len(), &content[..content.len().min(4)], modified.seconds);
         write!(
             f,
             "{kind:?} of {len} B {start:02x?}, mode {mode:o}, owner {user}:{group}, time {time}, inode {inode}"

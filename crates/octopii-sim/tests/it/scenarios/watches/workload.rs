@@ -1,4 +1,5 @@
-//! Writers and watches. A watch must return exactly the committed changes of its keys, and in the end all of them.
+//! Writers and watches. A watch must return exactly the committed changes of its keys, and in the
+//! end all of them.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -43,7 +44,8 @@ impl Record {
 
     fn first_change(&self, keys: &KeyRange, from: u64) -> Option<KvChange> {
         self.log.lock().unwrap().range(from..).find_map(|(&revision, events)| {
-            let events: Vec<_> = events.iter().filter(|event| keys.contains(&event.key)).cloned().collect();
+            let events: Vec<_> =
+                events.iter().filter(|event| keys.contains(&event.key)).cloned().collect();
             (!events.is_empty()).then_some(KvChange { revision, events })
         })
     }
@@ -58,7 +60,8 @@ pub(super) async fn run(
     is_client: bool,
 ) {
     let user = |name: &str| User { machine, kv, record, is_ending, rng: machine.rng(name) };
-    let watches = (0..if is_client { 4 } else { 2 }).map(|n| user(&format!("watch {n}")).watch_randomly());
+    let watches =
+        (0..if is_client { 4 } else { 2 }).map(|n| user(&format!("watch {n}")).watch_randomly());
     let following = async {
         let (mut user, mut from) = (user("follower"), 0);
         while is_client && let Some(first) = user.watch(PREFIX.into(), from, Pace::Prompt).await {
@@ -110,14 +113,18 @@ impl User<'_> {
         }
     }
 
-    /// Checks each item of one watch. If the watch is compacted, returns the first revision of the history.
+    /// Checks each item of one watch. If the watch is compacted, returns the first revision of the
+    /// history.
     async fn watch(&mut self, keys: KeyRange, mut from: u64, pace: Pace) -> Option<u64> {
         let mut watch = self.kv.watch(keys.clone()).from(from).await.unwrap();
         while !self.is_ending.get() || self.record.first_change(&keys, from).is_some() {
             let Ok(item) = timeout(Duration::from_millis(50), watch.next()).await else { continue };
             match item.expect("a watch ends with an error") {
                 Ok(change) => {
-                    self.machine.record(format_args!("watch gets revision {}", change.revision), &keys.start);
+                    self.machine.record(
+                        format_args!("watch gets revision {}", change.revision),
+                        &keys.start,
+                    );
                     assert_eq!(
                         Some(&change),
                         self.record.first_change(&keys, from).as_ref(),
@@ -129,7 +136,10 @@ impl User<'_> {
                 Err(WatchError::Compacted { first }) => {
                     // The history of a node has room for more changes than this.
                     let kept = self.record.log.lock().unwrap().range(first..).count();
-                    assert!(from < first && kept >= 3, "a watch from {from} is compacted before {first}");
+                    assert!(
+                        from < first && kept >= 3,
+                        "a watch from {from} is compacted before {first}"
+                    );
                     return Some(first);
                 }
                 Err(error) => panic!("{error}"),
@@ -160,7 +170,8 @@ impl User<'_> {
     }
 }
 
-/// The key-value store. It records the changes of the writers, which remove a key only after they have set it.
+/// The key-value store. It records the changes of the writers, which remove a key only after they
+/// have set it.
 pub(super) struct RecordingStore {
     machine: Machine,
     log: Log,
@@ -176,7 +187,8 @@ impl DiskStateMachine for RecordingStore {
                 Operation::Delete(keys) => Some(KvEvent { key: keys.start, value: None }),
                 Operation::Get(_) => None,
             });
-            let events: Vec<_> = events.filter(|event| event.key.starts_with(PREFIX.as_bytes())).collect();
+            let events: Vec<_> =
+                events.filter(|event| event.key.starts_with(PREFIX.as_bytes())).collect();
             if !events.is_empty() {
                 self.log.lock().unwrap().insert(state.revision(), events);
             }

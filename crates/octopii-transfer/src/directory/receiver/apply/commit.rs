@@ -1,17 +1,17 @@
 //! Makes thousands of files durable together.
 //!
-//! The receiver first writes files under hidden names. Then it syncs the whole file system, renames the
-//! files, and syncs again. The second sync makes the new names durable, including those of new directories.
-//! Only then does the receiver report the files.
+//! The receiver first writes files under hidden names. Then it syncs the whole file system, renames
+//! the files, and syncs again. The second sync makes the new names durable, including those of new
+//! directories. Only then does the receiver report the files.
 //!
-//! On a virtual machine with two cores, this takes 0.08 s for 10,000 files of 4 KiB. Separate syncs take
-//! 0.5 to 1.7 s, with up to 32 in parallel.
+//! On a virtual machine with two cores, this takes 0.08 s for 10,000 files of 4 KiB. Separate syncs
+//! take 0.5 to 1.7 s, with up to 32 in parallel.
 //!
-//! A sync of the whole file system is not reliable everywhere. The receiver then syncs each file before its
-//! rename, and each directory above it afterwards.
+//! A sync of the whole file system is not reliable everywhere. The receiver then syncs each file
+//! before its rename, and each directory above it afterwards.
 //!
-//! Large files share the syncs of small ones. A sync of their own would wait for the journal of all files beside
-//! them.
+//! Large files share the syncs of small ones. A sync of their own would wait for the journal of all
+//! files beside them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -59,8 +59,8 @@ impl Staged {
         Self { entry, at, path, bytes, metadata: None, is_link: false }
     }
 
-    /// Gives up the entry of a transfer that has ended. A file in a staging directory stays for [`Staging::abandon`], which
-    /// can keep it for resuming.
+    /// Gives up the entry of a transfer that has ended. A file in a staging directory stays for
+    /// [`Staging::abandon`], which can keep it for resuming.
     pub(crate) fn give_up(self, base: &DirHandle) {
         if self.at.parent() == self.path.parent() {
             discard(base, &self.at);
@@ -68,8 +68,8 @@ impl Staged {
     }
 }
 
-/// Verifies the files of a pack and writes them under hidden names, on up to `threads` threads. `entry_count` is the
-/// number of entries so far. Blocks.
+/// Verifies the files of a pack and writes them under hidden names, on up to `threads` threads.
+/// `entry_count` is the number of entries so far. Blocks.
 pub(crate) fn stage(
     root: &Root,
     awaited: &RequestedFiles,
@@ -87,19 +87,28 @@ pub(crate) fn stage(
             None => return Err(Malformed("a file was not requested").into()),
         }
     }
-    let write = |(_, wanted, content): &(u64, RequestedFile, Result<(Digest, Bytes), EntryFailure>)| {
-        let (digest, content) = content.as_ref().map_err(EntryFailure::clone)?;
-        if !is_small(wanted.size) {
-            return Err(EntryFailure::new(FailureReason::Limit, "too large for a pack"));
-        }
-        if content.len() as u64 != wanted.size || wanted.digest.is_some_and(|told| told != *digest) {
-            return Err(EntryFailure::new(FailureReason::Changed, "does not match its announcement"));
-        }
-        if Digest::of(content) != *digest {
-            return Err(EntryFailure::new(FailureReason::DigestMismatch, "was damaged in transit"));
-        }
-        write(root, wanted, content)
-    };
+    let write =
+        |(_, wanted, content): &(u64, RequestedFile, Result<(Digest, Bytes), EntryFailure>)| {
+            let (digest, content) = content.as_ref().map_err(EntryFailure::clone)?;
+            if !is_small(wanted.size) {
+                return Err(EntryFailure::new(FailureReason::Limit, "too large for a pack"));
+            }
+            if content.len() as u64 != wanted.size
+                || wanted.digest.is_some_and(|told| told != *digest)
+            {
+                return Err(EntryFailure::new(
+                    FailureReason::Changed,
+                    "does not match its announcement",
+                ));
+            }
+            if Digest::of(content) != *digest {
+                return Err(EntryFailure::new(
+                    FailureReason::DigestMismatch,
+                    "was damaged in transit",
+                ));
+            }
+            write(root, wanted, content)
+        };
     let mut settled = Vec::new();
     for (done, (entry, wanted, _)) in in_parallel(&files, threads, write).into_iter().zip(files) {
         match done {
@@ -146,7 +155,9 @@ fn create_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryFa
     let at = root.staging.beside(path);
     match node {
         Node::Link(target) => {
-            root.base.create_link(&at, OsStr::from_bytes(target)).map_err(failed("making a link"))?;
+            root.base
+                .create_link(&at, OsStr::from_bytes(target))
+                .map_err(failed("making a link"))?;
         }
         Node::Special(kind) => {
             root.base.create_special(&at, *kind).map_err(failed("making a special file"))?;
@@ -155,7 +166,8 @@ fn create_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryFa
     Ok(at)
 }
 
-/// One commit. It runs while the receiver writes further files, so it has its own handles to the root.
+/// One commit. It runs while the receiver writes further files, so it has its own handles to the
+/// root.
 pub(crate) struct Commit {
     base: DirHandle,
     base_path: PathBuf,
@@ -179,16 +191,19 @@ impl Commit {
         }
     }
 
-    /// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns. Blocks.
+    /// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns.
+    /// Blocks.
     ///
-    /// After an error, the state of all these entries is unknown, and the caller must not write to the directory again.
-    /// If the transfer ends meanwhile, no further entry is replaced, and only the others have an outcome.
+    /// After an error, the state of all these entries is unknown, and the caller must not write to
+    /// the directory again. If the transfer ends meanwhile, no further entry is replaced, and only
+    /// the others have an outcome.
     pub(crate) fn run(
         mut self,
         staged: Vec<Staged>,
         deferred: Vec<Deferred>,
     ) -> Result<Vec<Settled>, TransferError> {
-        self.steps(staged, deferred).map_err(|e| TransferError::store("syncing", &self.base_path, e))?;
+        self.steps(staged, deferred)
+            .map_err(|e| TransferError::store("syncing", &self.base_path, e))?;
         Ok(self.settled)
     }
 
@@ -213,7 +228,9 @@ impl Commit {
         let Some(metadata) = &file.metadata else { return Some(file) };
         if file.is_link {
             metadata.set_inode(|| self.base.open_inode(&file.at), &file.path);
-        } else if let Err(e) = metadata.set_on_hidden(&*self.base, &file.at, &file.path, &self.warnings) {
+        } else if let Err(e) =
+            metadata.set_on_hidden(&*self.base, &file.at, &file.path, &self.warnings)
+        {
             self.fail(file, failed("setting mode and time")(e));
             return None;
         }
@@ -224,7 +241,8 @@ impl Commit {
         if files.is_empty() {
             return Ok(());
         }
-        // A link cannot be opened, so the sync of its directory covers it. Small files are synced with their metadata.
+        // A link cannot be opened, so the sync of its directory covers it. Small files are synced
+        // with their metadata.
         let unsynced = files.iter().filter_map(|file| match file.is_link {
             true => file.at.parent(),
             false => file.metadata.is_some().then_some(file.at.as_path()),
@@ -256,7 +274,8 @@ impl Commit {
                 self.base.sync_entry(&path)?;
                 synced.insert(path.clone());
             }
-            let outcome = set.map(|()| EntryOutcome::Directory).map_err(failed("setting mode and time"));
+            let outcome =
+                set.map(|()| EntryOutcome::Directory).map_err(failed("setting mode and time"));
             self.settled.push(Settled { entry, path, outcome });
         }
         Ok(synced)
@@ -270,7 +289,8 @@ impl Commit {
         let mut above = BTreeSet::new();
         for entry in self.settled.iter().filter(|entry| entry.outcome.is_ok()) {
             // The name of the root is durable already.
-            let mut dirs = entry.path.ancestors().skip(1).filter(|dir| dir.starts_with(&self.staging.root));
+            let mut dirs =
+                entry.path.ancestors().skip(1).filter(|dir| dir.starts_with(&self.staging.root));
             while dirs.next().is_some_and(|dir| above.insert(dir)) {}
         }
         above.retain(|dir| !synced.contains(*dir));
@@ -290,8 +310,8 @@ impl Commit {
     }
 }
 
-/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the directories, or none if the
-/// transfer has ended.
+/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the
+/// directories, or none if the transfer has ended.
 fn create_hard_links(
     base: &DirHandle,
     deferred: Vec<Deferred>,
@@ -327,8 +347,8 @@ fn create_hard_links(
     closing
 }
 
-/// Removes a file that will not be renamed. If this fails, the next transfer to the same directory removes
-/// it.
+/// Removes a file that will not be renamed. If this fails, the next transfer to the same directory
+/// removes it.
 pub(crate) fn discard(base: &DirHandle, at: &Path) {
     if let Err(e) = base.remove_file(at) {
         tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");

@@ -56,10 +56,15 @@ impl Applier {
             });
         };
         let is_absent = parent.tick_off(&listed.name, &mut self.extras)?;
-        Ok(Surroundings { parent: parent.state, is_absent, similar: parent.similar.add(&listed.name) })
+        Ok(Surroundings {
+            parent: parent.state,
+            is_absent,
+            similar: parent.similar.add(&listed.name),
+        })
     }
 
-    /// Notes that the entry exists under a name that the listing lacks. Nothing beside it is then removed.
+    /// Notes that the entry exists under a name that the listing lacks. Nothing beside it is then
+    /// removed.
     pub(crate) fn note_alias(&mut self, listed: &Listed) {
         self.dirs[listed.depth].has_alias = true;
     }
@@ -76,7 +81,8 @@ impl Applier {
         }
     }
 
-    /// Follows the manifest into a directory without entering it. Does nothing for another entry, or an entered directory.
+    /// Follows the manifest into a directory without entering it. Does nothing for another entry,
+    /// or an entered directory.
     pub(super) fn pass_over(&mut self, listed: &Listed, state: DirState) {
         let above = if listed.is_root() { 0 } else { listed.depth + 1 };
         if listed.is_directory() && self.dirs.len() == above {
@@ -91,7 +97,8 @@ impl Applier {
         prunes: bool,
     ) -> Result<(), EntryFailure> {
         let Place { root, listed, .. } = place;
-        let mut dir = if listed.is_root() { self.open_root(root) } else { self.create_or_open(place)? };
+        let mut dir =
+            if listed.is_root() { self.open_root(root) } else { self.create_or_open(place)? };
         if !self.open.dry_run
             && let Some(setter) = &setter
             && let Some(inode) = &listed.inode
@@ -114,7 +121,8 @@ impl Applier {
         end: DirEnd,
         page: &mut PageResult,
     ) -> Result<Verdict, TransferError> {
-        let mut dir = self.dirs.pop().ok_or(TransferError::Protocol("more ends than directories"))?;
+        let mut dir =
+            self.dirs.pop().ok_or(TransferError::Protocol("more ends than directories"))?;
         dir.end_pruning(&root.base, end.is_incomplete, &mut self.extras)?;
         if matches!(dir.state, DirState::Refused | DirState::Imagined) {
             return Ok(Verdict::Noted);
@@ -183,14 +191,16 @@ impl Applier {
             return Ok(dir);
         };
         if self.overlap.is_source(&*root.base, path, &found) {
-            let why = "at the receiver, this directory is the source itself: choose another destination";
+            let why =
+                "at the receiver, this directory is the source itself: choose another destination";
             return Err(EntryFailure::new(FailureReason::NameConflict, why));
         }
         root.enter(path, &found).map_err(failed("opening it"))?;
         Ok(self.open_dir(path, DirState::Existing, &found))
     }
 
-    /// Creates a directory, also in place of a file or a link. Returns the attributes of a directory that exists already.
+    /// Creates a directory, also in place of a file or a link. Returns the attributes of a
+    /// directory that exists already.
     fn create(&self, place: &Place<'_>) -> Result<Option<Attributes>, EntryFailure> {
         let base = place.base();
         let path = &place.listed.path;

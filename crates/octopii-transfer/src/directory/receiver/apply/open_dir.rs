@@ -92,11 +92,14 @@ impl OpenDir {
     pub(super) fn begin_pruning(&mut self, names: Names, order: Order) {
         self.present = match order {
             Order::ByName => Present::InOrder(names.peekable()),
-            Order::DirectoriesLast => Present::Unordered(names.filter(|name| can_be_listed(name)).collect()),
+            Order::DirectoriesLast => {
+                Present::Unordered(names.filter(|name| can_be_listed(name)).collect())
+            }
         };
     }
 
-    /// Takes a `listed` name out of those to remove. Returns whether the directory is known to lack it.
+    /// Takes a `listed` name out of those to remove. Returns whether the directory is known to lack
+    /// it.
     pub(super) fn tick_off(
         &mut self,
         listed: &[u8],
@@ -107,14 +110,16 @@ impl OpenDir {
             Present::Unknown => Ok(false),
             Present::Unordered(names) => Ok(!names.remove(listed)),
             Present::InOrder(names) => {
-                let passed = iter::from_fn(|| names.next_if(|name| name.as_bytes() < listed.as_bytes()));
+                let passed =
+                    iter::from_fn(|| names.next_if(|name| name.as_bytes() < listed.as_bytes()));
                 add_unlisted(&self.path, passed, extras)?;
                 Ok(names.next_if(|name| name == listed).is_none())
             }
         }
     }
 
-    /// Adds the remaining names to `extras`, and takes back those that the source can have after all.
+    /// Adds the remaining names to `extras`, and takes back those that the source can have after
+    /// all.
     pub(super) fn end_pruning(
         &mut self,
         base: &DirHandle,
@@ -124,7 +129,11 @@ impl OpenDir {
         match std::mem::replace(&mut self.present, Present::Unknown) {
             Present::InOrder(names) => add_unlisted(&self.path, names, extras)?,
             Present::Unordered(names) if !is_incomplete && !self.has_alias => {
-                extras.insert(self.earlier_extras, &self.path, in_removal_order(base, &self.path, names))?;
+                extras.insert(
+                    self.earlier_extras,
+                    &self.path,
+                    in_removal_order(base, &self.path, names),
+                )?;
             }
             Present::Unordered(_) | Present::Unknown => {}
         }
@@ -148,7 +157,8 @@ fn add_unlisted(
     names.filter(|name| can_be_listed(name)).try_for_each(|name| extras.add(&dir.join(name)))
 }
 
-/// A manifest contains no longer names, so the source may have them. Hidden files are Octopii's own.
+/// A manifest contains no longer names, so the source may have them. Hidden files are Octopii's
+/// own.
 fn can_be_listed(name: &OsStr) -> bool {
     name.len() <= MAX_NAME && !is_own_name(name.as_bytes())
 }
@@ -172,8 +182,12 @@ mod tests {
     /// A unit test, because many file systems do not support names over 255 bytes.
     #[test]
     fn names_over_the_limit_are_not_removed() {
-        let names =
-            ["a".repeat(MAX_NAME + 1), "a".repeat(MAX_NAME), "b".into(), format!("{TEMPORARY_PREFIX}x")];
+        let names = [
+            "a".repeat(MAX_NAME + 1),
+            "a".repeat(MAX_NAME),
+            "b".into(),
+            format!("{TEMPORARY_PREFIX}x"),
+        ];
         let present: Names = names.iter().map(Into::into).collect();
         let mut extras = UnlistedPaths::default();
         let mut level = OpenDir::new(PathBuf::from("t"), DirState::Existing, &extras);

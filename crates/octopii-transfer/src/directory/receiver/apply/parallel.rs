@@ -1,4 +1,5 @@
-//! Spreads the files of a pack over a few threads. Creating a file mostly waits for the kernel, on one core.
+//! Spreads the files of a pack over a few threads. Creating a file mostly waits for the kernel, on
+//! one core.
 //!
 //! The threads end with the call. No write can therefore outlast the lock of the directory.
 

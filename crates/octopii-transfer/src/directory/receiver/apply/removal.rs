@@ -22,9 +22,11 @@ use crate::protocol::transfer_activity::TransferActivity;
 use crate::warnings::Warnings;
 use crate::{EntryOutcome, FailureCode, FailureReason, TransferError};
 
-/// A removal in progress. It resolves all paths below the base and never follows links. All methods block.
+/// A removal in progress. It resolves all paths below the base and never follows links. All methods
+/// block.
 ///
-/// If it is dropped early, directories can have a different mode and time. The next transfer corrects them.
+/// If it is dropped early, directories can have a different mode and time. The next transfer
+/// corrects them.
 #[derive(Debug)]
 pub(crate) struct Removal {
     base: DirHandle,
@@ -44,7 +46,8 @@ pub(crate) struct Removal {
     /// First error of such a sync.
     failed_sync: Option<io::Error>,
     rules: Arc<dyn Rules>,
-    /// Whether this removal only counts. The rules would take each entry as removed, so they are not asked.
+    /// Whether this removal only counts. The rules would take each entry as removed, so they are
+    /// not asked.
     is_counting: bool,
 }
 
@@ -61,7 +64,8 @@ struct EmptiedDir {
 }
 
 impl Removal {
-    /// Removes `todo`, except excluded entries, the source itself, and partial files that other transfers are writing.
+    /// Removes `todo`, except excluded entries, the source itself, and partial files that other
+    /// transfers are writing.
     pub(crate) fn new(
         base: DirHandle,
         staging: Arc<Staging>,
@@ -88,8 +92,8 @@ impl Removal {
         }
     }
 
-    /// Counts the entries to remove, and fails if there are more than `most` with those that the transfer has
-    /// `removed` before. Changes nothing.
+    /// Counts the entries to remove, and fails if there are more than `most` with those that the
+    /// transfer has `removed` before. Changes nothing.
     pub(crate) fn limited(self, most: u64, removed: u64) -> Result<Self, TransferError> {
         let view = Arc::new(ReadOnlyDir::new(Arc::clone(&self.base)));
         let mut counting = Self::new(
@@ -106,7 +110,8 @@ impl Removal {
         while let Some((_, outcome)) = counting.next() {
             count += u64::from(outcome.is_ok());
             if count > most {
-                let what = if removed == 0 { "nothing was" } else { "only replaced directories were" };
+                let what =
+                    if removed == 0 { "nothing was" } else { "only replaced directories were" };
                 let message = format!(
                     "{what} removed, because the number of entries to remove is over the limit of {most}: \
                      check the source, or raise the limit"
@@ -119,8 +124,8 @@ impl Removal {
         Ok(Self { allowed: most.saturating_sub(removed), ..self })
     }
 
-    /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end, and fails if the transfer has ended
-    /// before that.
+    /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end, and
+    /// fails if the transfer has ended before that.
     pub(crate) fn step(&mut self, most: usize) -> Result<Vec<(PathBuf, Outcome)>, TransferError> {
         let outcomes: Vec<_> = std::iter::from_fn(|| self.next()).take(most).collect();
         if outcomes.is_empty() {
@@ -160,7 +165,8 @@ impl Removal {
                 },
                 None => {
                     let path = self.todo.next()?;
-                    let removed = self.save_parent(&path).and_then(|()| self.remove_or_enter(&path));
+                    let removed =
+                        self.save_parent(&path).and_then(|()| self.remove_or_enter(&path));
                     (path, removed)
                 }
             };
@@ -173,8 +179,8 @@ impl Removal {
         }
     }
 
-    /// Removes a file or link and returns true. For a directory, starts to remove its content and returns
-    /// false. Keeps excluded entries and returns false.
+    /// Removes a file or link and returns true. For a directory, starts to remove its content and
+    /// returns false. Keeps excluded entries and returns false.
     fn remove_or_enter(&mut self, path: &Path) -> io::Result<bool> {
         let status = self.base.status(path)?;
         let found = status.attributes;
@@ -182,11 +188,14 @@ impl Removal {
         let below = path.strip_prefix(&self.staging.root).unwrap_or(path);
         // A link can lead to the directory that the sender excludes.
         let can_be_directory = is_directory || found.kind == EntryKind::Link;
-        let is_excluded =
-            self.exclude.matches(below, is_directory) || self.exclude.matches(below, can_be_directory);
+        let is_excluded = self.exclude.matches(below, is_directory)
+            || self.exclude.matches(below, can_be_directory);
         let is_inner = !self.emptying.is_empty();
-        let is_protected = || !self.is_counting && self.rules.protects(&self.base, path, &status, is_inner);
-        if is_excluded || is_protected() || is_directory && self.overlap.is_source(&*self.base, path, &found)
+        let is_protected =
+            || !self.is_counting && self.rules.protects(&self.base, path, &status, is_inner);
+        if is_excluded
+            || is_protected()
+            || is_directory && self.overlap.is_source(&*self.base, path, &found)
         {
             self.keep_parent();
             return Ok(false);
@@ -204,7 +213,9 @@ impl Removal {
         self.make_writable(path, &found)?;
         let names = self.base.list(path).inspect_err(|_| self.restore_attributes(path, &status))?;
         let names = match self.rules.conventions().order {
-            Order::DirectoriesLast => Names::default().chain(in_removal_order(&self.base, path, names)),
+            Order::DirectoriesLast => {
+                Names::default().chain(in_removal_order(&self.base, path, names))
+            }
             Order::ByName => names.chain(Vec::new()),
         };
         let stays = self.exclude.is_searched(below);
@@ -213,7 +224,8 @@ impl Removal {
         Ok(false)
     }
 
-    /// Removes one entry and returns true, if the limit allows it. Other programs can add entries after the count.
+    /// Removes one entry and returns true, if the limit allows it. Other programs can add entries
+    /// after the count.
     fn within_limit(&mut self, path: &Path, found: &Status) -> io::Result<bool> {
         let allowed = self.allowed.checked_sub(1).ok_or_else(|| io::Error::other(LimitReached))?;
         let remove = || match found.attributes.kind {
@@ -231,7 +243,8 @@ impl Removal {
         Ok(is_removed)
     }
 
-    /// Makes the removals in a directory that stays durable, unless `finish` syncs the whole file system.
+    /// Makes the removals in a directory that stays durable, unless `finish` syncs the whole file
+    /// system.
     fn sync_remaining(&mut self, dir: &Path) {
         if self.syncs_each && self.failed_sync.is_none() {
             self.failed_sync =
@@ -246,8 +259,8 @@ impl Removal {
         }
     }
 
-    /// Restores the attributes of a directory that could not be removed. Only logs errors, because the failed
-    /// removal is reported anyway.
+    /// Restores the attributes of a directory that could not be removed. Only logs errors, because
+    /// the failed removal is reported anyway.
     fn restore_attributes(&self, dir: &Path, before: &Status) {
         let Attributes { mode, modified, .. } = before.attributes;
         let restores_time = self.rules.conventions().restored_times == RestoredTimes::All;
@@ -274,8 +287,8 @@ impl Removal {
         }
     }
 
-    /// Restores modes and times of directories, and makes all removals durable. Returns the directories that
-    /// could not be restored.
+    /// Restores modes and times of directories, and makes all removals durable. Returns the
+    /// directories that could not be restored.
     pub(crate) fn finish(mut self, warnings: &Warnings) -> io::Result<Vec<(PathBuf, Outcome)>> {
         let mut outcomes = Vec::new();
         for (path, found) in std::mem::take(&mut self.parents).into_iter().rev() {
@@ -299,8 +312,8 @@ impl Removal {
     }
 }
 
-/// Sorts names in `dir` as rsync removes them: directories first, and each kind backwards. With a limit, the order
-/// decides what stays. Blocks.
+/// Sorts names in `dir` as rsync removes them: directories first, and each kind backwards. With a
+/// limit, the order decides what stays. Blocks.
 pub(crate) fn in_removal_order(
     base: &DirHandle,
     dir: &Path,
@@ -308,8 +321,12 @@ pub(crate) fn in_removal_order(
 ) -> Vec<OsString> {
     let mut names = Vec::from_iter(names);
     names.sort_by_cached_key(|name| {
-        let is_directory = base.attributes(&dir.join(name)).is_ok_and(|it| it.kind == EntryKind::Directory);
-        Reverse((is_directory, [name.as_encoded_bytes(), if is_directory { b"/" } else { b"" }].concat()))
+        let is_directory =
+            base.attributes(&dir.join(name)).is_ok_and(|it| it.kind == EntryKind::Directory);
+        Reverse((
+            is_directory,
+            [name.as_encoded_bytes(), if is_directory { b"/" } else { b"" }].concat(),
+        ))
     });
     names
 }

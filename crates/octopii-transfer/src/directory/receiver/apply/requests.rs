@@ -29,7 +29,8 @@ pub(crate) struct Requests {
     /// Whether a moved file can take no space, because the transfer removes its old name.
     may_link: bool,
     wanted_bytes: u64,
-    /// For each mount, the bytes that remain when all requested files have replaced their older versions.
+    /// For each mount, the bytes that remain when all requested files have replaced their older
+    /// versions.
     rooms: BTreeMap<Option<PathBuf>, u64>,
     pub(crate) awaited: Arc<RequestedFiles>,
     /// Whether a requested file has had a basis in an older snapshot.
@@ -73,10 +74,16 @@ impl Requests {
     ) -> Result<(), EntryFailure> {
         self.wanted_bytes -= listed.size;
         let counted = if is_small(listed.size) { listed.size } else { 0 };
-        self.request(root, entry, RequestedFile { size, digest: None, has_grown: true, ..listed }, counted)
+        self.request(
+            root,
+            entry,
+            RequestedFile { size, digest: None, has_grown: true, ..listed },
+            counted,
+        )
     }
 
-    /// Requests a file, if the limits of the policy allow it and it can fit. It will free `freed` bytes.
+    /// Requests a file, if the limits of the policy allow it and it can fit. It will free `freed`
+    /// bytes.
     pub(super) fn request(
         &mut self,
         root: &Root,
@@ -90,7 +97,10 @@ impl Requests {
             return Err(EntryFailure::new(FailureReason::Limit, why));
         };
         // A large file can have holes, or a partial file. Its offer shows how much space it needs.
-        if is_small(wanted.size) || self.is_dry_run || wanted.size > self.service.options.max_sparse_size {
+        if is_small(wanted.size)
+            || self.is_dry_run
+            || wanted.size > self.service.options.max_sparse_size
+        {
             let mount = root.staging.mount_of(&wanted.path);
             let may_free = self.may_link || self.awaited.are_in_progress();
             let mut room = self.rooms.get(&mount).copied().unwrap_or(0);
@@ -119,21 +129,29 @@ impl Requests {
         Ok(())
     }
 
-    /// Takes those files out of `pack` that must wait until earlier ones have replaced their older versions. Fails
-    /// a file that does not fit, if no space can become free.
+    /// Takes those files out of `pack` that must wait until earlier ones have replaced their older
+    /// versions. Fails a file that does not fit, if no space can become free.
     pub(crate) fn postpone(&self, root: &Root, pack: &mut Vec<Unpacked>) -> Vec<Unpacked> {
         let mut may_free = self.awaited.are_in_progress();
         let mut measured = None;
         for (at, Unpacked { entry, content }) in pack.iter_mut().enumerate() {
-            let Some(wanted) = self.awaited.get(*entry).filter(|it| content.is_ok() && is_small(it.size))
+            let Some(wanted) =
+                self.awaited.get(*entry).filter(|it| content.is_ok() && is_small(it.size))
             else {
                 continue;
             };
             let mount = root.staging.mount_of(&wanted.path);
             measured.take_if(|(known, _)| *known != mount);
-            match &mut measured.get_or_insert_with(|| (mount.clone(), self.room(root, mount.as_deref()))).1 {
-                Ok(room) if may_free && wanted.size + OVERHEAD > *room => return pack.split_off(at),
-                Ok(room) if wanted.size > *room => *content = Err(self.lack_of_space(wanted.size, *room)),
+            match &mut measured
+                .get_or_insert_with(|| (mount.clone(), self.room(root, mount.as_deref())))
+                .1
+            {
+                Ok(room) if may_free && wanted.size + OVERHEAD > *room => {
+                    return pack.split_off(at);
+                }
+                Ok(room) if wanted.size > *room => {
+                    *content = Err(self.lack_of_space(wanted.size, *room))
+                }
                 Ok(room) => {
                     *room = room.saturating_sub(wanted.size + OVERHEAD);
                     may_free = true;
@@ -146,8 +164,11 @@ impl Requests {
 
     /// Returns the free space of a mount beyond the reserve, in bytes.
     pub(crate) fn room(&self, root: &Root, mount: Option<&Path>) -> Result<u64, EntryFailure> {
-        let free = self.service.vfs.free_space(&root.base_path.join(mount.unwrap_or(Path::new(""))));
-        Ok(free.map_err(failed("asking the free space"))?.saturating_sub(self.service.options.min_free_space))
+        let free =
+            self.service.vfs.free_space(&root.base_path.join(mount.unwrap_or(Path::new(""))));
+        Ok(free
+            .map_err(failed("asking the free space"))?
+            .saturating_sub(self.service.options.min_free_space))
     }
 
     fn lack_of_space(&self, size: u64, room: u64) -> EntryFailure {

@@ -21,7 +21,8 @@ impl Sweeper {
     /// Cleans up the interrupted directories in `dir`. Keeps the partial files that can be resumed.
     pub(crate) fn sweep_trees(&self, dir: &Path) {
         use io::ErrorKind::{NotFound, PermissionDenied, Unsupported};
-        // Without directory handles, the file system cannot receive directories. There is nothing to remove.
+        // Without directory handles, the file system cannot receive directories. There is nothing
+        // to remove.
         if let Err(e) = self.try_sweep_trees(dir)
             && !matches!(e.kind(), NotFound | PermissionDenied | Unsupported)
         {
@@ -55,7 +56,11 @@ impl Sweeper {
                 if !found.files.is_empty() {
                     with_write_access(base, parent, || remove_files(base, &found.files))?;
                 }
-                found.dirs.iter().filter(|staging| staging.ends_with(&own)).try_for_each(sweep_staging)
+                found
+                    .dirs
+                    .iter()
+                    .filter(|staging| staging.ends_with(&own))
+                    .try_for_each(sweep_staging)
             });
             report(&root, swept);
         }
@@ -81,8 +86,8 @@ pub(crate) struct Leftovers {
     pub(crate) dirs: Vec<PathBuf>,
 }
 
-/// Calls `found` for each directory below `root` that has hidden files. Skips directories that it cannot read,
-/// and those that another transfer is receiving.
+/// Calls `found` for each directory below `root` that has hidden files. Skips directories that it
+/// cannot read, and those that another transfer is receiving.
 pub(crate) fn search(
     base: &dyn VfsDir,
     root: &Path,
@@ -96,17 +101,23 @@ pub(crate) fn search(
         for name in names {
             let path = dir.join(&name);
             let name = name.as_bytes();
-            let is_directory = base.attributes(&path).is_ok_and(|found| found.kind == EntryKind::Directory);
+            let is_directory =
+                base.attributes(&path).is_ok_and(|found| found.kind == EntryKind::Directory);
             match (is_own_name(name), is_directory) {
-                (true, true) if name.starts_with(STAGING_PREFIX.as_bytes()) => hidden.dirs.push(path),
-                (true, false) if name.ends_with(TEMPORARY_SUFFIX.as_bytes()) => hidden.files.push(path),
+                (true, true) if name.starts_with(STAGING_PREFIX.as_bytes()) => {
+                    hidden.dirs.push(path)
+                }
+                (true, false) if name.ends_with(TEMPORARY_SUFFIX.as_bytes()) => {
+                    hidden.files.push(path)
+                }
                 (false, true) if path.as_os_str().len() <= MAX_NAME + 1 + MAX_DIRECTORY_PATH => {
                     below.push(path);
                 }
                 _ => {}
             }
         }
-        let is_locked = |dir| base.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
+        let is_locked =
+            |dir| base.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
         if dir != root && !hidden.dirs.is_empty() && is_locked(&dir) {
             continue;
         }
@@ -127,7 +138,8 @@ pub(crate) fn with_write_access(
 ) -> io::Result<()> {
     // The transfer has reported attributes that the file system refuses.
     let set = |mode, time| {
-        base.set_attributes(dir, mode, time).or_else(|e| if is_refusal(&e) { Ok(()) } else { Err(e) })
+        base.set_attributes(dir, mode, time)
+            .or_else(|e| if is_refusal(&e) { Ok(()) } else { Err(e) })
     };
     let before = base.attributes(dir)?;
     if before.mode & 0o700 != 0o700 {
@@ -156,10 +168,12 @@ pub(crate) fn remove_hidden_dir(base: &dyn VfsDir, dir: &Path) -> io::Result<()>
     }
 }
 
-/// Removes the complete files in a staging directory, but not the partial ones, which can be resumed.
+/// Removes the complete files in a staging directory, but not the partial ones, which can be
+/// resumed.
 pub(crate) fn remove_complete_files(base: &dyn VfsDir, dir: &Path) -> io::Result<()> {
-    let is_complete =
-        |name: &OsStr| name != "lock" && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p'));
+    let is_complete = |name: &OsStr| {
+        name != "lock" && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p'))
+    };
     let mut complete = if_present(base.list(dir))?.filter(|name| is_complete(name));
     complete.try_for_each(|name| if_present(base.remove_file(&dir.join(name))))
 }

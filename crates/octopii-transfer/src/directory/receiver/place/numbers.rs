@@ -1,7 +1,8 @@
-//! Index of the numbered copies of one directory. With it, a transfer need not look at the copies of other sources.
+//! Index of the numbered copies of one directory. With it, a transfer need not look at the copies
+//! of other sources.
 //!
-//! The index is a file in the state directory, with the owner of number n in slot n. It only saves time, and is not
-//! synced: the receiver looks at every copy without a valid slot.
+//! The index is a file in the state directory, with the owner of number n in slot n. It only saves
+//! time, and is not synced: the receiver looks at every copy without a valid slot.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -56,7 +57,8 @@ impl<'a> Numbers<'a> {
         })
     }
 
-    /// Records the owner of a numbered copy. The name without a number has no slot: every transfer looks at it.
+    /// Records the owner of a numbered copy. The name without a number has no slot: every transfer
+    /// looks at it.
     pub(crate) fn note(&self, n: u64, owner: &Owner) {
         let Some(path) = self.path.as_ref().filter(|_| n > 0) else { return };
         let record = owner.encode();

@@ -28,18 +28,19 @@ pub(crate) struct Owner {
     pub(crate) inode: u64,
     /// Creation time of the directory. The default if the file system does not record it.
     pub(crate) created: Timestamp,
-    /// Without a creation time: hashes of name, size and time of the directory and its first entries, after the
-    /// last complete transfer. Unused ones are 0.
+    /// Without a creation time: hashes of name, size and time of the directory and its first
+    /// entries, after the last complete transfer. Unused ones are 0.
     pub(crate) samples: [u64; SAMPLES],
-    /// Whether only the inode has shown once that this is the recorded directory. Nothing is removed from it.
+    /// Whether only the inode has shown once that this is the recorded directory. Nothing is
+    /// removed from it.
     pub(crate) is_doubtful: bool,
     pub(crate) source: [u8; 32],
     pub(crate) origin: Origin,
     /// Node that created the directory. Unlike the source, its identity is verified.
     pub(crate) node: NodeId,
     pub(crate) complete: bool,
-    /// Id of the latest transfer. If the sender loses the last acknowledgement, it repeats the transfer with
-    /// this id.
+    /// Id of the latest transfer. If the sender loses the last acknowledgement, it repeats the
+    /// transfer with this id.
     pub(crate) transfer: Option<TransferId>,
 }
 
@@ -95,7 +96,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Returns the record if it describes the directory at `path`, and not an earlier one with its name. Blocks.
+    /// Returns the record if it describes the directory at `path`, and not an earlier one with its
+    /// name. Blocks.
     pub(crate) fn confirm(self, base: &dyn VfsDir, path: &Path) -> io::Result<Option<Self>> {
         if let Some(created) = base.created(path)?.filter(|at| *at != Timestamp::default())
             && self.has_creation_time()
@@ -103,14 +105,17 @@ impl Owner {
             return Ok((created == self.created).then_some(self));
         }
         let is_in_progress = !self.complete && base.attributes(&path.join(staging_name())).is_ok();
-        if is_in_progress || samples(base, path, SEARCHED).iter().any(|found| self.samples.contains(found)) {
+        if is_in_progress
+            || samples(base, path, SEARCHED).iter().any(|found| self.samples.contains(found))
+        {
             return Ok(Some(self));
         }
-        Ok((base.attributes(path)?.id.1 == self.inode).then_some(Self { is_doubtful: true, ..self }))
+        Ok((base.attributes(path)?.id.1 == self.inode)
+            .then_some(Self { is_doubtful: true, ..self }))
     }
 
-    /// Checks that the sender may update the directory. The source must be the same, and the sender must be the
-    /// node that created the directory, or an operator. The error says what differs.
+    /// Checks that the sender may update the directory. The source must be the same, and the sender
+    /// must be the node that created the directory, or an operator. The error says what differs.
     pub(crate) fn check_sender(&self, claim: &WriteRequest) -> Result<(), &'static str> {
         let is_trusted = self.node == claim.peer.node_id || claim.peer.role == PeerRole::Operator;
         if !is_trusted {
@@ -120,7 +125,8 @@ impl Owner {
         if has_origins && !self.origin.is_same_machine(&claim.origin) {
             return Err("it came from another machine");
         }
-        match self.source == claim.source || (has_origins && self.origin.path == claim.origin.path) {
+        match self.source == claim.source || (has_origins && self.origin.path == claim.origin.path)
+        {
             true => Ok(()),
             false => Err("it came from another source"),
         }
@@ -128,8 +134,10 @@ impl Owner {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let flag = |set, flag| if set { flag } else { 0 };
-        let mut out =
-            vec![VERSION, flag(self.complete, FLAG_COMPLETE) | flag(self.is_doubtful, FLAG_DOUBTFUL)];
+        let mut out = vec![
+            VERSION,
+            flag(self.complete, FLAG_COMPLETE) | flag(self.is_doubtful, FLAG_DOUBTFUL),
+        ];
         out.extend_from_slice(&self.inode.to_le_bytes());
         put_time(&mut out, self.created);
         out.extend_from_slice(&self.source);
@@ -152,7 +160,8 @@ impl Owner {
         let created = r.time()?;
         let source = r.array()?;
         let node = r.u64()?;
-        let transfer = if version >= 2 { Some(TransferId(u128::from_le_bytes(r.array()?))) } else { None };
+        let transfer =
+            if version >= 2 { Some(TransferId(u128::from_le_bytes(r.array()?))) } else { None };
         let mut origin = Origin::default();
         let mut samples = [0; SAMPLES];
         if version >= 3 {
@@ -168,12 +177,13 @@ impl Owner {
     }
 }
 
-/// Returns up to `count` samples of a directory and its first entries. What cannot be read is no evidence, and
-/// has no sample.
+/// Returns up to `count` samples of a directory and its first entries. What cannot be read is no
+/// evidence, and has no sample.
 fn samples(base: &dyn VfsDir, dir: &Path, count: usize) -> Vec<u64> {
     let names = base.list(dir).unwrap_or_default().filter(|name| !is_own_name(name.as_bytes()));
     let sample = |path: &Path| {
-        let found = base.attributes(path).ok().filter(|found| found.modified != Timestamp::default())?;
+        let found =
+            base.attributes(path).ok().filter(|found| found.modified != Timestamp::default())?;
         let mut bytes = [path.as_os_str().as_bytes(), &found.len.to_le_bytes()].concat();
         put_time(&mut bytes, found.modified);
         Digest::of(&bytes).0.first_chunk().copied().map(u64::from_le_bytes)

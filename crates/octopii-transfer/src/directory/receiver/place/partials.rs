@@ -1,7 +1,7 @@
 //! The partial files in staging directories. All methods block.
 //!
-//! A partial file belongs to its destination path. Any later transfer of this user to that path continues it, whichever
-//! staging directory it is in. A lock shows that a running transfer has it.
+//! A partial file belongs to its destination path. Any later transfer of this user to that path
+//! continues it, whichever staging directory it is in. A lock shows that a running transfer has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -34,7 +34,8 @@ pub(super) enum Retention {
     Everything,
     /// The partial files for this time, because other jobs write to the directory too.
     Partials(Duration),
-    /// Those of other staging directories for this time. Nothing else continues the own ones of a complete directory.
+    /// Those of other staging directories for this time. Nothing else continues the own ones of a
+    /// complete directory.
     Foreign(Duration),
 }
 
@@ -44,9 +45,11 @@ pub(super) struct Partials {
     vfs: Arc<dyn Vfs>,
     base: DirHandle,
     retention: Retention,
-    /// Whether the partial files in the own staging directories stay for a later transfer, if this one has not offered them.
+    /// Whether the partial files in the own staging directories stay for a later transfer, if this
+    /// one has not offered them.
     keeps_own: AtomicBool,
-    /// The large files that were offered and are not at their destination yet, by their hidden path when complete.
+    /// The large files that were offered and are not at their destination yet, by their hidden path
+    /// when complete.
     unfinished: Mutex<BTreeMap<PathBuf, Unfinished>>,
     /// For each own staging directory, the names of the others beside it that this user owns.
     neighbours: Mutex<BTreeMap<PathBuf, Vec<OsString>>>,
@@ -61,18 +64,27 @@ struct Unfinished {
 impl Partials {
     pub(super) fn new(vfs: Arc<dyn Vfs>, base: DirHandle, retention: Retention) -> Self {
         let keeps_own = AtomicBool::new(!matches!(retention, Retention::Foreign(_)));
-        Self { vfs, base, retention, keeps_own, unfinished: Mutex::default(), neighbours: Mutex::default() }
+        Self {
+            vfs,
+            base,
+            retention,
+            keeps_own,
+            unfinished: Mutex::default(),
+            neighbours: Mutex::default(),
+        }
     }
 
-    /// Lets [`clear`](Self::clear) remove the own partial files at any age, except those of unfinished files.
+    /// Lets [`clear`](Self::clear) remove the own partial files at any age, except those of
+    /// unfinished files.
     pub(super) fn give_up_own(&self) {
         self.keeps_own.store(false, Ordering::Relaxed);
     }
 
-    /// Prepares the partial file `name` in `own`, which is renamed to `complete` when all content has arrived.
+    /// Prepares the partial file `name` in `own`, which is renamed to `complete` when all content
+    /// has arrived.
     ///
-    /// If an earlier transfer has left the file in another staging directory, or under the name `by_key` as version 0.1.3
-    /// does, moves it here.
+    /// If an earlier transfer has left the file in another staging directory, or under the name
+    /// `by_key` as version 0.1.3 does, moves it here.
     pub(super) fn begin(
         &self,
         own: &StagingDir,
@@ -83,7 +95,9 @@ impl Partials {
         if !self.is_unfinished(own, name) {
             self.reopen_complete(own, name, &complete);
         }
-        self.unfinished.lock().insert(complete, Unfinished { dir: own.clone(), name: name.clone() });
+        self.unfinished
+            .lock()
+            .insert(complete, Unfinished { dir: own.clone(), name: name.clone() });
         if self.vfs.metadata(&name.file_in(&own.absolute)).is_ok() {
             return;
         }
@@ -97,14 +111,16 @@ impl Partials {
                 match moved {
                     Ok(()) => return,
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                    Err(e) => tracing::debug!(dir = %dir.display(), "cannot continue a partial file: {e}"),
+                    Err(e) => {
+                        tracing::debug!(dir = %dir.display(), "cannot continue a partial file: {e}")
+                    }
                 }
             }
         }
     }
 
-    /// Turns the complete file that a killed process has left beside its journal into the partial file again. Its name begins
-    /// like that of `complete`.
+    /// Turns the complete file that a killed process has left beside its journal into the partial
+    /// file again. Its name begins like that of `complete`.
     fn reopen_complete(&self, own: &StagingDir, name: &PartialName, complete: &Path) {
         if !self.has_only_journal(own, name) {
             return;
@@ -123,10 +139,12 @@ impl Partials {
         exists(name.journal_in(&dir.absolute)) && !exists(name.file_in(&dir.absolute))
     }
 
-    /// Returns the absolute paths of `own`, and of the other staging directories of this user beside it.
+    /// Returns the absolute paths of `own`, and of the other staging directories of this user
+    /// beside it.
     pub(super) fn dirs_beside(&self, own: &StagingDir) -> Vec<PathBuf> {
         let mut known = self.neighbours.lock();
-        let others = known.entry(own.path.clone()).or_insert_with(|| self.list_neighbours(&own.path));
+        let others =
+            known.entry(own.path.clone()).or_insert_with(|| self.list_neighbours(&own.path));
         let mut dirs = vec![own.absolute.clone()];
         dirs.extend(others.iter().map(|name| own.absolute.with_file_name(name)));
         dirs
@@ -134,7 +152,8 @@ impl Partials {
 
     fn list_neighbours(&self, own: &Path) -> Vec<OsString> {
         let user = staging_name();
-        // Any user can choose the name. The owner is compared with a directory, because network file systems map users.
+        // Any user can choose the name. The owner is compared with a directory, because network
+        // file systems map users.
         let owner_of = |path: &Path| match self.base.status(path) {
             Ok(found) if found.attributes.kind == EntryKind::Directory => {
                 Some(found.owner.map(|(uid, _)| uid))
@@ -145,7 +164,8 @@ impl Partials {
 
         let mut found = Vec::new();
         for name in self.base.list(own.parent().unwrap_or(own)).unwrap_or_default() {
-            let is_of_user = matches!(name.as_bytes().strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
+            let is_of_user =
+                matches!(name.as_bytes().strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
             let path = own.with_file_name(&name);
             if is_of_user && path != own && owner_of(&path) == Some(owner) {
                 found.push(name);
@@ -154,16 +174,19 @@ impl Partials {
         found
     }
 
-    /// Removes the journal of a large file that has left its hidden path `complete`. Does nothing for another path.
+    /// Removes the journal of a large file that has left its hidden path `complete`. Does nothing
+    /// for another path.
     pub(super) fn finish(&self, complete: &Path) {
-        let Some(Unfinished { dir, name }) = self.unfinished.lock().remove(complete) else { return };
+        let Some(Unfinished { dir, name }) = self.unfinished.lock().remove(complete) else {
+            return;
+        };
         if let Err(e) = if_present(self.base.remove_file(&name.journal_in(&dir.path))) {
             tracing::debug!(dir = %dir.absolute.display(), "cannot remove a journal: {e}");
         }
     }
 
-    /// Turns the complete files that have not reached their destination into partial files again, so that the next transfer
-    /// sends only what their journals lack.
+    /// Turns the complete files that have not reached their destination into partial files again,
+    /// so that the next transfer sends only what their journals lack.
     pub(super) fn keep_unfinished(&self) {
         for (complete, Unfinished { dir, name }) in std::mem::take(&mut *self.unfinished.lock()) {
             if !self.has_only_journal(&dir, &name) {
@@ -184,8 +207,8 @@ impl Partials {
         name.lock_in(&*self.vfs, dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Removes everything from a staging directory that no transfer is using or should continue, and then the directory
-    /// itself. Returns whether it is gone.
+    /// Removes everything from a staging directory that no transfer is using or should continue,
+    /// and then the directory itself. Returns whether it is gone.
     pub(super) fn clear(&self, dir: &StagingDir, is_own: bool) -> io::Result<bool> {
         self.neighbours.lock().remove(&dir.path);
         // Another transfer locks its directory in the root, and has only its files locked below.
@@ -248,7 +271,8 @@ impl Partials {
         if_present(self.base.remove_file(&name.file_in(&dir.path)))
     }
 
-    /// Returns whether this transfer has tried to continue the file, and has failed, for example on a full disk.
+    /// Returns whether this transfer has tried to continue the file, and has failed, for example on
+    /// a full disk.
     fn is_unfinished(&self, dir: &StagingDir, name: &PartialName) -> bool {
         self.unfinished.lock().values().any(|file| file.dir.path == dir.path && file.name == *name)
     }
@@ -267,7 +291,9 @@ impl Partials {
     }
 
     fn is_past_retention(&self, unix_seconds: i128) -> bool {
-        let (Retention::Partials(limit) | Retention::Foreign(limit)) = self.retention else { return false };
+        let (Retention::Partials(limit) | Retention::Foreign(limit)) = self.retention else {
+            return false;
+        };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let age = i128::from(now.as_secs()) - unix_seconds;
         age >= i128::from(limit.as_secs())

@@ -1,5 +1,5 @@
-//! Finds out how a file system stores times and names. It does so with a hidden file, and only when the answer
-//! matters.
+//! Finds out how a file system stores times and names. It does so with a hidden file, and only when
+//! the answer matters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,7 +27,8 @@ pub(crate) struct Probe {
     base: DirHandle,
     staging: Arc<Staging>,
     is_dry_run: bool,
-    /// By the directory that begins the file system. `None` if the hidden file could not be written.
+    /// By the directory that begins the file system. `None` if the hidden file could not be
+    /// written.
     known: Mutex<BTreeMap<Option<PathBuf>, Option<Properties>>>,
 }
 
@@ -42,25 +43,37 @@ struct Properties {
 
 impl Probe {
     pub(crate) fn new(base: &DirHandle, staging: &Arc<Staging>, is_dry_run: bool) -> Self {
-        Self { base: Arc::clone(base), staging: Arc::clone(staging), is_dry_run, known: Mutex::default() }
+        Self {
+            base: Arc::clone(base),
+            staging: Arc::clone(staging),
+            is_dry_run,
+            known: Mutex::default(),
+        }
     }
 
-    /// Returns whether `found` is what the file system makes of the time `wanted`, for the file at `path`.
+    /// Returns whether `found` is what the file system makes of the time `wanted`, for the file at
+    /// `path`.
     pub(crate) fn is_same_time(&self, path: &Path, found: Timestamp, wanted: Timestamp) -> bool {
         let found = nanoseconds(found);
         let wanted = nanoseconds(wanted);
         let matches = |step: i128, start: Option<i128>| {
             found % step == 0 && (found - wanted.max(start.unwrap_or(wanted))).abs() < step
         };
-        if found == wanted || !matches(step_of(found), Some(found).filter(|found| *found <= LATEST_START)) {
+        if found == wanted
+            || !matches(step_of(found), Some(found).filter(|found| *found <= LATEST_START))
+        {
             return found == wanted;
         }
         match self.properties(path) {
             Some(Properties { step, start, .. }) => matches(step, start),
-            // A dry run cannot write. A file system with fine times shows them in the creation time.
+            // A dry run cannot write. A file system with fine times shows them in the creation
+            // time.
             None => {
                 self.is_dry_run
-                    && self.base.created(path).is_ok_and(|at| at.is_none_or(|at| at.nanoseconds % 100 == 0))
+                    && self
+                        .base
+                        .created(path)
+                        .is_ok_and(|at| at.is_none_or(|at| at.nanoseconds % 100 == 0))
             }
         }
     }
@@ -75,13 +88,15 @@ impl Probe {
             && self.unnoticed(path, || self.folds_form(path))
     }
 
-    /// Runs a probe, and gives the directory its time back. A later comparison would take the new one for a change.
+    /// Runs a probe, and gives the directory its time back. A later comparison would take the new
+    /// one for a change.
     fn unnoticed<T>(&self, beside: &Path, probe: impl FnOnce() -> T) -> T {
         let dir = beside.parent().unwrap_or(beside);
         let before = self.base.attributes(dir);
         let found = probe();
         if !self.is_dry_run
-            && let Err(e) = before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified))
+            && let Err(e) =
+                before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified))
         {
             tracing::debug!("a probe has changed the time of a directory: {e}");
         }
@@ -91,14 +106,16 @@ impl Probe {
     /// Returns whether the file system ignores Unicode normalization, as APFS does.
     fn folds_form(&self, beside: &Path) -> bool {
         let at = self.staging.beside(beside);
-        let [composed, decomposed] =
-            ["\u{e9}", "e\u{301}"].map(|letter| at.with_extension(format!("{letter}{TEMPORARY_SUFFIX}")));
+        let [composed, decomposed] = ["\u{e9}", "e\u{301}"]
+            .map(|letter| at.with_extension(format!("{letter}{TEMPORARY_SUFFIX}")));
         let measured = self.base.open(&composed, OpenMode::CreateNew).and_then(|file| {
             drop(file);
             let is_found = self.base.attributes(&decomposed).is_ok();
             self.base.remove_file(&composed).map(|()| is_found)
         });
-        measured.inspect_err(|e| tracing::debug!("cannot probe the file system: {e}")).unwrap_or(false)
+        measured
+            .inspect_err(|e| tracing::debug!("cannot probe the file system: {e}"))
+            .unwrap_or(false)
     }
 
     fn properties(&self, path: &Path) -> Option<Properties> {
@@ -121,24 +138,33 @@ impl Probe {
     fn measure(&self, beside: &Path) -> io::Result<Properties> {
         let at = self.staging.beside(beside);
         drop(self.base.open(&at, OpenMode::CreateNew)?);
-        let stored =
-            |time: i128| match self.base.set_attributes(&at, 0o600, Some(Timestamp::from_nanos(time))) {
-                Err(e) if !is_refusal(&e) => Err(e),
-                // The file system can have refused only the mode.
-                _ => Ok(nanoseconds(self.base.attributes(&at)?.modified)),
-            };
+        let stored = |time: i128| match self.base.set_attributes(
+            &at,
+            0o600,
+            Some(Timestamp::from_nanos(time)),
+        ) {
+            Err(e) if !is_refusal(&e) => Err(e),
+            // The file system can have refused only the mode.
+            _ => Ok(nanoseconds(self.base.attributes(&at)?.modified)),
+        };
         let fine = 1_000_000_001 * SECOND + 123_456_789;
         let times = stored(fine).and_then(|fine| Ok((fine, stored(0)?)));
         let upper = at.with_file_name(at.file_name().unwrap_or_default().to_ascii_uppercase());
         let folds_case = self.base.attributes(&upper).is_ok();
         self.base.remove_file(&at)?;
         let (rounded, earliest) = times?;
-        let step = Some(step_of(rounded)).filter(|step| (rounded - fine).abs() < *step).unwrap_or(1);
-        Ok(Properties { step, start: (1..=LATEST_START).contains(&earliest).then_some(earliest), folds_case })
+        let step =
+            Some(step_of(rounded)).filter(|step| (rounded - fine).abs() < *step).unwrap_or(1);
+        Ok(Properties {
+            step,
+            start: (1..=LATEST_START).contains(&earliest).then_some(earliest),
+            folds_case,
+        })
     }
 }
 
-/// The names of one directory that a later name can equal, if case or Unicode normalization does not count.
+/// The names of one directory that a later name can equal, if case or Unicode normalization does
+/// not count.
 #[derive(Debug, Default)]
 pub(crate) struct SimilarNames(BTreeSet<u64>);
 
@@ -161,7 +187,11 @@ impl SimilarNames {
         let mut is_known = |kind: u8, key: &str| {
             let mut hasher = DefaultHasher::new();
             (kind, key).hash(&mut hasher);
-            if is_kept { !self.0.insert(hasher.finish()) } else { self.0.contains(&hasher.finish()) }
+            if is_kept {
+                !self.0.insert(hasher.finish())
+            } else {
+                self.0.contains(&hasher.finish())
+            }
         };
         let in_case = is_known(0, &name.to_lowercase());
         if name.is_ascii() {

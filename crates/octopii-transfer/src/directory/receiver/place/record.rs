@@ -1,10 +1,11 @@
 //! Storage for the record of a directory's owner.
 //!
-//! The record is in the receiver's state directory. Without a usable one, it is a note on the directory itself.
-//! Without notes too, it is beside the directory, where version 0.1.0 keeps all records.
+//! The record is in the receiver's state directory. Without a usable one, it is a note on the
+//! directory itself. Without notes too, it is beside the directory, where version 0.1.0 keeps all
+//! records.
 //!
-//! The record of the source is not in the tree, because other tools would copy it. It identifies the directory by
-//! its creation time, because inodes change with a mount.
+//! The record of the source is not in the tree, because other tools would copy it. It identifies
+//! the directory by its creation time, because inodes change with a mount.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -17,7 +18,8 @@ use super::leftovers::{BESIDE, remove_hidden_dir, with_write_access};
 use super::owner::Owner;
 use crate::Digest;
 
-/// Directory in the state directory. It has a subdirectory for each name, and in it one for each parent.
+/// Directory in the state directory. It has a subdirectory for each name, and in it one for each
+/// parent.
 const IN_STATE: &str = "directories";
 const FILE: &str = "owner";
 
@@ -49,7 +51,8 @@ impl Record {
             base: Arc::clone(base),
             base_path: base_path.to_owned(),
             name: name.to_owned(),
-            in_state: state_dir.map(|dir| dir.join(IN_STATE).join(hashed(name)).join(hashed(base_path))),
+            in_state: state_dir
+                .map(|dir| dir.join(IN_STATE).join(hashed(name)).join(hashed(base_path))),
             has_note: false,
             is_beside: false,
         }
@@ -63,20 +66,26 @@ impl Record {
     /// Returns the record that describes the existing directory.
     pub(crate) fn find(&mut self) -> io::Result<Option<Owner>> {
         // A note that cannot be read is as good as none: the directory then stays untouched.
-        let note = self.base.note(&self.name).ok().flatten().and_then(|note| Owner::decode(&note).ok());
+        let note =
+            self.base.note(&self.name).ok().flatten().and_then(|note| Owner::decode(&note).ok());
         self.has_note = note.is_some();
         let in_state = self.in_state.as_ref().and_then(|dir| self.read(dir));
-        for owner in [in_state, note, self.read(&self.base_path.join(self.beside()))].into_iter().flatten() {
+        for owner in
+            [in_state, note, self.read(&self.base_path.join(self.beside()))].into_iter().flatten()
+        {
             if let Some(owner) = owner.confirm(&*self.base, &self.name)? {
                 return Ok(Some(owner));
             }
         }
         // The parent can have moved. Only inode and creation time together prove that.
-        let Some(same_name) = self.in_state.as_ref().and_then(|dir| dir.parent()) else { return Ok(None) };
+        let Some(same_name) = self.in_state.as_ref().and_then(|dir| dir.parent()) else {
+            return Ok(None);
+        };
         let found = (self.base.attributes(&self.name)?.id.1, self.base.created(&self.name)?);
         let others = self.vfs.read_dir(same_name).unwrap_or_default();
         let mut others = others.iter().filter_map(|entry| self.read(&same_name.join(&entry.name)));
-        Ok(others.find(|owner| owner.has_creation_time() && (owner.inode, Some(owner.created)) == found))
+        Ok(others
+            .find(|owner| owner.has_creation_time() && (owner.inode, Some(owner.created)) == found))
     }
 
     fn read(&self, dir: &Path) -> Option<Owner> {
@@ -87,8 +96,9 @@ impl Record {
         self.in_state.clone().into_iter().chain([self.base_path.join(self.beside())])
     }
 
-    /// Creates an empty place before the directory exists. After a crash, it shows that this receiver has created
-    /// the directory. Errors only lose this evidence; [`write`](Self::write) reports them.
+    /// Creates an empty place before the directory exists. After a crash, it shows that this
+    /// receiver has created the directory. Errors only lose this evidence; [`write`](Self::write)
+    /// reports them.
     pub(crate) fn announce(&self) {
         let prepare = |dir: &Path| {
             create_dir_all_durable(&*self.vfs, dir)?;
@@ -114,8 +124,9 @@ impl Record {
             create_dir_all_durable(&*self.vfs, dir)?;
             write_file_durable(&*self.vfs, &dir.join(FILE), &bytes)
         };
-        let set_note =
-            |note| with_write_access(&*self.base, &self.name, || self.base.set_note(&self.name, note));
+        let set_note = |note| {
+            with_write_access(&*self.base, &self.name, || self.base.set_note(&self.name, note))
+        };
         self.is_beside = false;
         if let Some(dir) = &self.in_state {
             match write(dir) {
@@ -146,7 +157,12 @@ impl Record {
         }
         remove_hidden_dir(&*self.base, &beside)?;
         match self.base.remove_dir(Path::new(BESIDE)) {
-            Err(e) if matches!(e.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound) => {
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound
+                ) =>
+            {
                 Ok(())
             }
             other => other,

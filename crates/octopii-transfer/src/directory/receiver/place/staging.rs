@@ -1,11 +1,11 @@
 //! Places for files before their rename.
 //!
-//! A file is written in its own directory. It thus is on the right file system, and inherits group and default
-//! ACL as any new file does. A small file has a hidden name. A large one is in a hidden *staging directory*,
-//! with the journal that lets it resume (see [`super::partials`]).
+//! A file is written in its own directory. It thus is on the right file system, and inherits group
+//! and default ACL as any new file does. A small file has a hidden name. A large one is in a hidden
+//! *staging directory*, with the journal that lets it resume (see [`super::partials`]).
 //!
-//! The staging directory of the root exists from the first write until the transfer is complete. It also shows
-//! a later transfer that hidden files can be left.
+//! The staging directory of the root exists from the first write until the transfer is complete. It
+//! also shows a later transfer that hidden files can be left.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -18,7 +18,9 @@ use octopii_vfs::{DirHandle, EntryKind, LockGuard, STAGING_PREFIX, staging_name}
 use parking_lot::Mutex;
 
 use super::kind::RootKind;
-use super::leftovers::{TEMPORARY_SUFFIX, remove_complete_files, remove_files, search, with_write_access};
+use super::leftovers::{
+    TEMPORARY_SUFFIX, remove_complete_files, remove_files, search, with_write_access,
+};
 use super::partials::{Partials, Retention, StagingDir};
 use crate::Digest;
 use crate::directory::path::{MAX_DIRECTORY_PATH, is_own_name};
@@ -32,7 +34,8 @@ use crate::shared::Shared;
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
 
-/// Number of transfers of one source into a shared root that can run at once and later clean up after each other.
+/// Number of transfers of one source into a shared root that can run at once and later clean up
+/// after each other.
 const SHARED_NAMES: usize = 64;
 
 /// The hidden files of one transfer. Paths are below the base. All methods block.
@@ -44,7 +47,8 @@ pub(crate) struct Staging {
     pub(crate) root: PathBuf,
     /// Name of the staging directories; see [`name`](Self::name).
     name: OnceLock<String>,
-    /// If other transfers can use the root at the same time: the names to try, those in use or left over first.
+    /// If other transfers can use the root at the same time: the names to try, those in use or left
+    /// over first.
     shared_names: Vec<String>,
     pub(crate) kind: RootKind,
     /// Whether the transfer removes what the source lacks.
@@ -76,7 +80,8 @@ struct State {
 }
 
 impl Staging {
-    /// `is_incomplete` is whether the record shows an interrupted transfer, and `None` without a record.
+    /// `is_incomplete` is whether the record shows an interrupted transfer, and `None` without a
+    /// record.
     pub(crate) fn new(
         service: &Shared,
         base: &DirHandle,
@@ -89,10 +94,12 @@ impl Staging {
         let exists = |name: &String| base.attributes(&root.join(name)).is_ok();
         let mut shared_names = Vec::new();
         if let RootKind::Shared(shared) = &kind {
-            // A transfer with another root does not see the lock, but can write to the same subdirectory.
+            // A transfer with another root does not see the lock, but can write to the same
+            // subdirectory.
             let (device, inode) = base.attributes(root).map_or((0, 0), |found| found.id);
             let key = [u64::from(shared.key()), device, inode].map(u64::to_le_bytes);
-            let start = format!("{}-{}-", staging_name(), &Digest::of(key.as_flattened()).to_string()[..8]);
+            let start =
+                format!("{}-{}-", staging_name(), &Digest::of(key.as_flattened()).to_string()[..8]);
             shared_names.extend((0..SHARED_NAMES).map(|number| format!("{start}{number}")));
         }
         shared_names.sort_by_cached_key(|name| !exists(name));
@@ -127,8 +134,8 @@ impl Staging {
         Self { earlier, ..self }
     }
 
-    /// Returns the name of the staging directories. In a shared root, the first call claims the first name that no
-    /// running transfer has locked.
+    /// Returns the name of the staging directories. In a shared root, the first call claims the
+    /// first name that no running transfer has locked.
     fn name(&self) -> &str {
         self.name.get_or_init(|| {
             if !self.kind.is_shared() {
@@ -146,7 +153,8 @@ impl Staging {
         })
     }
 
-    /// Creates and locks a staging directory in the root. Returns false if a running transfer has it.
+    /// Creates and locks a staging directory in the root. Returns false if a running transfer has
+    /// it.
     fn claim(&self, name: &str) -> io::Result<bool> {
         let base = &*self.base;
         let dir = self.root.join(name);
@@ -172,7 +180,8 @@ impl Staging {
         Ok(self.base.enter_mount(dir)? && self.state.lock().mounts.insert(dir.to_owned()))
     }
 
-    /// Returns the directory that begins the file system of `path`, if that is not the one of the base.
+    /// Returns the directory that begins the file system of `path`, if that is not the one of the
+    /// base.
     pub(crate) fn mount_of(&self, path: &Path) -> Option<PathBuf> {
         let state = self.state.lock();
         if state.mounts.is_empty() {
@@ -186,7 +195,8 @@ impl Staging {
         self.state.lock().mounts.last().is_some_and(|dir| *dir != self.root)
     }
 
-    /// Creates the staging directory of the root. If the root is not writable, its subdirectories can still be.
+    /// Creates the staging directory of the root. If the root is not writable, its subdirectories
+    /// can still be.
     pub(crate) fn begin(&self) {
         if let Err(e) = self.create(&self.root) {
             tracing::debug!(dir = %self.root.display(), "cannot create a staging directory: {e}");
@@ -200,9 +210,11 @@ impl Staging {
             state.count += 1;
             state.count
         };
-        // Other threads wait, because the staging directory shows after a crash that hidden files can be left.
+        // Other threads wait, because the staging directory shows after a crash that hidden files
+        // can be left.
         self.begun.call_once(|| self.begin());
-        let (start, dot) = if self.kind.is_shared() { (self.name(), ".") } else { (TEMPORARY_PREFIX, "") };
+        let (start, dot) =
+            if self.kind.is_shared() { (self.name(), ".") } else { (TEMPORARY_PREFIX, "") };
         path.with_file_name(format!("{start}{dot}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
     }
 
@@ -220,13 +232,15 @@ impl Staging {
         StagingDir { absolute: self.absolute(&path), path }
     }
 
-    /// Returns the name of the partial file for the large file at `path`. It does not depend on the root of the transfer.
+    /// Returns the name of the partial file for the large file at `path`. It does not depend on the
+    /// root of the transfer.
     pub(crate) fn partial_name(&self, path: &Path) -> PartialName {
         let dir = self.dir_for(path).unwrap_or(&self.root);
         PartialName::of_destination(path.strip_prefix(dir).unwrap_or(path))
     }
 
-    /// Returns the name of the partial file for a large file, and moves one of an earlier transfer there.
+    /// Returns the name of the partial file for a large file, and moves one of an earlier transfer
+    /// there.
     pub(crate) fn begin_partial(&self, file: &RequestedFile, key: ResumeKey) -> PartialName {
         let name = self.partial_name(&file.path);
         let own = self.staging_dir_of(&file.path);
@@ -239,7 +253,8 @@ impl Staging {
         self.partials.finish(at);
     }
 
-    /// Notes that a file has not fitted on the disk. A mirror then gives up the partial files that it does not continue.
+    /// Notes that a file has not fitted on the disk. A mirror then gives up the partial files that
+    /// it does not continue.
     pub(crate) fn note_full_disk(&self) {
         if self.is_mirror {
             self.partials.give_up_own();
@@ -266,13 +281,15 @@ impl Staging {
         Ok(self.staging_dir_of(&file.path).absolute)
     }
 
-    /// Returns the directory that gets the staging directory for a large file. `None` for that of version 0.1.0.
+    /// Returns the directory that gets the staging directory for a large file. `None` for that of
+    /// version 0.1.0.
     fn dir_for<'a>(&self, file: &'a Path) -> Option<&'a Path> {
         if self.earlier.is_some() && self.mount_of(file).is_none() {
             return None;
         }
         // The receiver of chunks needs an absolute path.
-        let room = MAX_DIRECTORY_PATH.saturating_sub(self.base_path.as_os_str().len() + STAGED_PATH);
+        let room =
+            MAX_DIRECTORY_PATH.saturating_sub(self.base_path.as_os_str().len() + STAGED_PATH);
         let fits = |dir: &&Path| dir.as_os_str().as_bytes().len() <= room || *dir == self.root;
         file.ancestors().skip(1).find(fits)
     }
@@ -319,11 +336,13 @@ impl Staging {
         Ok(())
     }
 
-    /// Cleans up `dir`, after all its entries have an outcome. The own staging directory of the root stays.
+    /// Cleans up `dir`, after all its entries have an outcome. The own staging directory of the
+    /// root stays.
     ///
     /// A mirror also removes what other commands have abandoned there.
     pub(crate) fn release(&self, dir: &Path) {
-        // A shared root can be `/`, so nothing searches it. Leftovers go from the directories of the manifest.
+        // A shared root can be `/`, so nothing searches it. Leftovers go from the directories of
+        // the manifest.
         if self.kind.is_shared() || self.is_mirror {
             for name in self.base.list(dir).unwrap_or_default() {
                 if is_own_name(name.as_bytes())
@@ -341,12 +360,14 @@ impl Staging {
         }
     }
 
-    /// Removes a hidden entry, if it belongs to an earlier run of this transfer into a shared root, or has expired.
+    /// Removes a hidden entry, if it belongs to an earlier run of this transfer into a shared root,
+    /// or has expired.
     fn clear_leftover(&self, dir: &Path, name: &OsStr) -> io::Result<()> {
         if let Some(partial) = PartialName::parse(name) {
             return self.partials.clear_single(&self.locate(dir.to_owned()), &partial);
         }
-        // `finish` searches for the own directories of another root. It passes over those of a transfer into a subdirectory.
+        // `finish` searches for the own directories of another root. It passes over those of a
+        // transfer into a subdirectory.
         let is_searched = !self.kind.is_shared() && *name == *staging_name();
         if is_searched || !name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) {
             return Ok(());
@@ -360,27 +381,31 @@ impl Staging {
         match own_suffix {
             Some([]) => drop(self.state.lock().dirs.insert(dir.to_owned())),
             Some([b'.', ..]) if self.was_interrupted => self.base.remove_file(&path)?,
-            _ if self.base.attributes(&path)?.kind == EntryKind::Directory => drop(self.clear(&path)?),
+            _ if self.base.attributes(&path)?.kind == EntryKind::Directory => {
+                drop(self.clear(&path)?)
+            }
             _ if self.partials.is_expired_small_file(&path) => self.base.remove_file(&path)?,
             _ => {}
         }
         Ok(())
     }
 
-    /// Removes a staging directory, except for the partial files that must stay. Returns whether it is gone.
+    /// Removes a staging directory, except for the partial files that must stay. Returns whether it
+    /// is gone.
     fn clear(&self, staging: &Path) -> io::Result<bool> {
         let is_own = self.name.get().is_some_and(|own| staging.ends_with(own));
         self.partials.clear(&self.locate(staging.to_owned()), is_own)
     }
 
-    /// Ends a failed transfer. Keeps only the partial files. With them, and with `keeps_root`, the staging
-    /// directory of the root stays too.
+    /// Ends a failed transfer. Keeps only the partial files. With them, and with `keeps_root`, the
+    /// staging directory of the root stays too.
     pub(crate) fn abandon(&self, keeps_root: bool) -> io::Result<()> {
         let base = &*self.base;
         let dirs = self.end();
         self.partials.keep_unfinished();
         self.earlier.iter().try_for_each(|dir| remove_complete_files(base, dir))?;
-        // Without a record, the staging directory of the root must outlast the removed files on the disk.
+        // Without a record, the staging directory of the root must outlast the removed files on the
+        // disk.
         let is_synced = || base.is_file_system_sync_reliable() && base.sync_file_system().is_ok();
         let has_written = self.state.lock().count > 0;
         let mut has_files = has_written && !self.has_record && !is_synced();
@@ -401,9 +426,9 @@ impl Staging {
         self.earlier.is_some()
     }
 
-    /// Removes all hidden files, also those of earlier transfers, except partial files that a later transfer should
-    /// continue. Calls `record` before the staging directory of the root goes. Returns only the error of `record`,
-    /// because the files of the transfer are durable.
+    /// Removes all hidden files, also those of earlier transfers, except partial files that a later
+    /// transfer should continue. Calls `record` before the staging directory of the root goes.
+    /// Returns only the error of `record`, because the files of the transfer are durable.
     pub(crate) fn finish(&self, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut dirs = self.end();
         if dirs.is_empty() && !self.was_interrupted {
@@ -433,8 +458,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Removes hidden `files` and staging directories from `dir`. Its mode and time stay. Returns false if partial
-    /// files remain.
+    /// Removes hidden `files` and staging directories from `dir`. Its mode and time stay. Returns
+    /// false if partial files remain.
     fn remove_hidden(&self, dir: &Path, files: &[PathBuf], staging_dirs: &[PathBuf]) -> bool {
         let mut is_clean = true;
         let removed = with_write_access(&*self.base, dir, || {

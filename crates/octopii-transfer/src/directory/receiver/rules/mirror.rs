@@ -1,7 +1,8 @@
 //! The rules that make a directory a copy of its source.
 //!
-//! A mirror never follows a link, and never changes a file with several names, which can lie outside the directory. It
-//! stores a new file instead. Links and hard links can therefore lead anywhere without harm.
+//! A mirror never follows a link, and never changes a file with several names, which can lie
+//! outside the directory. It stores a new file instead. Links and hard links can therefore lead
+//! anywhere without harm.
 
 use std::ffi::OsStr;
 use std::io;
@@ -48,7 +49,8 @@ type Decided<'a> = Result<Box<dyn Decision + 'a>, EntryFailure>;
 #[derive(Default)]
 struct Kept {
     correction: Option<Metadata>,
-    /// Its status and extended attributes before a correction, if an archive transfer could read them.
+    /// Its status and extended attributes before a correction, if an archive transfer could read
+    /// them.
     before: Option<(Status, ExtendedAttributes)>,
 }
 
@@ -130,9 +132,13 @@ impl Mirror {
             if found_kind == Some(EntryKind::File)
                 && let Some(archived) = &metadata.archived
             {
-                archived.advise_of_acls(path, &place.base().extended_attributes(path).unwrap_or_default());
+                archived.advise_of_acls(
+                    path,
+                    &place.base().extended_attributes(path).unwrap_or_default(),
+                );
             }
-            // A link would need the name at once, but a directory stays until its replacement has arrived.
+            // A link would need the name at once, but a directory stays until its replacement has
+            // arrived.
             if found_kind != Some(EntryKind::Directory)
                 && let Some(link) = search.next_link(place, &metadata)
             {
@@ -150,8 +156,9 @@ impl Mirror {
     /// Keeps an equal link or special file, or else creates it.
     fn node<'a>(&self, place: &Place<'_>, node: Node) -> Decided<'a> {
         let Listed { path, inode, .. } = place.listed;
-        let metadata =
-            inode.clone().map(|inode| Metadata::new(place.archive, path, Stated::of_inode(inode), None));
+        let metadata = inode
+            .clone()
+            .map(|inode| Metadata::new(place.archive, path, Stated::of_inode(inode), None));
         let mut kept = None;
         if let Some(found) = place.found()?
             && is_node(place, &found, &node)?
@@ -165,7 +172,8 @@ impl Mirror {
         Ok(Box::new(KeepOrReplace::new(kept, replace)))
     }
 
-    /// Compares the metadata of an entry with the right content. Returns `None` if a new entry must replace it.
+    /// Compares the metadata of an entry with the right content. Returns `None` if a new entry must
+    /// replace it.
     fn keep(&self, place: &Place<'_>, found: &Status, wanted: &Metadata) -> Option<Kept> {
         let path = &place.listed.path;
         let has_other_names = found.links > 1;
@@ -173,7 +181,8 @@ impl Mirror {
             if found.attributes.mode == wanted.mode && has_time(place, found, wanted) {
                 return Some(Kept::default());
             }
-            return (!has_other_names).then(|| Kept { correction: Some(wanted.clone()), before: None });
+            return (!has_other_names)
+                .then(|| Kept { correction: Some(wanted.clone()), before: None });
         };
         let attributes = place.base().extended_attributes(path).ok();
         let is_current = attributes.as_ref().is_some_and(|all| archived.matches(found, all));
@@ -190,7 +199,12 @@ impl Mirror {
         can_stay.then(Kept::default)
     }
 
-    fn hard_link(&self, place: &Place<'_>, first: u64, first_path: &[u8]) -> Result<Action, EntryFailure> {
+    fn hard_link(
+        &self,
+        place: &Place<'_>,
+        first: u64,
+        first_path: &[u8],
+    ) -> Result<Action, EntryFailure> {
         let Place { root, listed, .. } = place;
         for name in first_path.split(|byte| *byte == b'/') {
             check_entry_name(name).map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
@@ -210,7 +224,9 @@ impl Mirror {
                 && original.len == found.len
                 && !self.open.checksum
                 && !self.open.dry_run;
-            if original.id == found.id || (may_be_copy && is_needed_copy(root, &listed.path, &first_path)) {
+            if original.id == found.id
+                || (may_be_copy && is_needed_copy(root, &listed.path, &first_path))
+            {
                 return Ok(Action::Keep { correction: None });
             }
         }
@@ -218,7 +234,12 @@ impl Mirror {
     }
 
     /// Returns the link to create, if the policy allows one.
-    fn admit_link(&self, place: &Place<'_>, target: &[u8], is_direct: bool) -> Result<Node, EntryFailure> {
+    fn admit_link(
+        &self,
+        place: &Place<'_>,
+        target: &[u8],
+        is_direct: bool,
+    ) -> Result<Node, EntryFailure> {
         let Listed { path, depth, .. } = place.listed;
         let refuse = |why| Err(EntryFailure::new(FailureReason::Link, why));
         let is_inside = stays_inside(target, *depth);
@@ -235,7 +256,10 @@ impl Mirror {
             }
             AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
             AllowedLinks::Inside => {
-                place.root.warnings.add(path, "the receiver shortened targets of links such as a/../b to b");
+                place
+                    .root
+                    .warnings
+                    .add(path, "the receiver shortened targets of links such as a/../b to b");
                 Ok(Node::Link(direct))
             }
         }
@@ -284,7 +308,8 @@ fn admit_special(place: &Place<'_>, kind: SpecialFile) -> Result<Node, EntryFail
     Ok(Node::Special(kind))
 }
 
-/// Returns whether `found` is the listed file: by its digest if the sender has stated one, and otherwise by its time.
+/// Returns whether `found` is the listed file: by its digest if the sender has stated one, and
+/// otherwise by its time.
 fn has_content(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
     if found.attributes.kind != EntryKind::File || found.attributes.len != place.listed.size() {
         return false;
@@ -302,7 +327,8 @@ fn has_time(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
 fn is_node(place: &Place<'_>, found: &Status, node: &Node) -> Result<bool, EntryFailure> {
     match node {
         Node::Link(target) if found.attributes.kind == EntryKind::Link => {
-            let own = place.base().read_link(&place.listed.path).map_err(failed("reading the link"))?;
+            let own =
+                place.base().read_link(&place.listed.path).map_err(failed("reading the link"))?;
             Ok(own.as_bytes() == target)
         }
         Node::Link(_) => Ok(false),

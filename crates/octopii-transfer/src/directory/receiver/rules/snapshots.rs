@@ -1,6 +1,8 @@
-//! Takes the files of a mirror from older snapshots, as hard links. See [`TransferPlan::link_dest`](crate::TransferPlan::link_dest).
+//! Takes the files of a mirror from older snapshots, as hard links. See
+//! [`TransferPlan::link_dest`](crate::TransferPlan::link_dest).
 //!
-//! Nothing writes to a snapshot. A linked file has several names, so no later transfer changes it either.
+//! Nothing writes to a snapshot. A linked file has several names, so no later transfer changes it
+//! either.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -36,7 +38,8 @@ pub(crate) struct Snapshots {
     has_match: AtomicBool,
 }
 
-/// The search for one file in the snapshots. It yields a link to each equal file, and reads no further until that has failed.
+/// The search for one file in the snapshots. It yields a link to each equal file, and reads no
+/// further until that has failed.
 pub(super) struct Search<'a> {
     snapshots: &'a Snapshots,
     remaining: slice::Iter<'a, PathBuf>,
@@ -47,8 +50,8 @@ pub(super) struct Search<'a> {
     pub(super) basis: Option<Basis>,
 }
 
-/// Opens the older snapshot `typed`, and also returns its real path. A relative path begins at the new copy `own`, a
-/// real path that can be missing in a dry run. Blocks.
+/// Opens the older snapshot `typed`, and also returns its real path. A relative path begins at the
+/// new copy `own`, a real path that can be missing in a dry run. Blocks.
 pub fn open_snapshot(vfs: &dyn Vfs, own: &Path, typed: &Path) -> io::Result<(PathBuf, DirHandle)> {
     let mut dir = own.to_owned();
     let mut parts = typed.components().peekable();
@@ -66,8 +69,13 @@ pub(crate) fn below_top(path: &Path) -> &Path {
 }
 
 impl Snapshots {
-    /// Opens the `typed` directories for the new copy `own`. Also returns the first one that cannot be read. Blocks.
-    pub(crate) fn open<'a>(vfs: &dyn Vfs, own: &Path, typed: &'a [PathBuf]) -> (Self, Option<&'a Path>) {
+    /// Opens the `typed` directories for the new copy `own`. Also returns the first one that cannot
+    /// be read. Blocks.
+    pub(crate) fn open<'a>(
+        vfs: &dyn Vfs,
+        own: &Path,
+        typed: &'a [PathBuf],
+    ) -> (Self, Option<&'a Path>) {
         let mut snapshots = Self {
             dirs: Vec::new(),
             top: None,
@@ -103,7 +111,8 @@ impl Snapshots {
 
     /// Warns if the new copy shares no file with the snapshots, and so takes its whole size.
     pub(super) fn advise_if_useless(&self) {
-        let is_useless = self.was_searched.load(Ordering::Relaxed) && !self.has_match.load(Ordering::Relaxed);
+        let is_useless =
+            self.was_searched.load(Ordering::Relaxed) && !self.has_match.load(Ordering::Relaxed);
         if is_useless && let Some(warnings) = &self.warnings {
             // The sender gets no paths of the receiver.
             let name = display_path(self.dirs[0].file_name().unwrap_or_default().as_ref());
@@ -115,7 +124,13 @@ impl Snapshots {
     }
 
     pub(super) fn search<'a>(&'a self, originals: &'a Originals) -> Search<'a> {
-        Search { snapshots: self, remaining: self.dirs.iter(), originals, different: Vec::new(), basis: None }
+        Search {
+            snapshots: self,
+            remaining: self.dirs.iter(),
+            originals,
+            different: Vec::new(),
+            basis: None,
+        }
     }
 }
 
@@ -128,10 +143,13 @@ impl Search<'_> {
         while let Some(dir) = self.remaining.next() {
             let original = dir.join(root.within(&listed.path));
             let path = below_top(&original);
-            let Some(found) = top.status(path).ok().filter(|it| it.attributes.kind == EntryKind::File) else {
+            let Some(found) =
+                top.status(path).ok().filter(|it| it.attributes.kind == EntryKind::File)
+            else {
                 continue;
             };
-            let has_time = root.probe.is_same_time(&listed.path, found.attributes.modified, wanted.modified);
+            let has_time =
+                root.probe.is_same_time(&listed.path, found.attributes.modified, wanted.modified);
             let has_content = found.attributes.len == listed.size()
                 && if listed.digest().is_some() {
                     self.has_digest(place, top, path, &found)
@@ -152,10 +170,18 @@ impl Search<'_> {
         None
     }
 
-    fn has_digest(&mut self, place: &Place<'_>, top: &DirHandle, path: &Path, found: &Status) -> bool {
+    fn has_digest(
+        &mut self,
+        place: &Place<'_>,
+        top: &DirHandle,
+        path: &Path,
+        found: &Status,
+    ) -> bool {
         let id = found.attributes.id;
         let known = self.snapshots.known_digests.get(&id);
-        if self.different.contains(&id) || known.is_some_and(|known| Some(*known) != place.listed.digest()) {
+        if self.different.contains(&id)
+            || known.is_some_and(|known| Some(*known) != place.listed.digest())
+        {
             return false;
         }
         let has_digest = place.has_digest(top, path);

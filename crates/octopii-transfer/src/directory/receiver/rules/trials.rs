@@ -1,4 +1,5 @@
-//! Questions about the file system that only a trial answers. Each one removes its hidden entry again, and blocks.
+//! Questions about the file system that only a trial answers. Each one removes its hidden entry
+//! again, and blocks.
 
 use std::ffi::OsStr;
 use std::io;
@@ -9,9 +10,15 @@ use octopii_vfs::{Attributes, EntryKind, OpenMode, Status};
 use crate::directory::receiver::target_dir::Root;
 use crate::receiver::write::archived::Archived;
 
-/// Returns whether a new entry would get the same metadata as `found`. That differs from the manifest if this user or
-/// this file system cannot set all of it, which only an attempt with a hidden entry shows.
-pub(super) fn is_like_new(root: &Root, path: &Path, found: &Status, archived: &Archived) -> io::Result<bool> {
+/// Returns whether a new entry would get the same metadata as `found`. That differs from the
+/// manifest if this user or this file system cannot set all of it, which only an attempt with a
+/// hidden entry shows.
+pub(super) fn is_like_new(
+    root: &Root,
+    path: &Path,
+    found: &Status,
+    archived: &Archived,
+) -> io::Result<bool> {
     let base = &root.base;
     let at = root.staging.beside(path);
     match (found.attributes.kind, found.special) {
@@ -23,11 +30,16 @@ pub(super) fn is_like_new(root: &Root, path: &Path, found: &Status, archived: &A
     base.remove_file(&at).map(|()| is_like)
 }
 
-/// Returns whether the file at `path` has the metadata of its first name, and the file system refuses a hard link.
+/// Returns whether the file at `path` has the metadata of its first name, and the file system
+/// refuses a hard link.
 pub(super) fn is_needed_copy(root: &Root, path: &Path, first_path: &Path) -> bool {
     let at = root.staging.beside(path);
     has_same_metadata(root, path, first_path)
-        && root.base.create_hard_link(&at, first_path).and_then(|()| root.base.remove_file(&at)).is_err()
+        && root
+            .base
+            .create_hard_link(&at, first_path)
+            .and_then(|()| root.base.remove_file(&at))
+            .is_err()
 }
 
 fn has_same_metadata(root: &Root, a: &Path, b: &Path) -> bool {

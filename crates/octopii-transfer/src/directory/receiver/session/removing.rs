@@ -20,8 +20,8 @@ use crate::{FailureCode, TransferError};
 const REMOVED_AT_ONCE: usize = 1024;
 
 impl TreeReceiver<'_> {
-    /// Removes the directories in the way of the next commit. It renames the entries in `staged`, and creates the
-    /// hard links before `earliest`.
+    /// Removes the directories in the way of the next commit. It renames the entries in `staged`,
+    /// and creates the hard links before `earliest`.
     pub(super) async fn make_room(
         &mut self,
         staged: &BTreeSet<u64>,
@@ -31,20 +31,32 @@ impl TreeReceiver<'_> {
             return Ok(());
         }
         let has_original = |work: &Deferred| match work {
-            Deferred::HardLink(link, _) => link.entry < earliest && link.originals.check(link.first).is_ok(),
+            Deferred::HardLink(link, _) => {
+                link.entry < earliest && link.originals.check(link.first).is_ok()
+            }
             Deferred::Close(_) => false,
         };
-        let links: Vec<_> =
-            self.work.lock().closing.iter().filter(|work| has_original(work)).map(Deferred::entry).collect();
-        let dirs = staged.iter().chain(&links).filter_map(|entry| self.in_the_way.remove(entry)).collect();
+        let links: Vec<_> = self
+            .work
+            .lock()
+            .closing
+            .iter()
+            .filter(|work| has_original(work))
+            .map(Deferred::entry)
+            .collect();
+        let dirs =
+            staged.iter().chain(&links).filter_map(|entry| self.in_the_way.remove(entry)).collect();
         self.remove_replaced(dirs).await
     }
 
     /// Removes directories that entries of another type replace.
     ///
-    /// This cannot wait for the end of the manifest, because the window of the sender waits for these entries. Over
-    /// the limit, the directories stay and the entries fail.
-    pub(super) async fn remove_replaced(&mut self, dirs: Vec<Replaced>) -> Result<(), TransferError> {
+    /// This cannot wait for the end of the manifest, because the window of the sender waits for
+    /// these entries. Over the limit, the directories stay and the entries fail.
+    pub(super) async fn remove_replaced(
+        &mut self,
+        dirs: Vec<Replaced>,
+    ) -> Result<(), TransferError> {
         let (empty, dirs): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| dir.is_empty);
         for Replaced { path, .. } in empty {
             // If the directory stays, the rename fails and reports the entry.
@@ -76,7 +88,8 @@ impl TreeReceiver<'_> {
             (extras, work.ledger.tally.failed > 0, work.disk_failure, work.root.path.clone())
         };
         match disk_failure {
-            // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
+            // Senders of version 0.1.0 promise their users that a failed entry prevents all
+            // removals.
             _ if extras.is_empty() || (has_failures && !self.request.is_extended) => {}
             Some(reason) => {
                 let why = "nothing was removed, because an entry that has failed can be the new name of an old one: \
@@ -86,14 +99,16 @@ impl TreeReceiver<'_> {
                 self.tell(protocol::removed(&outcomes)).await?;
             }
             None => {
-                let extras = if self.can_ask { self.ask(extras, &root, incoming).await? } else { extras };
+                let extras =
+                    if self.can_ask { self.ask(extras, &root, incoming).await? } else { extras };
                 self.remove(extras).await?;
             }
         }
         self.over_limit.take().map_or(Ok(()), Err)
     }
 
-    /// Has the sender look the paths up again, because a listing can miss a name. Returns those that are absent.
+    /// Has the sender look the paths up again, because a listing can miss a name. Returns those
+    /// that are absent.
     async fn ask(
         &self,
         mut paths: UnlistedPaths,
@@ -109,7 +124,9 @@ impl TreeReceiver<'_> {
             self.tell(vec![question]).await?;
             let answers = loop {
                 match incoming.recv().await {
-                    Some(Message { tag: Tag::Absent, body }) => break protocol::decode_absent(&body, count)?,
+                    Some(Message { tag: Tag::Absent, body }) => {
+                        break protocol::decode_absent(&body, count)?;
+                    }
                     // It concerns an entry that has its outcome already.
                     Some(_) => {}
                     // The reader has failed. Its future returns the error.
@@ -127,7 +144,8 @@ impl TreeReceiver<'_> {
 
     fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let work = self.work.lock();
-        let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
+        let own =
+            Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
         let overlap = Arc::clone(&work.checker.applier.overlap);
         Ok(Removal::new(
             Arc::clone(&work.root.base),
@@ -165,7 +183,9 @@ impl TreeReceiver<'_> {
         };
         let base_path = self.work.lock().root.base_path.clone();
         loop {
-            let step = move |work: &mut ReceiverDisk| (work.remove(&mut removal, REMOVED_AT_ONCE), removal);
+            let step = move |work: &mut ReceiverDisk| {
+                (work.remove(&mut removal, REMOVED_AT_ONCE), removal)
+            };
             let outcomes;
             (outcomes, removal) = self.with_disk(step).await;
             let outcomes = outcomes?;

@@ -14,8 +14,12 @@ use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, NewVersion, RECORDS, SMALL};
 use crate::directory::sender::TreeSender;
-use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages};
-use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, chunk_plan, pack, send_large};
+use crate::directory::sender::group::{
+    Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages,
+};
+use crate::directory::sender::pack::{
+    FileRequest, RECORD_COST, SentFile, chunk_plan, pack, send_large,
+};
 use crate::directory::sender::versions::Current;
 use crate::directory::sender::walk::changed;
 use crate::protocol::blocks::buffer_pool::Buffers;
@@ -55,12 +59,14 @@ struct GroupRequests {
     large: usize,
     /// All wanted files below this entry were requested.
     requested_below: u64,
-    /// Suppresses the stall detection while files have no delivery. The group has time limits of its own.
+    /// Suppresses the stall detection while files have no delivery. The group has time limits of
+    /// its own.
     working: Option<[StallGuard; 2]>,
 }
 
 impl<'a> FileSender<'a> {
-    /// Starts an attempt. `compress` is the compression level, if the receiver accepts compressed packs.
+    /// Starts an attempt. `compress` is the compression level, if the receiver accepts compressed
+    /// packs.
     pub(super) async fn start(
         sending: &'a TreeSender,
         connection: &'a Connection,
@@ -113,13 +119,14 @@ impl<'a> FileSender<'a> {
             while let Some(ended) = self.large.try_join_next() {
                 self.large_ended(ended.map_err(|_| TransferError::ShuttingDown)?).await?;
             }
-            let is_waiting =
-                !self.large.is_empty() || self.group.as_ref().is_some_and(|group| group.waiting > 0);
+            let is_waiting = !self.large.is_empty()
+                || self.group.as_ref().is_some_and(|group| group.waiting > 0);
             let has_group = self.group.is_some();
             let is_limited = sending.plan.rate_limit.is_some();
-            let has_room =
-                self.large.len() + self.group.as_ref().map_or(0, |group| group.large) < LARGE_AT_ONCE;
-            // With a rate limit, only one transfer runs at a time. A group needs the requests in order.
+            let has_room = self.large.len() + self.group.as_ref().map_or(0, |group| group.large)
+                < LARGE_AT_ONCE;
+            // With a rate limit, only one transfer runs at a time. A group needs the requests in
+            // order.
             let jobs = match is_limited && is_waiting {
                 true => Jobs::NotNow,
                 false => {
@@ -176,7 +183,8 @@ impl<'a> FileSender<'a> {
         }
         group.requested_below = below;
         // An error means that the group has ended, and this transfer with it.
-        let _ = group.link.events.send((group.link.peer, GroupEvent::Requested { files, below })).await;
+        let _ =
+            group.link.events.send((group.link.peer, GroupEvent::Requested { files, below })).await;
     }
 
     /// Sends small files in a pack.
@@ -190,7 +198,8 @@ impl<'a> FileSender<'a> {
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
         let root = Arc::clone(&sending.source.root);
         let buffers = Arc::clone(&self.buffers);
-        let packing = move || (pack(&root, &files, &buffers, compressor.as_mut()), compressor, files);
+        let packing =
+            move || (pack(&root, &files, &buffers, compressor.as_mut()), compressor, files);
         let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
         self.pace.take(pack.bytes as usize).await;
@@ -225,7 +234,8 @@ impl<'a> FileSender<'a> {
         enqueue(&self.out, protocol::digests(&records)).await
     }
 
-    /// Announces the current version of a file that differs from the manifest, or gives the file up.
+    /// Announces the current version of a file that differs from the manifest, or gives the file
+    /// up.
     async fn announce(&mut self, listed: FileRequest) -> Result<(), TransferError> {
         let sending = self.sending;
         let entry = listed.entry;
@@ -235,7 +245,8 @@ impl<'a> FileSender<'a> {
         if !accepts_growth || listed.is_announced {
             return self.give_up(entry, &changed()).await;
         }
-        let current = listed.current(&sending.shared.executor, &sending.source.root, &sending.plan).await;
+        let current =
+            listed.current(&sending.shared.executor, &sending.source.root, &sending.plan).await;
         let Current { mut request, file, saved } = match current {
             Ok(current) if accepts_versions || current.has_only_grown(&listed) => current,
             Ok(_) => return self.give_up(entry, &changed()).await,
@@ -301,7 +312,11 @@ impl<'a> FileSender<'a> {
     }
 
     /// Sends files to this peer only, in packs of about `portion` bytes.
-    async fn send_directly(&mut self, files: Vec<FileRequest>, portion: u64) -> Result<(), TransferError> {
+    async fn send_directly(
+        &mut self,
+        files: Vec<FileRequest>,
+        portion: u64,
+    ) -> Result<(), TransferError> {
         let mut pack = Vec::new();
         let mut bytes = 0;
         for file in files {

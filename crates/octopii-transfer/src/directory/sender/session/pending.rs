@@ -13,7 +13,8 @@ use crate::plan::progress::TreeProgress;
 use crate::sender::changing::OnChange;
 use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
 
-/// Total size of the files in one message of digests, in bytes. The receiver copies them before it syncs.
+/// Total size of the files in one message of digests, in bytes. The receiver copies them before it
+/// syncs.
 const HASHED_AT_ONCE: u64 = 16 << 20;
 
 /// An entry without an outcome.
@@ -38,15 +39,16 @@ enum Stage {
 
 #[derive(Debug)]
 enum PendingKind {
-    /// The request gets its path only if the receiver wants the file, so that the others need no second copy of it.
+    /// The request gets its path only if the receiver wants the file, so that the others need no
+    /// second copy of it.
     File(FileRequest),
     /// A symbolic link, a hard link or a special file.
     Link,
     Directory,
     /// Start of a directory, or an unchanged directory, with its mark. Its verdict is its outcome.
     Beginning(u64),
-    /// Omitted by the sender, for a reason that is more precise than the one in the manifest. The receiver always
-    /// refuses it, so that both sides count it.
+    /// Omitted by the sender, for a reason that is more precise than the one in the manifest. The
+    /// receiver always refuses it, so that both sides count it.
     LeftOut(Option<EntryError>),
 }
 
@@ -88,14 +90,16 @@ pub(crate) struct SenderState {
     pub(super) answered: u64,
     /// Whether the receiver accepts a new length for a file.
     pub(super) accepts_growth: bool,
-    /// Mark from the welcome of the receiver. Only such a receiver accepts any new version of a file.
+    /// Mark from the welcome of the receiver. Only such a receiver accepts any new version of a
+    /// file.
     pub(super) destination: Option<u64>,
     /// Wanted files that are not sent yet.
     small: VecDeque<FileRequest>,
     large: VecDeque<FileRequest>,
     /// Files of which the receiver wants the digest first.
     similar: VecDeque<FileRequest>,
-    /// Files that wait for the verdict on their new version, each with whether its content was sent.
+    /// Files that wait for the verdict on their new version, each with whether its content was
+    /// sent.
     grown: BTreeMap<u64, (FileRequest, bool)>,
     pub(crate) ledger: OutcomeLog,
     pub(super) progress: TreeProgress,
@@ -141,7 +145,9 @@ impl SenderState {
                         on_change: OnChange::Fail,
                     })
                 }
-                Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,
+                Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => {
+                    PendingKind::Link
+                }
                 Entry::End { .. } => PendingKind::Directory,
                 Entry::Directory { .. } | Entry::Begin { .. } | Entry::Kept { .. } => {
                     PendingKind::Beginning(mark)
@@ -161,10 +167,14 @@ impl SenderState {
         let mut settled = Vec::new();
         self.answered = self.answered.max(first.saturating_add(verdicts.len() as u64));
         for (entry, verdict) in (first..).zip(verdicts) {
-            let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry) else {
-                return Err(TransferError::Protocol("the receiver sent a verdict for an unknown entry"));
+            let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry)
+            else {
+                return Err(TransferError::Protocol(
+                    "the receiver sent a verdict for an unknown entry",
+                ));
             };
-            if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) = (&verdict, &mut *what)
+            if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) =
+                (&verdict, &mut *what)
                 && let Some((file, is_sent)) = self.grown.remove(&entry)
             {
                 let listed = std::mem::replace(size, file.size);
@@ -174,8 +184,8 @@ impl SenderState {
                 }
                 continue;
             }
-            // Jobs remain in memory until they are sent. With one verdict per entry, the window limits their
-            // number.
+            // Jobs remain in memory until they are sent. With one verdict per entry, the window
+            // limits their number.
             if *stage != Stage::Told {
                 return Err(TransferError::Protocol("the receiver sent two verdicts for an entry"));
             }
@@ -183,9 +193,10 @@ impl SenderState {
                 *stage = Stage::Wanted;
             }
             match (verdict, &*what) {
-                (Verdict::Wanted, PendingKind::File(_) | PendingKind::Link | PendingKind::Directory)
-                    if self.dry_run =>
-                {
+                (
+                    Verdict::Wanted,
+                    PendingKind::File(_) | PendingKind::Link | PendingKind::Directory,
+                ) if self.dry_run => {
                     let outcome = what.success();
                     settled.extend(self.settle(entry, outcome));
                 }
@@ -198,13 +209,17 @@ impl SenderState {
                 }
                 (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 // A bind mount hides this overlap from the receiver.
-                (_, PendingKind::Beginning(mark)) if *mark != UNKNOWN && Some(*mark) == self.destination => {
+                (_, PendingKind::Beginning(mark))
+                    if *mark != UNKNOWN && Some(*mark) == self.destination =>
+                {
                     return Err(lies_inside(path));
                 }
                 (Verdict::Noted, PendingKind::Beginning(_) | PendingKind::Directory) => {
                     self.remove(entry);
                 }
-                (Verdict::Noted, PendingKind::File(_) | PendingKind::Link) if self.has_directories_last => {
+                (Verdict::Noted, PendingKind::File(_) | PendingKind::Link)
+                    if self.has_directories_last =>
+                {
                     self.progress.count(&std::mem::replace(what, PendingKind::Link));
                     self.remove(entry);
                 }
@@ -255,7 +270,8 @@ impl SenderState {
                 ));
             }
             let outcome = result.map_or_else(EntryOutcome::Failed, |()| unsettled.what.success());
-            if matches!(&outcome, EntryOutcome::Failed(why) if why.reason == FailureReason::Vanished) {
+            if matches!(&outcome, EntryOutcome::Failed(why) if why.reason == FailureReason::Vanished)
+            {
                 self.ledger.omitted += 1;
             }
             settled.extend(self.settle(entry, outcome));
@@ -263,8 +279,12 @@ impl SenderState {
         Ok(settled)
     }
 
-    /// Records removals. They are valid only after all other outcomes, or if they make room for an entry.
-    pub(super) fn removed(&mut self, outcomes: &[(PathBuf, EntryOutcome)]) -> Result<(), TransferError> {
+    /// Records removals. They are valid only after all other outcomes, or if they make room for an
+    /// entry.
+    pub(super) fn removed(
+        &mut self,
+        outcomes: &[(PathBuf, EntryOutcome)],
+    ) -> Result<(), TransferError> {
         if (self.manifest.is_none() || !self.unsettled.is_empty()) && !self.makes_room(outcomes) {
             return Err(TransferError::Protocol(
                 "the receiver removed entries before all others had a result",
@@ -284,7 +304,8 @@ impl SenderState {
         let mut removed = outcomes.iter().filter(|(_, outcome)| *outcome == EntryOutcome::Removed);
         // In a dry run, wanted entries are settled at once.
         self.is_extended
-            && (self.dry_run || removed.all(|(path, _)| path.ancestors().any(|path| wanted.contains(path))))
+            && (self.dry_run
+                || removed.all(|(path, _)| path.ancestors().any(|path| wanted.contains(path))))
     }
 
     fn remove(&mut self, entry: u64) -> Option<PendingEntry> {
@@ -303,19 +324,21 @@ impl SenderState {
         if is_small(size) { &mut self.small } else { &mut self.large }
     }
 
-    /// Notes that the receiver gets a new version of a file. Its verdict queues the file again, unless it `is_sent`.
+    /// Notes that the receiver gets a new version of a file. Its verdict queues the file again,
+    /// unless it `is_sent`.
     pub(super) fn announce(&mut self, file: FileRequest, is_sent: bool) {
         if self.unsettled.contains_key(&file.entry) {
             self.grown.insert(file.entry, (file, is_sent));
         }
     }
 
-    /// Returns small files for one pack of about `portion` bytes, or one large file if it `has_room`. Without
-    /// `keeps_order`, neither kind waits for the other.
+    /// Returns small files for one pack of about `portion` bytes, or one large file if it
+    /// `has_room`. Without `keeps_order`, neither kind waits for the other.
     pub(super) fn take_jobs(&mut self, portion: u64, has_room: bool, keeps_order: bool) -> Jobs {
         let mut similar = Vec::new();
         let mut bytes = 0;
-        while let Some(job) = self.similar.pop_front_if(|_| bytes < HASHED_AT_ONCE && similar.len() < RECORDS)
+        while let Some(job) =
+            self.similar.pop_front_if(|_| bytes < HASHED_AT_ONCE && similar.len() < RECORDS)
         {
             bytes += job.size;
             self.sent(job.entry);

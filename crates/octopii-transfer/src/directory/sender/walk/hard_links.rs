@@ -1,9 +1,11 @@
 //! Finds the names that belong to one file.
 //!
-//! The table has a record for each file with names that the walk has not reached. If these names lie outside the
-//! directory, the record stays to the end. A record therefore takes only about 45 bytes and its name.
+//! The table has a record for each file with names that the walk has not reached. If these names
+//! lie outside the directory, the record stays to the end. A record therefore takes only about 45
+//! bytes and its name.
 //!
-//! The sender names the first path in each further entry. The receiver then stores only two bits for an entry.
+//! The sender names the first path in each further entry. The receiver then stores only two bits
+//! for an entry.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -95,8 +97,13 @@ mod tests {
 
     fn file(inode: u64, links: u64) -> Status {
         let modified = Timestamp::default();
-        let mut status =
-            Status::from(Attributes { kind: EntryKind::File, len: 0, mode: 0, modified, id: (1, inode) });
+        let mut status = Status::from(Attributes {
+            kind: EntryKind::File,
+            len: 0,
+            mode: 0,
+            modified,
+            id: (1, inode),
+        });
         status.links = links;
         status
     }

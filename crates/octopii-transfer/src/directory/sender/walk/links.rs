@@ -47,7 +47,12 @@ impl Walk {
         Ok(())
     }
 
-    pub(super) fn link(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {
+    pub(super) fn link(
+        &self,
+        path: &Path,
+        name: Vec<u8>,
+        status: &Status,
+    ) -> Result<Entry, WalkError> {
         let target = self.root.read_link(path).map_err(|e| failed(&name, e))?.into_vec();
         let omit = |name, what: &str, remedy| {
             let why = format!("{what}: {}", self.advice(path, remedy));
@@ -61,18 +66,28 @@ impl Walk {
         let is_direct = !is_inside && self.is_direct(&target);
         let takes_any = self.plan.archive || self.plan.purpose == RELEASE;
         if !is_inside && !is_direct && !takes_any {
-            let remedy = Remedy { as_link: Some("`--archive`"), as_content: "`--copy-unsafe-links`" };
+            let remedy =
+                Remedy { as_link: Some("`--archive`"), as_content: "`--copy-unsafe-links`" };
             return omit(name, "a symbolic link that may lead out of the directory", remedy);
         }
         if !self.plan.links && !self.plan.archive {
-            let option = if self.plan.is_for_fetch() { "leaving out `--no-links`" } else { "`--links`" };
-            return omit(name, "a symbolic link", Remedy { as_link: Some(option), ..Remedy::ALL_CONTENT });
+            let option =
+                if self.plan.is_for_fetch() { "leaving out `--no-links`" } else { "`--links`" };
+            return omit(
+                name,
+                "a symbolic link",
+                Remedy { as_link: Some(option), ..Remedy::ALL_CONTENT },
+            );
         }
 
         // Receivers of version 0.1.0 refuse `a/../b`, `a//b` and `a/`.
         let is_plain = is_inside && !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
         if !self.is_extended && !is_plain && !takes_any {
-            return omit(name, "a symbolic link that the receiver's version refuses", Remedy::ALL_CONTENT);
+            return omit(
+                name,
+                "a symbolic link that the receiver's version refuses",
+                Remedy::ALL_CONTENT,
+            );
         }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
         Ok(Entry::Link { name, target, is_direct: is_direct && self.is_extended, inode })
@@ -85,15 +100,21 @@ impl Walk {
         if self.plan.copy_links == CopyLinks::Forbidden {
             return match as_link {
                 Some(option) => {
-                    format!("a share never follows links; {option} keeps it, or use ssh and {as_content}")
+                    format!(
+                        "a share never follows links; {option} keeps it, or use ssh and {as_content}"
+                    )
                 }
                 None => format!("a share never follows links; use ssh and {as_content}"),
             };
         }
         match (self.has_content(path), as_link) {
-            (true, Some(option)) => format!("{as_content} sends its content, and {option} keeps the link"),
+            (true, Some(option)) => {
+                format!("{as_content} sends its content, and {option} keeps the link")
+            }
             (true, None) => format!("{as_content} sends its content"),
-            (false, Some(option)) => format!("it has no content to send, but {option} keeps the link"),
+            (false, Some(option)) => {
+                format!("it has no content to send, but {option} keeps the link")
+            }
             (false, None) => "it has no content to send".to_owned(),
         }
     }
@@ -101,12 +122,14 @@ impl Walk {
     /// Returns whether the link at `path` leads to a file, or to a directory that is not above it.
     fn has_content(&self, path: &Path) -> bool {
         let plain = self.vfs.open_dir(&self.at);
-        let view =
-            plain.and_then(|dir| FollowedLinks::for_transfer(&self.vfs, dir, &self.at, CopyLinks::All));
-        view.and_then(|view| view.attributes(path)).is_ok_and(|found| found.kind != EntryKind::Special)
+        let view = plain
+            .and_then(|dir| FollowedLinks::for_transfer(&self.vfs, dir, &self.at, CopyLinks::All));
+        view.and_then(|view| view.attributes(path))
+            .is_ok_and(|found| found.kind != EntryKind::Special)
     }
 
-    /// Returns whether a target such as `a/../b` stays inside, and has the same meaning without `a/..`.
+    /// Returns whether a target such as `a/../b` stays inside, and has the same meaning without
+    /// `a/..`.
     fn is_direct(&self, target: &[u8]) -> bool {
         let mut at = self.path.clone();
         for name in target.split(|byte| *byte == b'/') {
@@ -114,7 +137,11 @@ impl Walk {
                 b"" | b"." => {}
                 b".." => {
                     // The lookup fails for links on the way.
-                    if !self.root.attributes(&at).is_ok_and(|found| found.kind == EntryKind::Directory) {
+                    if !self
+                        .root
+                        .attributes(&at)
+                        .is_ok_and(|found| found.kind == EntryKind::Directory)
+                    {
                         return false;
                     }
                     at.pop();
@@ -125,7 +152,12 @@ impl Walk {
         stays_inside(&direct_target(target), self.levels.len() - 1)
     }
 
-    pub(super) fn special(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {
+    pub(super) fn special(
+        &self,
+        path: &Path,
+        name: Vec<u8>,
+        status: &Status,
+    ) -> Result<Entry, WalkError> {
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
         match (status.special.filter(|kind| encode_special(*kind).is_some()), inode) {
             (Some(kind), Some(inode)) => Ok(Entry::Special { name, kind, inode }),
@@ -143,13 +175,18 @@ impl Walk {
         if self.root.attributes(&path).ok()?.id != status.attributes.id {
             return None;
         }
-        Some(Entry::HardLink { name: name.to_owned(), first, first_path: path.into_os_string().into_vec() })
+        Some(Entry::HardLink {
+            name: name.to_owned(),
+            first,
+            first_path: path.into_os_string().into_vec(),
+        })
     }
 
     /// Records that the next entry is the first name of a file with several.
     pub(super) fn record_first_name(&mut self, path: &Path, status: &Status) {
         if !self.first_names.insert(status, self.next, path) {
-            let message = "too many files have hard links: further names of some may arrive as copies";
+            let message =
+                "too many files have hard links: further names of some may arrive as copies";
             self.warnings.add(path, message);
         }
     }

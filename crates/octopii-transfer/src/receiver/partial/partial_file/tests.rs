@@ -28,7 +28,8 @@ fn a_taken_name_is_numbered_and_never_touched() {
         let tmp = PartialFile::create(&vfs, dir.path()).unwrap();
         tmp.file().write_all_at(&[i as u8], 0).unwrap();
         assert_eq!(
-            tmp.publish("a.txt".as_ref(), Existing::KeepBoth, &LatestNumbers::default(), true).unwrap(),
+            tmp.publish("a.txt".as_ref(), Existing::KeepBoth, &LatestNumbers::default(), true)
+                .unwrap(),
             dir.path().join(expected)
         );
     }
@@ -53,8 +54,12 @@ fn a_sweep_takes_what_the_dead_left_and_nothing_else() {
     let vfs = RealVfs::shared();
     let live = PartialFile::create(&vfs, dir.path()).unwrap();
     let dead = format!("{TEMPORARY_PREFIX}{:032x}{TEMPORARY_SUFFIX}", 7);
-    let others =
-        [".octopii-notes.part", ".octopii-", "a.part", ".octopii-0123456789ABCDEF0123456789ABCDEF.part"];
+    let others = [
+        ".octopii-notes.part",
+        ".octopii-",
+        "a.part",
+        ".octopii-0123456789ABCDEF0123456789ABCDEF.part",
+    ];
     for name in others.iter().copied().chain([dead.as_str()]) {
         vfs.open(&dir.path().join(name), OpenMode::CreateNew).unwrap();
     }
@@ -71,7 +76,10 @@ fn a_sweep_takes_what_the_dead_left_and_nothing_else() {
 fn abandon(vfs: &Arc<dyn Vfs>, dir: &Path, n: u8) {
     let about = JournalHeader { key: ResumeKey([n; 16]), size: None, block_size: 4096 };
     let (mut file, _, _) = PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().unwrap();
-    assert!(PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().is_none(), "it is in use");
+    assert!(
+        PartialFile::open_resumable(vfs, dir, about, None, Ok).unwrap().is_none(),
+        "it is in use"
+    );
     file.file().write_all_at(&[n; 1000], 0).unwrap();
     file.set_keep(true);
 }
@@ -113,7 +121,8 @@ fn what_does_not_fit_takes_nobody_elses_place() {
     assert_eq!(names(dir).len(), 2, "the older one fits");
 }
 
-/// Otherwise, a file with little content would be removed because of its length, or displace others.
+/// Otherwise, a file with little content would be removed because of its length, or displace
+/// others.
 #[test]
 fn holes_of_what_is_kept_do_not_count() {
     let dir = tempfile::tempdir().unwrap();

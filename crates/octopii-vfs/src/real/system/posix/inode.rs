@@ -66,8 +66,8 @@ impl VfsInode for OpenInode {
     }
 }
 
-/// A link, a special file or an unreadable file. Each call first checks that the name still has this inode, and
-/// none follows a link.
+/// A link, a special file or an unreadable file. Each call first checks that the name still has
+/// this inode, and none follows a link.
 #[derive(Debug)]
 struct NamedInode {
     dir: OwnedFd,
@@ -82,7 +82,8 @@ impl NamedInode {
         if !matches!(self.kind, EntryKind::File | EntryKind::Directory) {
             return Err(Errno::NOSYS);
         }
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+        let flags =
+            OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let fd = rustix::fs::openat(&self.dir, &self.name, flags, Mode::empty())?;
         self.check(status_of(&fstat(&fd)?))?;
         Ok(OpenInode(fd))
@@ -123,7 +124,12 @@ impl VfsInode for NamedInode {
 
     fn set_modified(&self, modified: Timestamp) -> io::Result<()> {
         self.status()?;
-        Ok(rustix::fs::utimensat(&self.dir, &self.name, &timestamps(modified), AtFlags::SYMLINK_NOFOLLOW)?)
+        Ok(rustix::fs::utimensat(
+            &self.dir,
+            &self.name,
+            &timestamps(modified),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
     }
 }
 

@@ -22,11 +22,20 @@ mod calls {
     }
 
     pub(crate) fn set_mode(dir: BorrowedFd<'_>, name: &OsStr, mode: u32) -> io::Result<()> {
-        Ok(rustix::fs::chmodat(dir, name, Mode::from_raw_mode(mode as RawMode), AtFlags::SYMLINK_NOFOLLOW)?)
+        Ok(rustix::fs::chmodat(
+            dir,
+            name,
+            Mode::from_raw_mode(mode as RawMode),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
     }
 
     /// rustix has no `mknodat` for macOS, and `mknod` would follow links.
-    pub(crate) fn create_special(_: BorrowedFd<'_>, _: &OsStr, _: SpecialFile) -> Result<(), Errno> {
+    pub(crate) fn create_special(
+        _: BorrowedFd<'_>,
+        _: &OsStr,
+        _: SpecialFile,
+    ) -> Result<(), Errno> {
         Err(Errno::NOSYS)
     }
 }
@@ -51,15 +60,25 @@ mod calls {
         Err(Errno::NOTSUP)
     }
 
-    /// `fchmodat` of Linux always follows a link. Without `/proc`, only the check of the caller prevents that.
+    /// `fchmodat` of Linux always follows a link. Without `/proc`, only the check of the caller
+    /// prevents that.
     pub(crate) fn set_mode(dir: BorrowedFd<'_>, name: &OsStr, mode: u32) -> io::Result<()> {
         if !*HAS_PROC {
-            return Ok(rustix::fs::chmodat(dir, name, Mode::from_raw_mode(mode), AtFlags::empty())?);
+            return Ok(rustix::fs::chmodat(
+                dir,
+                name,
+                Mode::from_raw_mode(mode),
+                AtFlags::empty(),
+            )?);
         }
         Linux.open_inode(dir, name)?.set_mode(mode)
     }
 
-    pub(crate) fn create_special(dir: BorrowedFd<'_>, name: &OsStr, kind: SpecialFile) -> Result<(), Errno> {
+    pub(crate) fn create_special(
+        dir: BorrowedFd<'_>,
+        name: &OsStr,
+        kind: SpecialFile,
+    ) -> Result<(), Errno> {
         Linux.create_special(dir, name, kind)
     }
 }

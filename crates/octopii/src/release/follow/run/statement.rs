@@ -9,11 +9,13 @@ use crate::release::follow::troubles::{Step, Trouble};
 use crate::release::replicator::shortened;
 
 impl Run<'_> {
-    /// Updates the statement from which the cluster knows the state of this follower. `steps` are those that are left.
+    /// Updates the statement from which the cluster knows the state of this follower. `steps` are
+    /// those that are left.
     pub(super) fn update_statement(&self, orders: &Orders, steps: &[(Step, u64)]) {
         let record = &orders.record;
         let error = self.error(orders, steps);
-        // An order for the version of the link verifies its files again, so the link alone proves nothing.
+        // An order for the version of the link verifies its files again, so the link alone proves
+        // nothing.
         let switch = self.current.map(|current| (Step::Switch, current));
         let has_switched_to_head =
             self.current == record.head && switch.is_some_and(|step| self.done.contains(&step));
@@ -21,10 +23,13 @@ impl Run<'_> {
             && self.site.state().announced == self.current;
         let staged = record.staged.filter(|staged| self.done.contains(&(Step::Stage, *staged)));
         // Only a result needs the order. Each further report would be an entry of the log.
-        let has_result = (is_announced && has_switched_to_head) || staged.is_some() || error.is_some();
-        let standing = orders.rollout().map(|rollout| (rollout.id, self.standing(rollout.version, steps)));
+        let has_result =
+            (is_announced && has_switched_to_head) || staged.is_some() || error.is_some();
+        let standing =
+            orders.rollout().map(|rollout| (rollout.id, self.standing(rollout.version, steps)));
         let (rollout, standing) = standing.unwrap_or_default();
-        let progress = Progress { rollout, standing, good: self.site.last_good(), leftovers: self.leftovers };
+        let progress =
+            Progress { rollout, standing, good: self.site.last_good(), leftovers: self.leftovers };
         let refused = self.refused_versions(orders).collect();
         self.statements.send_if_modified(|statement| {
             let report = Report {
@@ -42,7 +47,8 @@ impl Run<'_> {
 
     /// Returns how far the follower has come with the `version` of a rollout.
     fn standing(&self, version: u64, steps: &[(Step, u64)]) -> Standing {
-        let has_failed = |step| self.troubles.get(&(step, version)).is_some_and(Trouble::halts_rollout);
+        let has_failed =
+            |step| self.troubles.get(&(step, version)).is_some_and(Trouble::halts_rollout);
         if has_failed(Step::Stage)
             || has_failed(Step::Switch)
             || self.troubles.contains_key(&(Step::Exec, version))
@@ -51,7 +57,9 @@ impl Run<'_> {
         }
         // Each of these steps can still lead to a command.
         let is_pending = |step: &(Step, u64)| match step.0 {
-            Step::Switch | Step::Repair => !self.troubles.get(step).is_some_and(Trouble::halts_rollout),
+            Step::Switch | Step::Repair => {
+                !self.troubles.get(step).is_some_and(Trouble::halts_rollout)
+            }
             Step::Exec => !self.troubles.contains_key(step),
             Step::Stage | Step::Prefetch => false,
         };
@@ -61,18 +69,21 @@ impl Run<'_> {
         {
             return Standing::Busy;
         }
-        let has_switched = self.current == Some(version) && self.site.state().announced == Some(version);
+        let has_switched =
+            self.current == Some(version) && self.site.state().announced == Some(version);
         if has_switched { Standing::Switched } else { Standing::Ready }
     }
 
     fn error(&self, orders: &Orders, steps: &[(Step, u64)]) -> Option<String> {
-        let rolled_out = self.reported_troubles().find(|(version, _)| orders.rolled_out() == Some(*version));
+        let rolled_out =
+            self.reported_troubles().find(|(version, _)| orders.rolled_out() == Some(*version));
         if let Some((version, trouble)) = rolled_out.or_else(|| self.reported_troubles().next()) {
             return Some(format!("version {version}: {}", trouble.error.message));
         }
         if self.is_linked_by_hand && self.target(orders).is_none() {
             return Some(
-                "somebody else has changed the link current: the next put, use or undo moves it".to_owned(),
+                "somebody else has changed the link current: the next put, use or undo moves it"
+                    .to_owned(),
             );
         }
         let outdated = self.command.as_ref().filter(|command| command.is_outdated)?.version;
@@ -92,7 +103,8 @@ impl Run<'_> {
     /// Returns the versions for which the follower has given a step up.
     fn refused_versions(&self, orders: &Orders) -> impl Iterator<Item = u64> {
         let given_up = self.reported_troubles().filter(|(_, trouble)| trouble.retry.is_none());
-        // A refusal of the head stands until its next attempt ends. Another order would otherwise make it the previous version.
+        // A refusal of the head stands until its next attempt ends. Another order would otherwise
+        // make it the previous version.
         let is_open = |step| !self.done.contains(&step) && !self.troubles.contains_key(&step);
         let is_still_refused = |head: &u64| {
             is_open((Step::Switch, *head)) && self.statements.borrow().report.refused.contains(head)

@@ -24,14 +24,24 @@ pub(super) struct Arrival {
 }
 
 impl Run<'_> {
-    pub(super) async fn take(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
+    pub(super) async fn take(
+        &mut self,
+        step: Step,
+        version: u64,
+        orders: &Orders,
+    ) -> Result<(), Setback> {
         if step == Step::Exec {
             let known = orders.record.ordered;
-            self.command =
-                Some(Command::begin(&self.follow.exec, self.installed(version), known, self.orders.clone()));
+            self.command = Some(Command::begin(
+                &self.follow.exec,
+                self.installed(version),
+                known,
+                self.orders.clone(),
+            ));
             return Ok(());
         }
-        // Only an order for the head verifies the running version again, because a repair restarts its service.
+        // Only an order for the head verifies the running version again, because a repair restarts
+        // its service.
         let is_running = self.current == Some(version);
         if !is_running || (step != Step::Stage && !self.done.contains(&(Step::Repair, version))) {
             self.prepare(step, version, orders).await?;
@@ -48,12 +58,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Records the result of the command, if that has ended. Only a success is recorded on the disk.
+    /// Records the result of the command, if that has ended. Only a success is recorded on the
+    /// disk.
     pub(super) async fn end_command(&mut self) -> Result<(), Status> {
         let Some(ending) = self.command.as_ref().and_then(Command::ending) else { return Ok(()) };
         let Some(Command { version, is_outdated, .. }) = self.command.take() else { return Ok(()) };
         let rolled_out = self.orders.borrow().as_ref().and_then(Orders::rolled_out);
-        // The first failure halts a rollout. Further attempts would add to the batch that continues it.
+        // The first failure halts a rollout. Further attempts would add to the batch that continues
+        // it.
         let attempts = if rolled_out == Some(version) { 1 } else { ATTEMPTS };
         let failure = match ending {
             // The link stays until the turn of this follower, and the command must not begin again.
@@ -66,21 +78,23 @@ impl Run<'_> {
                 return Ok(());
             }
             Ending::Succeeded if is_outdated => return Ok(()),
-            Ending::Succeeded => match self.update(move |state| state.announced = Some(version)).await {
-                Ok(()) => {
-                    (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
-                    self.has_spoken = true;
-                    return Ok(());
+            Ending::Succeeded => {
+                match self.update(move |state| state.announced = Some(version)).await {
+                    Ok(()) => {
+                        (self.follow.on_event)(FollowEvent::Current(self.installed(version)));
+                        self.has_spoken = true;
+                        return Ok(());
+                    }
+                    Err(error) => Failure { error: error.into(), attempts },
                 }
-                Err(error) => Failure { error: error.into(), attempts },
-            },
+            }
             Ending::Failed(why) => Failure::of_hook("command after the switch", why, attempts),
         };
         self.fail(Step::Exec, version, failure)
     }
 
-    /// Removes the versions that neither the orders nor a running program can need. Leftovers go if the disk lacks room for an
-    /// `arrival`, or if they take more than they leave.
+    /// Removes the versions that neither the orders nor a running program can need. Leftovers go if
+    /// the disk lacks room for an `arrival`, or if they take more than they leave.
     pub(super) async fn prune(&mut self, orders: &Orders, arrival: Option<Arrival>) {
         let retention = self.retention(orders);
         self.passed.retain(|version| orders.record.versions.contains_key(version));
@@ -91,7 +105,10 @@ impl Run<'_> {
             let (wanted, needed) = match arrival {
                 Some(Arrival { content, is_urgent: true }) => (vec![content], whole_size(&content)),
                 Some(Arrival { content, .. }) => (retention.unfinished, whole_size(&content)),
-                None => (retention.unfinished.clone(), repository.leftover_bytes(&retention.unfinished)?),
+                None => (
+                    retention.unfinished.clone(),
+                    repository.leftover_bytes(&retention.unfinished)?,
+                ),
             };
             let tidied = transfers.make_room(repository, &wanted, needed);
             let present = repository.versions()?;
@@ -106,21 +123,30 @@ impl Run<'_> {
             }
             Err(error) => Some(error),
         };
-        if let Some(error) = error.as_ref().filter(|error| self.pruning_error.as_ref() != Some(error)) {
-            (self.follow.on_event)(FollowEvent::Warning(format!("cannot remove an old version: {error}")));
+        if let Some(error) =
+            error.as_ref().filter(|error| self.pruning_error.as_ref() != Some(error))
+        {
+            (self.follow.on_event)(FollowEvent::Warning(format!(
+                "cannot remove an old version: {error}"
+            )));
         }
         self.pruning_error = error;
     }
 
     fn retention(&self, orders: &Orders) -> Retention {
         let record = &orders.record;
-        let uploads = record.versions.iter().filter(|(_, it)| !it.is_committed && self.follow.keep.is_none());
+        let uploads =
+            record.versions.iter().filter(|(_, it)| !it.is_committed && self.follow.keep.is_none());
         let mut needed: Vec<_> = uploads.map(|(version, _)| *version).collect();
         needed.extend(
-            [record.head, record.staged, orders.rolled_out(), self.target(orders)].into_iter().flatten(),
+            [record.head, record.staged, orders.rolled_out(), self.target(orders)]
+                .into_iter()
+                .flatten(),
         );
-        let unfinished =
-            needed.iter().filter_map(|version| Some(record.versions.get(version)?.content)).collect();
+        let unfinished = needed
+            .iter()
+            .filter_map(|version| Some(record.versions.get(version)?.content))
+            .collect();
         needed.extend(self.command.as_ref().map(|command| command.version));
         Retention { needed, previous: record.previous, unfinished, limit: self.follow.keep }
     }
@@ -133,7 +159,8 @@ impl Run<'_> {
             let is_urgent = step == Step::Switch || orders.rolled_out() == Some(version);
             self.prune(orders, Some(Arrival { content, is_urgent })).await;
         }
-        let obtained = self.unless_overtaken(version, orders, self.obtain(version, content)).await?;
+        let obtained =
+            self.unless_overtaken(version, orders, self.obtain(version, content)).await?;
         let has_new_files = obtained.map_err(Setback::retried)?;
         if has_new_files {
             self.forget_hooks(version).await.map_err(Setback::retried)?;
@@ -141,7 +168,8 @@ impl Run<'_> {
         self.check(step, version, orders).await
     }
 
-    /// Makes both hooks due again. A repair has undone what they have changed, and a service can have read the damaged files.
+    /// Makes both hooks due again. A repair has undone what they have changed, and a service can
+    /// have read the damaged files.
     async fn forget_hooks(&mut self, version: u64) -> Result<(), DiskError> {
         self.passed.remove(&version);
         let is_served = self.linked == Some(version);
@@ -154,11 +182,12 @@ impl Run<'_> {
         self.update(forget).await
     }
 
-    /// Runs the check of a version that is to become current, or that was repaired while it was. A refusal is final
-    /// until the next order.
+    /// Runs the check of a version that is to become current, or that was repaired while it was. A
+    /// refusal is final until the next order.
     async fn check(&mut self, step: Step, version: u64, orders: &Orders) -> Result<(), Setback> {
         let is_repaired = self.site.state().unchecked == Some(version);
-        let is_candidate = self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
+        let is_candidate =
+            self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
         if (is_repaired || is_candidate) && !self.passed.contains(&version) {
             let checking = (self.follow.check)(self.installed(version));
             let checked = self.unless_overtaken(version, orders, checking).await?;
@@ -179,7 +208,8 @@ impl Run<'_> {
         let head_revision = orders.record.moved.max(self.site.state().moved);
         // The link can have moved even after an error.
         let switching = move |site: &Site| (site.switch(version, head_revision), site.current());
-        let (switched, linked) = self.follow.releases.transfers.blocking(&self.site, switching).await;
+        let (switched, linked) =
+            self.follow.releases.transfers.blocking(&self.site, switching).await;
         self.note_link(linked);
         switched.map_err(Setback::retried)?;
         self.is_linked_by_hand = false;
@@ -198,8 +228,15 @@ impl Run<'_> {
         let repository = &self.site.repository;
         let name = &self.follow.name;
         let on_progress = on_progress.as_ref();
-        let wanted =
-            Wanted { repository, name, version, content, depth: Depth::Quick, room: u64::MAX, on_progress };
+        let wanted = Wanted {
+            repository,
+            name,
+            version,
+            content,
+            depth: Depth::Quick,
+            room: u64::MAX,
+            on_progress,
+        };
         Box::pin(client.obtain(&transfers, wanted)).await.map_err(|mut error| {
             if error.code == Code::ResourceExhausted && self.follow.keep.is_none() {
                 error.message += ", or let the follower keep fewer versions with --keep";
@@ -208,7 +245,8 @@ impl Run<'_> {
         })
     }
 
-    /// Drops `work` for a version when that has ended, or when a new order has put another one first.
+    /// Drops `work` for a version when that has ended, or when a new order has put another one
+    /// first.
     async fn unless_overtaken<T>(
         &self,
         version: u64,

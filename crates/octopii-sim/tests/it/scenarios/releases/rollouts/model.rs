@@ -47,9 +47,11 @@ struct Rollout {
     places: usize,
     /// The followers that have switched, and have not completed their command.
     unconfirmed: BTreeSet<String>,
-    /// Once a command has failed: the followers that were unconfirmed then, or have switched since. They must be one batch.
+    /// Once a command has failed: the followers that were unconfirmed then, or have switched since.
+    /// They must be one batch.
     last_batch: Option<BTreeSet<String>>,
-    /// Once the operator has seen a halt: the followers with a turn, which cannot know of the halt at once.
+    /// Once the operator has seen a halt: the followers with a turn, which cannot know of the halt
+    /// at once.
     turns_at_halt: Option<BTreeSet<String>>,
 }
 
@@ -57,7 +59,8 @@ impl Model {
     pub(super) fn begin_rollout(&mut self, build: u8, behaviour: Behaviour, places: usize) {
         self.behaviours.insert(build, behaviour);
         let unconfirmed = BTreeSet::new();
-        self.rollout = Some(Rollout { build, places, unconfirmed, last_batch: None, turns_at_halt: None });
+        self.rollout =
+            Some(Rollout { build, places, unconfirmed, last_batch: None, turns_at_halt: None });
     }
 
     pub(super) fn continue_rollout(&mut self) {
@@ -88,13 +91,16 @@ impl Model {
         let halted = release.rollout().filter(|it| it.state() == RolloutState::Halted);
         if let Some(rollout) = halted.and_then(|halted| self.rollout_of(halted.version())) {
             let turns = release.followers().iter().filter(|it| it.has_turn());
-            rollout.turns_at_halt.get_or_insert_with(|| turns.map(|it| it.label().to_owned()).collect());
+            rollout
+                .turns_at_halt
+                .get_or_insert_with(|| turns.map(|it| it.label().to_owned()).collect());
         }
     }
 
     /// Checks that nobody switches after a halt.
     pub(super) fn see_link(&mut self, host: &str, version: u64) -> Verdict {
-        if self.followers.entry(host.to_owned()).or_default().link.replace(version) == Some(version) {
+        if self.followers.entry(host.to_owned()).or_default().link.replace(version) == Some(version)
+        {
             return Ok(());
         }
         let Some(rollout) = self.rollout_of(version) else { return Ok(()) };
@@ -105,7 +111,9 @@ impl Model {
         let Some(last_batch) = &mut rollout.last_batch else { return Ok(()) };
         last_batch.insert(host.to_owned());
         match last_batch.len() > rollout.places {
-            true => Err(format!("{last_batch:?} have switched to version {version} around its failure")),
+            true => {
+                Err(format!("{last_batch:?} have switched to version {version} around its failure"))
+            }
             false => Ok(()),
         }
     }
@@ -116,7 +124,9 @@ impl Model {
         let follower = self.followers.get_mut(host).unwrap();
         follower.service = None;
         if let Some(other) = follower.command.replace(version) {
-            return Err(format!("{host} runs the commands for the versions {other} and {version} at once"));
+            return Err(format!(
+                "{host} runs the commands for the versions {other} and {version} at once"
+            ));
         }
         let running = self.followers.values().filter(|it| it.command == Some(version)).count();
         match self.rollout_of(version) {

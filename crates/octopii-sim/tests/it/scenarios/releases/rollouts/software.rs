@@ -44,14 +44,16 @@ impl Drop for Running {
 
 impl Hooks {
     fn behaviour(&self, installed: &Installed) -> Result<Behaviour, String> {
-        let build =
-            read_file(&*self.machine.vfs(), &installed.path().join(BUILD), 1).map_err(|e| e.to_string())?;
+        let build = read_file(&*self.machine.vfs(), &installed.path().join(BUILD), 1)
+            .map_err(|e| e.to_string())?;
         Ok(self.model.lock().identify(installed.version(), build[0]))
     }
 
     async fn check(self, installed: Installed) -> Result<(), String> {
         match self.behaviour(&installed)? {
-            Behaviour::IsRefused(host) if host == self.machine.name() => Err("it is refused".to_owned()),
+            Behaviour::IsRefused(host) if host == self.machine.name() => {
+                Err("it is refused".to_owned())
+            }
             _ => Ok(()),
         }
     }
@@ -82,15 +84,22 @@ impl Hooks {
     }
 }
 
-pub(super) async fn follower(machine: Machine, identity: Identity, model: Arc<Mutex<Model>>) -> Outcome {
+pub(super) async fn follower(
+    machine: Machine,
+    identity: Identity,
+    model: Arc<Mutex<Model>>,
+) -> Outcome {
     // As the command does, a follower can fill its disk.
     let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
-    let follow = connect_with(&machine, &identity, options).await?.follow(NAME, SITE).label(machine.name());
+    let follow =
+        connect_with(&machine, &identity, options).await?.follow(NAME, SITE).label(machine.name());
     let follow = if machine.name() == SMALL { follow.keep(2) } else { follow };
-    let hooks = Hooks { machine: machine.clone(), model, rng: Arc::new(Mutex::new(machine.rng("hook"))) };
+    let hooks =
+        Hooks { machine: machine.clone(), model, rng: Arc::new(Mutex::new(machine.rng("hook"))) };
     let checking = hooks.clone();
     let name = machine.name().to_owned();
-    let follow = follow.check(move |it| checking.clone().check(it)).exec(move |it| hooks.clone().exec(it));
+    let follow =
+        follow.check(move |it| checking.clone().check(it)).exec(move |it| hooks.clone().exec(it));
     let follow = follow.on_event(move |event| tracing::info!("{name}: {event:?}"));
     Err(format!("{} has ended: {:?}", machine.name(), follow.await).into())
 }
@@ -103,11 +112,14 @@ pub(super) async fn operator(machine: Machine, identity: Identity, world: Rc<Wor
             let before = world.release.borrow().clone();
             let mut now = before.clone();
             // A blind repetition would continue a rollout that has halted meanwhile.
-            while let Err(error) = Box::pin(carry_out(&machine, &releases, request, now.as_ref())).await {
+            while let Err(error) =
+                Box::pin(carry_out(&machine, &releases, request, now.as_ref())).await
+            {
                 tracing::info!("{request:?} has failed: {error}");
                 sleep(20 * POLL).await;
                 now = status(&releases).await;
-                let rollout = |it: &Option<Release>| it.as_ref().and_then(Release::rollout).cloned();
+                let rollout =
+                    |it: &Option<Release>| it.as_ref().and_then(Release::rollout).cloned();
                 if !matches!(request, Request::Undo) && rollout(&now) != rollout(&before) {
                     break;
                 }
@@ -139,21 +151,28 @@ async fn carry_out(
     request: Request,
     known: Option<&Release>,
 ) -> Result<(), Status> {
-    let in_batches =
-        |batch: Option<Batch>| batch.into_iter().fold(SwitchOptions::default(), SwitchOptions::batch);
+    let in_batches = |batch: Option<Batch>| {
+        batch.into_iter().fold(SwitchOptions::default(), SwitchOptions::batch)
+    };
     match request {
         Request::Put { build, batch, undoes_on_failure } => {
-            let options =
-                if undoes_on_failure { in_batches(batch).undo_on_failure() } else { in_batches(batch) };
+            let options = if undoes_on_failure {
+                in_batches(batch).undo_on_failure()
+            } else {
+                in_batches(batch)
+            };
             let source = write_source(machine, build, PAYLOAD);
             releases.put(NAME, source).keep(KEEP).switch_options(options).await.map(drop)
         }
         Request::PutOversized => {
-            let error = releases.put(NAME, write_source(machine, u8::MAX, 4 * PAYLOAD)).await.unwrap_err();
+            let error =
+                releases.put(NAME, write_source(machine, u8::MAX, 4 * PAYLOAD)).await.unwrap_err();
             assert!(matches!(error.code, Code::ResourceExhausted | Code::Unavailable), "{error}");
             if error.message.contains("nothing was sent") { Ok(()) } else { Err(error) }
         }
-        Request::Use { version, batch } => releases.switch_with(NAME, version, None, in_batches(batch)).await,
+        Request::Use { version, batch } => {
+            releases.switch_with(NAME, version, None, in_batches(batch)).await
+        }
         // The rollout can still end first. `undo` then leads to the version before it.
         Request::Undo if known.and_then(Release::rollout).is_some_and(|it| it.is_open()) => {
             releases.undo(NAME).await.map(drop)
@@ -166,8 +185,10 @@ fn write_source(machine: &Machine, build: u8, size: u64) -> PathBuf {
     let source = PathBuf::from(format!("/source-{build}"));
     if machine.vfs().metadata(&source).is_err() {
         let payload = tree::random_file(&mut machine.rng(&format!("build {build}")), size as usize);
-        let files =
-            Tree::from([(BUILD.into(), Entry::File(0o444, vec![build])), ("payload".into(), payload)]);
+        let files = Tree::from([
+            (BUILD.into(), Entry::File(0o444, vec![build])),
+            ("payload".into(), payload),
+        ]);
         tree::write(&*machine.vfs(), &source, &files).unwrap();
     }
     source
