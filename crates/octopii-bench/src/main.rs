@@ -225,7 +225,7 @@ fn main() -> Outcome<()> {
                 network::measure(dir, rounds, (args.mib, &args.tree), &args.jobs, &args.tools)?;
             }
             Layer::ManyHosts => {
-                many_hosts::measure(dir, rounds, args.mib, args.receivers, args.mbit)?
+                many_hosts::measure(dir, rounds, args.mib, args.receivers, args.mbit)?;
             }
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
@@ -245,7 +245,7 @@ fn main() -> Outcome<()> {
                 releases::measure(dir, &args.release_jobs, &options)?;
             }
             Layer::Distribute => {
-                distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?
+                distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?;
             }
         }
     }

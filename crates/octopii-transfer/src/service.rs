@@ -136,7 +136,7 @@ impl Transfer {
         let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
         receiver.install(purpose, Arc::clone(&policy), None);
         let sweep = move || {
-            policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir, &[]))
+            policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir, &[]));
         };
         self.sweep_in_background(Box::new(sweep));
     }
@@ -190,7 +190,7 @@ impl Transfer {
             let received =
                 self.executor().spawn(receiving).await.unwrap_or_else(|_| Err(stopped()));
             received.inspect_err(|refusal| {
-                count_refusal(self.service.shared.endpoint.monitor(), refusal)
+                count_refusal(self.service.shared.endpoint.monitor(), refusal);
             })
         })
     }

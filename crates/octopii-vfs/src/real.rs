@@ -97,7 +97,7 @@ impl Vfs for RealVfs {
             let entry = entry?;
             match entry.metadata() {
                 Ok(m) => {
-                    entries.push(DirEntry { name: entry.file_name(), metadata: metadata_of(&m) })
+                    entries.push(DirEntry { name: entry.file_name(), metadata: metadata_of(&m) });
                 }
                 // Another process removed the file during the listing.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}

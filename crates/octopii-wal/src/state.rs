@@ -357,7 +357,7 @@ impl State {
             match (topic.entry_waiters.is_empty(), self.wakes_on_append) {
                 (true, _) => {}
                 (false, true) => {
-                    self.to_wake.extend(std::mem::take(&mut topic.entry_waiters).into_values())
+                    self.to_wake.extend(std::mem::take(&mut topic.entry_waiters).into_values());
                 }
                 (false, false) => self.needs_commit = true,
             }

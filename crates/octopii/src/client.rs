@@ -545,7 +545,7 @@ impl Client {
             {
                 Err(_) if self.successor(&connection).is_some() => connections.repeat(node),
                 Err(status) if status.code == Code::Unavailable => {
-                    first_error = first_error.or(Some(status))
+                    first_error = first_error.or(Some(status));
                 }
                 opened => return opened,
             }

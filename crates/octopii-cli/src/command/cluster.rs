@@ -278,7 +278,7 @@ async fn revoke_at_receivers(
         let addr = peer.to_string();
         match client.revoke_at(peer, request).await {
             Ok(()) => {
-                output.result(format_args!("{addr}  ok"), &json!({ "addr": addr, "ok": true }))
+                output.result(format_args!("{addr}  ok"), &json!({ "addr": addr, "ok": true }));
             }
             Err(status) => {
                 let object = json!({ "addr": addr, "ok": false, "error": status.message });

@@ -441,7 +441,7 @@ async fn watch(
                 on_first.take().inspect(|call| call(&fetched.path));
                 let is_back = std::mem::take(&mut is_back);
                 fetched.tree.iter().for_each(|tree| {
-                    printer::changes(output, peer, "fetched", tree, in_sync, is_back)
+                    printer::changes(output, peer, "fetched", tree, in_sync, is_back);
                 });
             }
             FetchEvent::Interrupted { error, .. } => {

@@ -66,7 +66,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             put(kv, output, key.as_bytes(), value, if_revision, ttl).await?;
         }
         KvCommand::Del { key, prefix: true, yes } => {
-            delete::run(kv, output, key.as_bytes(), yes).await?
+            delete::run(kv, output, key.as_bytes(), yes).await?;
         }
         KvCommand::Del { key, prefix: false, .. } => {
             let mut done =

@@ -119,7 +119,7 @@ async fn join(
         match node.join_cluster(members, replace).await {
             Ok(true) => output.line("joined the cluster as a voter"),
             Ok(false) => {
-                output.line("joined the cluster as a learner, because it has enough voters")
+                output.line("joined the cluster as a learner, because it has enough voters");
             }
             // A member must keep running, because the quorum may depend on it.
             Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
@@ -152,7 +152,7 @@ async fn reload(cx: &Context, node: &OctopiiNode) {
             &json!({ "event": "reloaded", "changed": changed }),
         ),
         Err(e) => {
-            tracing::error!("cannot reload the identity, so the current one stays in use: {e}")
+            tracing::error!("cannot reload the identity, so the current one stays in use: {e}");
         }
     }
 }

@@ -55,7 +55,7 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     if !holds_ticket {
         match inbox.listen(cx).await {
             Err(e) if meeting.is_some() => {
-                tracing::warn!("local nodes cannot send to this command: {e}")
+                tracing::warn!("local nodes cannot send to this command: {e}");
             }
             listening => listening?,
         }

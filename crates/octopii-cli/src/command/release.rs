@@ -61,10 +61,10 @@ async fn reload(client: &Client, file: Option<&Path>) -> Result<(), Failure> {
         match identity::read(file).and_then(|it| client.set_identity(&it).map_err(Failure::failed))
         {
             Ok(()) => {
-                tracing::info!(target: ADVICE, "the identity in {} is in use", display_path(file))
+                tracing::info!(target: ADVICE, "the identity in {} is in use", display_path(file));
             }
             Err(e) => {
-                tracing::error!("cannot reload the identity, so the current one stays in use: {e}")
+                tracing::error!("cannot reload the identity, so the current one stays in use: {e}");
             }
         }
     }

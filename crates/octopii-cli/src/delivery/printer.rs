@@ -114,7 +114,7 @@ impl Printer<'_> {
             .with_name("path", self.path);
         match is_needed {
             Ok(is_needed) => {
-                dry_run_file(self.output, peer, self.path, is_needed.then_some(size), object)
+                dry_run_file(self.output, peer, self.path, is_needed.then_some(size), object);
             }
             Err(error) => self.error(peer, error, object),
         }
@@ -195,7 +195,7 @@ pub(crate) fn list_entries(
     };
     let print_too = print.clone();
     options.on_corrected(Arc::new(move |addr, path| {
-        print_too(addr, path, ("corrected", "correct"), 0)
+        print_too(addr, path, ("corrected", "correct"), 0);
     }));
     options.on_entry(Arc::new(move |addr, path, outcome| match outcome {
         EntryOutcome::Stored { bytes } => print(addr, path, ("stored", "send"), *bytes),

@@ -189,7 +189,7 @@ impl Bar {
         let (columns, _) = Terminal::size();
         let room = usize::from(columns).saturating_sub(files.counts.len() + 2);
         screen::draw(|| {
-            self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room)))
+            self.bar.set_message(format!("{}{}", files.counts, shorten(&files.current, room)));
         });
     }
 }

@@ -153,7 +153,7 @@ impl<'a> Parser<'a> {
             {
                 true => self.add(word, modifiers)?,
                 false => {
-                    self.add(&[word, words.next().unwrap_or_default()].join(&b' '), modifiers)?
+                    self.add(&[word, words.next().unwrap_or_default()].join(&b' '), modifiers)?;
                 }
             }
         }

@@ -278,7 +278,7 @@ impl Options {
                 return None;
             }
             "archive" | "a" if is_on => {
-                "r l p t g o D".split(' ').try_for_each(|name| self.set(name))?
+                "r l p t g o D".split(' ').try_for_each(|name| self.set(name))?;
             }
             "D" => {
                 self.devices = is_on;

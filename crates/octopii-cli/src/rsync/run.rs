@@ -246,7 +246,7 @@ impl Host<'_> {
                         let defect =
                             receiver.filter(|_| !has_failed).and_then(|it| it.defect.lock().take());
                         defect.into_iter().for_each(|Error { code, message: why }| {
-                            events(Event::Failed(code, why))
+                            events(Event::Failed(code, why));
                         });
                         return Ok(*sent);
                     }

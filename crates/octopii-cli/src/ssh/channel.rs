@@ -68,7 +68,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
         let body = loop {
             match self.frames.next(limit).await? {
                 Some((Kind::Job, body)) if !body.is_empty() && job.len() < MAX_JOB => {
-                    job.extend(body)
+                    job.extend(body);
                 }
                 Some((Kind::Message, body)) => break body,
                 Some(_) => return Err(unexpected()),

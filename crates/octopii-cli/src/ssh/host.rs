@@ -212,7 +212,7 @@ impl Host {
         match direct {
             Some(_) => self.report(word, format_args!("connected over {path}, to {addr}")),
             None if may_tunnel => {
-                self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?
+                self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?;
             }
             None => {
                 let host = &self.target.host;

@@ -45,7 +45,7 @@ fn json_has_exact_names() {
     let dir = OsStr::from_bytes(b"d\\e\xff");
     fs::create_dir(home.path().join(dir)).unwrap();
     names.iter().for_each(|name| {
-        fs::write(home.path().join(dir).join(OsStr::from_bytes(name)), name).unwrap()
+        fs::write(home.path().join(dir).join(OsStr::from_bytes(name)), name).unwrap();
     });
     let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
     let mut receiver = home.start(&["recv", "in", "--bind", &addresses[0]]);

@@ -113,7 +113,7 @@ impl ReplicatedState {
                 }
             }
             EntryPayload::Normal(Commands::Upgrade(upgrade)) => {
-                self.upgrade(upgrade, entry.log_id.index)?
+                self.upgrade(upgrade, entry.log_id.index)?;
             }
             EntryPayload::Normal(Commands::Newer { kind, .. }) => {
                 return Err(io::Error::other(format!(

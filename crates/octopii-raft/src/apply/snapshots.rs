@@ -105,7 +105,7 @@ impl SharedMachine {
         let written = checkpoints.write(header, &mut changes);
         let latest = self.change(|state| {
             written.inspect(|latest| {
-                state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored))
+                state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored));
             })
         })?;
         Ok(Ok(self.latest_checkpoint.lock().insert(latest).header_bytes))

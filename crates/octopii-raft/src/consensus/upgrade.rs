@@ -67,7 +67,7 @@ impl Inner {
             };
             let mut applied = machine.applied();
             let applying = async {
-                drop(applied.wait_for(|applied| applied.index.unwrap_or(0) >= since).await)
+                drop(applied.wait_for(|applied| applied.index.unwrap_or(0) >= since).await);
             };
             timeout_at(deadline, applying).await.map_err(|_| ConsensusError::NoQuorum {
                 waited,

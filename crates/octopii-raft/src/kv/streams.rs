@@ -44,7 +44,7 @@ impl Consensus {
             match answers.iter().find(|answer| matches!(answer, Err(ConsensusError::Unreadable(_))))
             {
                 Some(Err(error)) if !serves => {
-                    cause = format!(", but this query has failed: {error}")
+                    cause = format!(", but this query has failed: {error}");
                 }
                 _ => _ = machine.serves_store.set(serves),
             }

@@ -55,7 +55,7 @@ impl Segments {
             let entry = rest.as_mut().filter(|_| bytes > 0)?.next();
             match &entry {
                 Some(Ok((key, value))) => {
-                    bytes = bytes.saturating_sub((key.len() + value.len()) as u64)
+                    bytes = bytes.saturating_sub((key.len() + value.len()) as u64);
                 }
                 Some(Err(_)) => {}
                 None => *rest = None,

@@ -196,7 +196,7 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
             };
             match (self.format.decode(&body), &self.inquiry) {
                 (Err(error), Some(inquiry)) => {
-                    self.reducing = Some(inquiry.clone().reduce(body, error))
+                    self.reducing = Some(inquiry.clone().reduce(body, error));
                 }
                 (decoded, _) => {
                     return Poll::Ready(Some(decoded.map_err(|error| malformed(&error))));

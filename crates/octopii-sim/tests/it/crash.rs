@@ -145,7 +145,10 @@ fn durable_creation_is_atomic() {
                 whole += 1;
             }
             Err(e) => {
-                assert!(e.kind() == io::ErrorKind::NotFound && written.is_err(), "seed {seed}: {e}")
+                assert!(
+                    e.kind() == io::ErrorKind::NotFound && written.is_err(),
+                    "seed {seed}: {e}"
+                );
             }
         }
         if written.is_ok() {

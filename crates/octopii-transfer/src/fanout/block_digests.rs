@@ -111,7 +111,7 @@ impl BlockDigests {
             {
                 let mut blocks = self.blocks.write();
                 read.iter().for_each(|block| {
-                    blocks.put(block.offset / u64::from(block_size), block.prefix)
+                    blocks.put(block.offset / u64::from(block_size), block.prefix);
                 });
             }
             self.hashed.send_modify(|hashed| hashed.blocks += read.len());

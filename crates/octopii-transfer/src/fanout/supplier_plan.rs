@@ -408,7 +408,7 @@ impl SupplierPlan {
                 Upstream::Receiver(from)
                     if self.receivers[at].phase == ReceiverPhase::Receiving =>
                 {
-                    at = from
+                    at = from;
                 }
                 _ => return false,
             }

@@ -94,7 +94,7 @@ impl Exclude {
     pub fn select(&mut self, paths: impl IntoIterator<Item = (PathBuf, Depth)>) {
         match Selection::new(paths) {
             Ok(selection) => {
-                self.selection = Some(Arc::new(selection)).filter(|all| !all.is_everything())
+                self.selection = Some(Arc::new(selection)).filter(|all| !all.is_everything());
             }
             Err(defect) => self.defect = self.defect.or(Some(defect)),
         }

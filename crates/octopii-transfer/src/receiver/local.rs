@@ -160,7 +160,7 @@ async fn find_same(
             sink,
             sampled
                 .inspect_err(|e| {
-                    tracing::warn!("cannot compare an upload with existing files: {e}")
+                    tracing::warn!("cannot compare an upload with existing files: {e}");
                 })
                 .ok(),
         )

@@ -162,7 +162,7 @@ impl WritePipeline {
             (Err(error), sink) => {
                 self.executor
                     .blocking(move || {
-                        sink.into_iter().for_each(|mut sink| sink.store.set_keep(false))
+                        sink.into_iter().for_each(|mut sink| sink.store.set_keep(false));
                     })
                     .await;
                 Err(error)

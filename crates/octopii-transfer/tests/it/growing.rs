@@ -149,7 +149,7 @@ async fn rewrite_within_a_coarse_time_is_detected() {
     let time = SystemTime::UNIX_EPOCH
         + Duration::from_secs(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 600);
     let set_time = move |path: &Path| {
-        File::options().write(true).open(path).unwrap().set_modified(time).unwrap()
+        File::options().write(true).open(path).unwrap().set_modified(time).unwrap();
     };
     let (a, path) = sender(move |path| {
         rewrite(path);

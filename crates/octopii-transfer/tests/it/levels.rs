@@ -282,7 +282,7 @@ async fn restarted_receiver_reports_durable_chunks_only() {
         let status = a.transfer.status(b.addr(), id).await.unwrap();
         match level {
             AckLevel::Durable => {
-                assert!(matches!(status, TransferStatus::Finished(_)), "{status:?}")
+                assert!(matches!(status, TransferStatus::Finished(_)), "{status:?}");
             }
             _ => assert_eq!(status, TransferStatus::Unknown),
         }

@@ -158,7 +158,7 @@ async fn stalled_reader_stops_the_sender_without_a_timeout() {
     let options = SendOptions {
         idle_timeout: Duration::from_millis(700),
         progress: Some(std::sync::Arc::new(move |now| {
-            reports.send_modify(|sent| *sent = now.sent)
+            reports.send_modify(|sent| *sent = now.sent);
         })),
         ..SendOptions::new("pipe")
     };

@@ -162,7 +162,7 @@ async fn large_files_of_a_directory_share_one_difference() {
         let uploaded: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
         assert!(uploaded < most as u64, "{uploaded}");
         peers.iter().for_each(|peer| {
-            assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()))
+            assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
         });
     }
 }
@@ -246,7 +246,7 @@ async fn older_version_can_change_while_its_difference_is_relayed() {
     let progress = Arc::new(move |now: octopii_transfer::Progress| {
         if now.sent > 0 {
             let write = |file| {
-                std::os::unix::fs::FileExt::write_all_at(file, b"other", 6 * BLOCK as u64).unwrap()
+                std::os::unix::fs::FileExt::write_all_at(file, b"other", 6 * BLOCK as u64).unwrap();
             };
             files.iter().for_each(write);
         }

@@ -89,7 +89,7 @@ impl Rivals {
         match test.step {
             _ if sent < *test.first.get_or_insert(now) => {}
             Step::Drain if test.queued <= 0 => {
-                self.end_test(now, self.present_for.saturating_sub(1))
+                self.end_test(now, self.present_for.saturating_sub(1));
             }
             Step::Drain => self.test = begin(Step::Pause),
             Step::Pause => {

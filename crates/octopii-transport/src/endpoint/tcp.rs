@@ -209,7 +209,7 @@ impl Tcp {
             Ok(Some((stream, listens))) => {
                 let unverified = (place, limit.saturating_sub(begun.elapsed()));
                 self.carry(stream, remote, listens, Some(unverified), |carrier| {
-                    self.offer(carrier)
+                    self.offer(carrier);
                 })
                 .await;
             }

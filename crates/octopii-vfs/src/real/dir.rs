@@ -117,7 +117,7 @@ impl RealDir {
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(Errno::LOOP) => return Err(Errno::NOTDIR.into()),
                 Err(Errno::NOSYS | Errno::PERM) => {
-                    self.lacks_openat2.store(true, Ordering::Relaxed)
+                    self.lacks_openat2.store(true, Ordering::Relaxed);
                 }
                 Err(e) => return Err(e.into()),
             }

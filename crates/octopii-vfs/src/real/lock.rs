@@ -253,7 +253,7 @@ mod tests {
         let page = &buffer[buffer.as_ptr().align_offset(4096)..][..4096];
         std::thread::scope(|scope| {
             let writing = scope.spawn(|| {
-                (1..100).for_each(|n| file.write_all_at_uncached(page, n * 4096).unwrap())
+                (1..100).for_each(|n| file.write_all_at_uncached(page, n * 4096).unwrap());
             });
             while !writing.is_finished() {
                 let mut read = [0; 3];

@@ -93,7 +93,7 @@ impl Moment {
             match node {
                 Node::File(content) => changes.extend(content.units().map(|unit| (*ino, unit))),
                 Node::Directory(directory) => {
-                    changes.extend(directory.units().map(|unit| (*ino, unit)))
+                    changes.extend(directory.units().map(|unit| (*ino, unit)));
                 }
                 Node::Link(_) => {}
             }
@@ -445,7 +445,7 @@ impl State {
             match node {
                 Node::File(content) => content.crash(survives),
                 Node::Directory(directory) => {
-                    lost_arrivals.extend(directory.choose_survivors(survives))
+                    lost_arrivals.extend(directory.choose_survivors(survives));
                 }
                 Node::Link(_) => {}
             }

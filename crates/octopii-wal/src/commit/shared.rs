@@ -165,7 +165,7 @@ impl Shared {
         match self.options.durability {
             Durability::Interval(_) if was_empty && in_thread => self.wake_committer(),
             Durability::Interval(_) | Durability::None if gathered && in_thread => {
-                self.wake_committer()
+                self.wake_committer();
             }
             Durability::Interval(_) | Durability::None if gathered => self.commit_once()?,
             _ => {}

@@ -57,7 +57,7 @@ fn judge(disk: &Disk, allowed: &[Model], what: &str) -> Verdict {
         for (index, entry) in (model.first..).zip(&model.entries) {
             match topic.read(index) {
                 Ok(found) => {
-                    assert_eq!(found.as_ref(), Some(entry), "{what}: entry {index} of {name}")
+                    assert_eq!(found.as_ref(), Some(entry), "{what}: entry {index} of {name}");
                 }
                 Err(Error::Damaged(damage)) => {
                     let named =

@@ -54,9 +54,9 @@ fn waiting_writers_share_a_sync() {
                 let ticket = topic.append(format!("{i}")).unwrap();
                 waiting.fetch_add(1, Ordering::SeqCst);
                 if i % 2 == 0 {
-                    ticket.wait().unwrap()
+                    ticket.wait().unwrap();
                 } else {
-                    block_on(ticket.durable()).unwrap()
+                    block_on(ticket.durable()).unwrap();
                 }
             });
         }

@@ -337,7 +337,7 @@ impl<'a> Session<'a> {
         for (model, ticket) in self.tickets.drain(..) {
             match ticket.wait() {
                 Ok(()) if self.options.durability == Durability::Synced => {
-                    written = written.max(model)
+                    written = written.max(model);
                 }
                 Ok(()) | Err(Error::StorageFull { .. }) => {}
                 Err(error) => return Err(error.into()),

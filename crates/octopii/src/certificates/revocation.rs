@@ -64,7 +64,7 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, issuer: Optio
                 // The authority has signed the revocation, so the sender is irrelevant.
                 RevokeRequest::Signed(_) => require_administrator(&context)?,
                 RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => {
-                    require_operator(&context)?
+                    require_operator(&context)?;
                 }
             }
             let revocation = signed(request, issuer.as_deref())?;

@@ -290,7 +290,7 @@ impl Fetch {
             match to_event(response) {
                 PullEvent::Sent(summary) => reports.summary = Some(summary),
                 PullEvent::WouldSend(size, digest) => {
-                    reports.would_send = Some((size, Digest(digest)))
+                    reports.would_send = Some((size, Digest(digest)));
                 }
                 PullEvent::Progress(progress) => {
                     reports.latest = progress;

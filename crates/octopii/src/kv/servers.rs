@@ -101,7 +101,7 @@ impl Registered {
         match value.map(|value| String::from_utf8_lossy(&value).trim().parse()) {
             Some(Ok(address)) => _ = self.addresses.insert(key, address),
             Some(Err(error)) => {
-                tracing::warn!(key = %key.escape_ascii(), "the key names no server: {error}")
+                tracing::warn!(key = %key.escape_ascii(), "the key names no server: {error}");
             }
             None => {}
         }

@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn most_urgent_certificates_are_named() {
         let verdict = judge(&[6], |it| {
-            it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600)))
+            it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600)));
         });
         assert!(verdict.warnings[0].contains("node 9 expires within 1 h"), "{verdict:?}");
         assert!(verdict.warnings[4].contains("node 5 expires within 5 h"), "{verdict:?}");
@@ -433,7 +433,7 @@ mod tests {
     #[test]
     fn many_tokens_are_counted_and_only_operators_learn_their_names() {
         let tokens = |it: &mut Report| {
-            it.expiring = (1..=9).map(|n| (n, Some((n, "app".to_owned())))).collect()
+            it.expiring = (1..=9).map(|n| (n, Some((n, "app".to_owned())))).collect();
         };
         let named = judge(&[6], tokens);
         assert_eq!((named.expiring_tokens, named.warnings.len()), (9, 6));

@@ -192,7 +192,7 @@ impl Put {
         intent.check_current(&known, None)?;
         if let Some(report) = releases.on_progress.clone() {
             plan.on_progress(Arc::new(move |progress| {
-                progress.shown_tree().into_iter().for_each(&*report)
+                progress.shown_tree().into_iter().for_each(&*report);
             }));
         }
         let upload = Upload { selection, content, plan };

@@ -184,7 +184,7 @@ impl Replicator {
                     error.message
                 ),
                 false => {
-                    tracing::debug!("the release {name} is incomplete on this member: {error}")
+                    tracing::debug!("the release {name} is incomplete on this member: {error}");
                 }
             }
             sleep(RETRY.jittered(failures + 1)).await;
@@ -304,7 +304,7 @@ impl Replicator {
             changes.mark_unchanged();
             let stored = self.consensus.stored_releases(Some(name)).await;
             let log = |error: &_| {
-                tracing::debug!("cannot read the release {name}, and will try again: {error}")
+                tracing::debug!("cannot read the release {name}, and will try again: {error}");
             };
             let (_, mut records) = stored.inspect_err(log).unwrap_or_default();
             for (version, known) in records.pop().unwrap_or_default().versions {

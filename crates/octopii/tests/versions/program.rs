@@ -56,7 +56,7 @@ fn main() {
             match carry(way, &case.value) {
                 // A released side refuses every hidden field that it lacks.
                 Err(status) if case.is_hidden => {
-                    assert!(status.message.contains("would lose"), "{status}")
+                    assert!(status.message.contains("would lose"), "{status}");
                 }
                 outcome => case.check::<Old>(way, outcome),
             }

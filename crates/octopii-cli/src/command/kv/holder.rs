@@ -75,7 +75,7 @@ pub(super) async fn run(
             ))));
         }
         Err(status) => {
-            tracing::warn!("the {noun} stays taken for up to {ttl:?}: {}", status.message)
+            tracing::warn!("the {noun} stays taken for up to {ttl:?}: {}", status.message);
         }
     }
     outcome

@@ -386,7 +386,7 @@ impl ContentDecision<'_> {
             },
             Choice::LinkToSnapshot => match &survey.in_snapshot {
                 Some(found) if found.name != survey.known_name() => {
-                    line.linked_to = Some(&found.name)
+                    line.linked_to = Some(&found.name);
                 }
                 _ => line.baseline = self.facts().in_snapshot,
             },

@@ -235,7 +235,7 @@ pub(super) fn escape(name: &[u8], options: &Options) -> Vec<u8> {
     {
         true => escaped.extend(bytes),
         false => {
-            escaped.extend(bytes.iter().flat_map(|byte| format!("\\#{byte:03o}").into_bytes()))
+            escaped.extend(bytes.iter().flat_map(|byte| format!("\\#{byte:03o}").into_bytes()));
         }
     };
     for chunk in name.utf8_chunks() {

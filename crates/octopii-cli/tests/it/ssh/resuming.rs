@@ -211,7 +211,7 @@ fn survives_a_suspension(line: &str, suspends_host: bool) {
 fn run_that_cannot_log_in_again_waits_for_a_silent_side() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            survives_a_suspension("rsync -a --timeout=600 dumps/ web1:../../dst/", false)
+            survives_a_suspension("rsync -a --timeout=600 dumps/ web1:../../dst/", false);
         });
         scope.spawn(|| survives_a_suspension("rsync -ab dumps/ web1:../../dst/", true));
         scope.spawn(|| survives_a_suspension("rsync -ab web1:../../dumps/ dst/", true));

@@ -49,7 +49,7 @@ pub(crate) async fn run(leader: LeaderOperations) {
                 Ok(true) => sent = deleted,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!("cannot prepare a snapshot for node {member}: {error}")
+                    tracing::warn!("cannot prepare a snapshot for node {member}: {error}");
                 }
             }
         }

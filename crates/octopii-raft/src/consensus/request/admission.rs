@@ -71,7 +71,7 @@ impl LeaderOperations {
             if disk_machine.needs_space(&command.payload) {
                 let room = self.network.admit(command.encoded_len() as u64);
                 admitted.push(room.inspect_err(|_| {
-                    self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE)
+                    self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE);
                 })?);
             }
             Ok(command.clone())
@@ -163,7 +163,7 @@ impl LeaderOperations {
         let mut asked: Vec<_> = prepared.iter_mut().filter(|prepared| prepared.is_ok()).collect();
         for (id, reasons) in join_all(asking).await {
             let reasons = reasons.inspect_err(|status| {
-                tracing::debug!("node {id} has not checked commands: {status}")
+                tracing::debug!("node {id} has not checked commands: {status}");
             });
             for (prepared, reason) in asked.iter_mut().zip(reasons.unwrap_or_default()) {
                 if let Some(reason) = reason {

@@ -117,7 +117,7 @@ async fn send_hellos(
                 match node.check_kind(expected, &member).await {
                     Attempt::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
                     Attempt::Failed(reason) if !hello.has_membership => {
-                        add_missing(expected, addr, reason)
+                        add_missing(expected, addr, reason);
                     }
                     _ => _ = answers.insert(expected, hello),
                 }

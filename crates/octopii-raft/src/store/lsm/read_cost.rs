@@ -55,7 +55,7 @@ fn assert_cheap_lookups(store: &LsmStore) {
     let view = store.view();
     let [existing, new] = [0, 1].map(|odd| {
         let look_up = |n: u32| {
-            assert_eq!(view.get(&key(2 * (n * 7919 % KEYS) + odd)).unwrap().is_some(), odd == 0)
+            assert_eq!(view.get(&key(2 * (n * 7919 % KEYS) + odd)).unwrap().is_some(), odd == 0);
         };
         bytes_read_by(|| (0..1000).for_each(look_up)) / 1000
     });

@@ -200,7 +200,7 @@ impl Machines {
             if !is_done || !copied_links.is_empty() {
                 match self.transfer(nodes).await? {
                     Ok(Outcome { is_complete: true, .. }) => {
-                        is_equal(case, &source, &self.inspect()?)?
+                        is_equal(case, &source, &self.inspect()?)?;
                     }
                     other => {
                         return Err(format!(

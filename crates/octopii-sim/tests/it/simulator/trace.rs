@@ -84,7 +84,7 @@ impl Trace {
     pub(crate) fn disk(&self, host: &str, seed: u64) -> SimDisk {
         let (trace, host) = (self.clone(), host.to_owned());
         SimDisk::observed(seed, move |description, payload| {
-            trace.record(&host, description, payload)
+            trace.record(&host, description, payload);
         })
     }
 

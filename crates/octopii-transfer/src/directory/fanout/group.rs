@@ -117,7 +117,7 @@ impl Group {
                 self.attempts.insert(peer, attempt);
             }
             GroupEvent::Requested { files, below } => {
-                self.plan.request(peer, files, below, Instant::now())
+                self.plan.request(peer, files, below, Instant::now());
             }
         }
     }

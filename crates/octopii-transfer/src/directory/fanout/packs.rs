@@ -148,9 +148,9 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
         let begin = files.len();
         for (at, file) in rest.by_ref().take(together.len()).enumerate() {
             if pack.changed.binary_search(&at).is_ok() {
-                changed.push(file)
+                changed.push(file);
             } else {
-                files.push(file)
+                files.push(file);
             }
         }
         parts.push(Part { offset: bytes.len() as u64, files: begin..files.len() });

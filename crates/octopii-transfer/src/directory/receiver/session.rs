@@ -379,7 +379,7 @@ impl TreeReceiver<'_> {
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
         match self.request.dry_run {
             true => {
-                self.remove_replaced(in_the_way.into_iter().map(|(_, dir)| dir).collect()).await?
+                self.remove_replaced(in_the_way.into_iter().map(|(_, dir)| dir).collect()).await?;
             }
             false => self.in_the_way.extend(in_the_way),
         }

@@ -293,7 +293,7 @@ mod tests {
         let expect = |bytes: &[u8], damaged_at: usize| match damaged_at {
             at if at < HEADER => assert!(decode(bytes, &about()).is_none(), "{at}"),
             at if at < second => {
-                assert_eq!(decode(bytes, &about()), Some((vec![], HEADER)), "{at}")
+                assert_eq!(decode(bytes, &about()), Some((vec![], HEADER)), "{at}");
             }
             at if at < good.len() => {
                 assert_eq!(decode(bytes, &about()), Some((entries(0..2), second)), "{at}");

@@ -141,7 +141,7 @@ async fn run(seed: u64) {
             (0..3).for_each(|_| editor.edit(&copy));
             let files = paths(&copy).into_iter().filter(|path| !is_dir(path)).step_by(3);
             files.enumerate().for_each(|(n, path)| {
-                fs::hard_link(path, outside.join(format!("{round}-{n}"))).unwrap()
+                fs::hard_link(path, outside.join(format!("{round}-{n}"))).unwrap();
             });
         }
         let before = snapshot(&outside);

@@ -88,9 +88,9 @@ async fn directory_is_uploaded_about_once() {
     ] {
         let lost = peers[peer].inbox().join("tree").join(lost);
         if lost.is_dir() {
-            fs::remove_dir_all(lost).unwrap()
+            fs::remove_dir_all(lost).unwrap();
         } else {
-            fs::remove_file(lost).unwrap()
+            fs::remove_file(lost).unwrap();
         }
     }
     let results = a.transfer.send_tree_to_all(a.tree(), to(&addrs)).await;
@@ -170,7 +170,7 @@ async fn shared_packs_are_compressed() {
         let results = a.transfer.send_tree_to_all(a.tree(), peers_and_options).await;
         let sent_bytes: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
         peers.iter().for_each(|peer| {
-            assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()))
+            assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
         });
         let bytes = text.len() as u64;
         assert_eq!(sent_bytes < bytes / 2, smaller, "{sent_bytes}");

@@ -121,7 +121,7 @@ impl RecvStream {
                 Read::Quic(filled) => {
                     let filled = filled.map_err(read_error)?;
                     return Ok(filled.inspect(|filled| {
-                        self.count(parts[..*filled].iter().map(Bytes::len).sum())
+                        self.count(parts[..*filled].iter().map(Bytes::len).sum());
                     }));
                 }
             }

@@ -118,7 +118,7 @@ fn attributes_round_trip() {
         dir.sync_dir(Path::new("")).unwrap();
         match dir.sync_file_system() {
             Err(e) if !dir.is_file_system_sync_reliable() => {
-                assert_eq!(e.kind(), io::ErrorKind::Unsupported)
+                assert_eq!(e.kind(), io::ErrorKind::Unsupported);
             }
             synced => synced.unwrap(),
         }

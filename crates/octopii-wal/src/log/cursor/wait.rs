@@ -151,7 +151,7 @@ impl Future for ReadyFuture<'_> {
                 // A failure stops the log or removes the awaited entries. The next step detects
                 // either.
                 WaitStep::Commit => {
-                    drop(self.registration.cursor.topic().handle().shared.commit_once())
+                    drop(self.registration.cursor.topic().handle().shared.commit_once());
                 }
             }
         }

@@ -47,7 +47,12 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
         match file.header.filter(|header| header.sequence == file.sequence) {
             Some(header) => segments.push((file, header)),
             None => {
-                found.damage.push(damage(&file, 0, "the segment's header is not valid", Vec::new()))
+                found.damage.push(damage(
+                    &file,
+                    0,
+                    "the segment's header is not valid",
+                    Vec::new(),
+                ));
             }
         }
     }

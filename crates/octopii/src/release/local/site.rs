@@ -415,7 +415,7 @@ impl Site {
         if is_full(&written) {
             let tidied = repository.tidy(&[], Abandoned::All);
             tidied.unwrap_or_else(|error| {
-                tracing::warn!("cannot remove a leftover: {}", error.message)
+                tracing::warn!("cannot remove a leftover: {}", error.message);
             });
             written = write();
         }

@@ -179,7 +179,7 @@ impl Selection {
             scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {
                 match &entry.kind {
                     Kind::File { mode, size, .. } => {
-                        (entry.path(), mode, size, entry.modified).hash(&mut stamp)
+                        (entry.path(), mode, size, entry.modified).hash(&mut stamp);
                     }
                     Kind::Link(target) => (entry.path(), target).hash(&mut stamp),
                     // An excluded entry changes the time of its directory.

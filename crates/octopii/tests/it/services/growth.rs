@@ -26,7 +26,7 @@ async fn a_value_arrives_whole_or_its_error_names_the_addition() {
             // The word changes nothing for requests.
             match extensible::Client::carry(rpc, at_old, way, value).await {
                 Err(status) if case.is_hidden => {
-                    assert!(status.message.contains("would lose"), "{status}")
+                    assert!(status.message.contains("would lose"), "{status}");
                 }
                 outcome => case.check::<Old>(way, outcome),
             }

@@ -86,7 +86,7 @@ impl Model {
             }
             KvCommand::Transaction(transaction) => return self.commit(transaction),
             KvCommand::GrantLease(ttl) => {
-                drop(self.leases.insert(self.revision, (ttl, self.revision)))
+                self.leases.insert(self.revision, (ttl, self.revision));
             }
             KvCommand::RenewLease(lease) => {
                 self.leases.get_mut(&lease).expect("an ended lease was renewed").1 = self.revision;

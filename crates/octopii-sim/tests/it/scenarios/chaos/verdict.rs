@@ -108,7 +108,7 @@ impl Trial<'_> {
             1 | 2 => self.scenario.partition(first, second),
             3 => self.scenario.reject(first, second),
             4 => {
-                [second, third].into_iter().for_each(|other| self.scenario.partition(first, other))
+                [second, third].into_iter().for_each(|other| self.scenario.partition(first, other));
             }
             5 => self.scenario.disk(first).set_capacity(48 << 20),
             6 => self.stop(self.members[0], rng),

@@ -117,7 +117,7 @@ impl Client<'_> {
         while self.pause(pause).await {
             match self.call(Request::Watch(keys.clone(), from)).await.map(|reply| reply.response) {
                 Some(KvResponse::Changes { next, .. } | KvResponse::Compacted { first: next }) => {
-                    from = next
+                    from = next;
                 }
                 other => assert_eq!(other, None),
             }

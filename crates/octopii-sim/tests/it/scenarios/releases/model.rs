@@ -295,7 +295,10 @@ impl Model {
             // Bit rot leaves the size and the time.
             1 if found.len > 0 => disk.flip(&at, rng.below(found.len) as usize, 1),
             _ => {
-                vfs.open(&at, OpenMode::ReadWrite).unwrap().write_all_at(b"overwritten", 0).unwrap()
+                vfs.open(&at, OpenMode::ReadWrite)
+                    .unwrap()
+                    .write_all_at(b"overwritten", 0)
+                    .unwrap();
             }
         }
         // Other versions share the file.

@@ -179,7 +179,7 @@ impl<'a> Run<'a> {
         match state {
             Some(RolloutState::Halted) => self.resolve_halt(behaviour, places),
             Some(RolloutState::Undone | RolloutState::Cancelled) => {
-                assert_eq!(self.world.head(), before)
+                assert_eq!(self.world.head(), before);
             }
             _ => {}
         }

@@ -76,7 +76,7 @@ fn edit(disk: &Mount, path: &Path, edit: &Edit) -> Option<()> {
     let only_name =
         || disk.status(path).ok().filter(|status| status.links == 1).and_then(|_| disk.entry(path));
     let write = |data: &[u8], at| {
-        disk.open(path, OpenMode::ReadWrite).unwrap().write_all_at(data, at).unwrap()
+        disk.open(path, OpenMode::ReadWrite).unwrap().write_all_at(data, at).unwrap();
     };
     match edit {
         Edit::Save(file) => {

@@ -150,7 +150,7 @@ impl Requests {
                     return pack.split_off(at);
                 }
                 Ok(room) if wanted.size > *room => {
-                    *content = Err(self.lack_of_space(wanted.size, *room))
+                    *content = Err(self.lack_of_space(wanted.size, *room));
                 }
                 Ok(room) => {
                     *room = room.saturating_sub(wanted.size + OVERHEAD);

@@ -105,10 +105,10 @@ pub(crate) fn search(
                 base.attributes(&path).is_ok_and(|found| found.kind == EntryKind::Directory);
             match (is_own_name(name), is_directory) {
                 (true, true) if name.starts_with(STAGING_PREFIX.as_bytes()) => {
-                    hidden.dirs.push(path)
+                    hidden.dirs.push(path);
                 }
                 (true, false) if name.ends_with(TEMPORARY_SUFFIX.as_bytes()) => {
-                    hidden.files.push(path)
+                    hidden.files.push(path);
                 }
                 (false, true) if path.as_os_str().len() <= MAX_NAME + 1 + MAX_DIRECTORY_PATH => {
                     below.push(path);

@@ -112,7 +112,7 @@ impl Partials {
                     Ok(()) => return,
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                     Err(e) => {
-                        tracing::debug!(dir = %dir.display(), "cannot continue a partial file: {e}")
+                        tracing::debug!(dir = %dir.display(), "cannot continue a partial file: {e}");
                     }
                 }
             }

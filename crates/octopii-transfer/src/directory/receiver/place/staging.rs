@@ -382,7 +382,7 @@ impl Staging {
             Some([]) => drop(self.state.lock().dirs.insert(dir.to_owned())),
             Some([b'.', ..]) if self.was_interrupted => self.base.remove_file(&path)?,
             _ if self.base.attributes(&path)?.kind == EntryKind::Directory => {
-                drop(self.clear(&path)?)
+                self.clear(&path)?;
             }
             _ if self.partials.is_expired_small_file(&path) => self.base.remove_file(&path)?,
             _ => {}
