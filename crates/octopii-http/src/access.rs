@@ -88,10 +88,14 @@ impl Tokens {
     ) -> Result<Arc<HttpToken>, ApiError> {
         // The time of a comparison can show only bytes of the hash.
         let hash: [u8; 32] = Sha256::digest(secret).into();
-        let of_file = self.of_file.clone().filter(|token| token.hash == hash);
-        let token = match of_file.or_else(|| self.recent(&hash).filter(|_| is_checked_again)) {
-            Some(token) => token,
-            None => self.look_up(secret).await?,
+        let token = if let Some(of_file) = &self.of_file
+            && of_file.hash == hash
+        {
+            Arc::clone(of_file)
+        } else if is_checked_again && let Some(recent) = self.recent(&hash) {
+            recent
+        } else {
+            self.look_up(secret).await?
         };
         if token.expires <= SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()) {
             return Err(ApiError::unauthenticated(

@@ -418,11 +418,12 @@ impl Consensus {
     pub fn troubles(&self) -> Troubles {
         let Inner { leader, machine, config, node_id, .. } = &*self.inner;
         let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
-        Troubles {
-            silent: background::events::silent_members(&leader.operations.local, config),
-            refusal: leader.network.admit(0).err().filter(|_| self.inner.raft.is_leader()),
-            short: rooms.filter(|(_, room)| *room < SHORT).collect(),
-        }
+        let silent = background::events::silent_members(&leader.operations.local, config);
+        let refusal = match leader.network.admit(0) {
+            Err(refusal) if self.inner.raft.is_leader() => Some(refusal),
+            _ => None,
+        };
+        Troubles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }
     }
 
     /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a
@@ -461,10 +462,10 @@ impl Consensus {
                     "a leader",
                 )
                 .await;
-            known
-                .ok()
-                .filter(|_| consensus.status().role != Role::Stopped)
-                .and_then(|_| consensus.leader())
+            if known.is_err() || consensus.status().role == Role::Stopped {
+                return None;
+            }
+            consensus.leader()
         });
         found.await.flatten()
     }

@@ -266,7 +266,8 @@ impl SelfDescribing {
         reencode: Option<Reencode>,
     ) -> Result<T, CodecError> {
         let (value, buffered) = Self::decode_within(bytes, Limits::UNTRUSTED, true)?;
-        if let Some(reencode) = reencode.filter(|_| buffered)
+        if buffered
+            && let Some(reencode) = reencode
             && let Some(path) = Self::find_loss(bytes, &reencode(bytes)?)?
         {
             return Err(cannot_decode(format_args!(

@@ -72,7 +72,8 @@ fn in_scope(handler: &Handler, mut request: Request) -> Replying {
     let is_shorter = outer.as_ref().is_none_or(|outer| context.deadline < outer.deadline);
     if let Some(outer) = outer {
         context.deadline = context.deadline.min(outer.deadline);
-        span::record_trace(&context.span, context.trace.filter(|_| context.trace != outer.trace));
+        let new_trace = if context.trace == outer.trace { None } else { context.trace };
+        span::record_trace(&context.span, new_trace);
     }
     let inherited = context.inherited();
     let mut replying = inherited.enter(|| handler(request));

@@ -142,7 +142,10 @@ pub(crate) fn is_address(text: &str) -> bool {
 
 /// Splits `HOST:PORT` into name and port.
 pub(crate) fn split(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':').filter(|_| is_address(address))?;
+    if !is_address(address) {
+        return None;
+    }
+    let (host, port) = address.rsplit_once(':')?;
     Some((host, port.parse().ok()?))
 }
 

@@ -239,12 +239,10 @@ impl Connection {
 
     /// Returns the connection for streams of this kind.
     pub(crate) fn carrying(&self, kind: StreamKind) -> &Self {
-        self.state
-            .tcp
-            .get()
-            .and_then(|tcp| tcp.consensus.as_ref())
-            .filter(|_| kind == StreamKind::Raft)
-            .unwrap_or(self)
+        if kind != StreamKind::Raft {
+            return self;
+        }
+        self.state.tcp.get().and_then(|tcp| tcp.consensus.as_ref()).unwrap_or(self)
     }
 
     /// Returns whether TCP carries the connection.

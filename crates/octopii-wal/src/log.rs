@@ -137,8 +137,10 @@ impl WriteAheadLog {
         let spares = Spares::find(&*vfs, &dir, options.segment_size)?;
         let size = options.segment_size;
         let position = recovered.position;
-        let writer = Writer::new(vfs, dir.clone(), size, options.seed, position, spares)
-            .resume(recovered.segments.last().filter(|_| recovered.incomplete_end.is_some()));
+        let incomplete =
+            if recovered.incomplete_end.is_some() { recovered.segments.last() } else { None };
+        let writer =
+            Writer::new(vfs, dir.clone(), size, options.seed, position, spares).resume(incomplete);
         let segments = recovered.segments.into_iter().map(|s| {
             let segment = Segment { file: s.file.file, header: s.header, has_footer: s.has_footer };
             (s.file.sequence, segment)

@@ -87,8 +87,9 @@ pub(crate) fn list(
     let entries = vfs.read_dir(dir).map_err(OpenError::io("list", dir))?;
     let mut files = Vec::new();
     for entry in entries {
-        let sequence = segment::parse_file_name(&entry.name);
-        if let Some(sequence) = sequence.filter(|_| entry.metadata.kind == FileKind::File) {
+        if let Some(sequence) = segment::parse_file_name(&entry.name)
+            && entry.metadata.kind == FileKind::File
+        {
             files.extend(open(dir.join(&entry.name), sequence)?);
         }
     }

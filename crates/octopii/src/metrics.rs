@@ -152,7 +152,7 @@ impl OctopiiNode {
         );
         let releases = async {
             // Each read from a disk that hangs would occupy a thread.
-            let consensus = self.consensus().ok().filter(|_| disk.is_some())?;
+            let (Ok(consensus), Some(_)) = (self.consensus(), disk) else { return None };
             self.executor()
                 .timeout(DISK_TIMEOUT, crate::release::metrics::read(consensus))
                 .await?

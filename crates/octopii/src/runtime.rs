@@ -168,8 +168,12 @@ impl OctopiiRuntime {
         let outer = Handle::try_current().ok();
         let is_nested = outer.is_some();
         let permits = BLOCKING_PERMITS.with(|own| own.get().cloned());
-        let permit = permits.as_ref().filter(|_| is_worker()).map(|permits| permits.try_acquire());
-        let mut stall_check = outer.filter(|_| matches!(permit, Some(Err(_)))).map(stall_check);
+        let permit = match &permits {
+            Some(permits) if is_worker() => Some(permits.try_acquire()),
+            _ => None,
+        };
+        let lacks_permit = matches!(permit, Some(Err(_)));
+        let mut stall_check = if lacks_permit { outer.map(stall_check) } else { None };
         let _entered = self.executor.handle().enter();
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut cx = Context::from_waker(&waker);

@@ -226,10 +226,12 @@ pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &Head
     let etag = format!("\"{tag}\"");
     let size = file.size();
     let is_same = headers.get(header::IF_RANGE).is_none_or(|known| *known == etag);
-    let part = headers
-        .get(header::RANGE)
-        .filter(|_| is_same && method == Method::GET)
-        .and_then(|range| parse_range(range.to_str().ok()?, size));
+    let part = match headers.get(header::RANGE) {
+        Some(range) if is_same && method == Method::GET => {
+            range.to_str().ok().and_then(|range| parse_range(range, size))
+        }
+        _ => None,
+    };
     if part.as_ref().is_some_and(Range::is_empty) {
         let error = ApiError::new(
             StatusCode::RANGE_NOT_SATISFIABLE,

@@ -165,7 +165,7 @@ fn release(release: &ReleaseMetrics, can_read: bool) -> Value {
             "version": rollout.version().to_string(),
             "state": rollout.state(),
             "batch": rollout.batch(),
-            "reason": rollout.reason().filter(|_| can_read),
+            "reason": if can_read { rollout.reason() } else { None },
         })
     });
     json!({
@@ -177,8 +177,8 @@ fn release(release: &ReleaseMetrics, can_read: bool) -> Value {
         "followers": [release.followers_ok, release.followers_behind, release.followers_failing],
         "errors": if can_read { &release.errors[..] } else { &[] },
         "rollout": rollout,
-        "publisher": release.publisher.as_ref().filter(|_| can_read),
-        "note": release.note.as_ref().filter(|_| can_read),
+        "publisher": if can_read { release.publisher.as_ref() } else { None },
+        "note": if can_read { release.note.as_ref() } else { None },
     })
 }
 

@@ -35,7 +35,9 @@ pub(super) fn check<B>(
     }
     // A browser sends Origin for the script of the page, and a proxy can replace Host. The script
     // is no secret.
-    if let Some(origin) = headers.get(header::ORIGIN).filter(|_| path != "/page.js") {
+    if let Some(origin) = headers.get(header::ORIGIN)
+        && path != "/page.js"
+    {
         // A proxy can end TLS, so the scheme can differ from that of this server.
         let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
         if authority.is_none_or(|(_, authority)| host != *authority) {

@@ -139,7 +139,9 @@ impl ReplicatedState {
         version::check_number(*number).map_err(io::Error::other)?;
         check_types(self.typed.as_deref(), types).map_err(io::Error::other)?;
         let mut follows_other_types = before.follows_other_types;
-        if let Some(typed) = self.typed.as_ref().filter(|_| *types != before.types) {
+        if let Some(typed) = &self.typed
+            && *types != before.types
+        {
             let is_blank = before.types.is_empty() && self.header.sessions.is_empty();
             catch_panic(|| typed.switch(types, is_blank))?.map_err(io::Error::other)?;
             follows_other_types |= !is_blank;
@@ -170,7 +172,8 @@ impl ReplicatedState {
         events: &mut Vec<u8>,
     ) -> io::Result<Outcome> {
         let has_positions = self.header.version.number >= version::FOURTH;
-        let id = ProposalId { seen: command.id.seen.filter(|_| has_positions), ..command.id };
+        let seen = if has_positions { command.id.seen } else { None };
+        let id = ProposalId { seen, ..command.id };
         if let Some(seen) = self.header.sessions.begin(id) {
             return Ok(seen);
         }
@@ -178,7 +181,8 @@ impl ReplicatedState {
         let remedy = || {
             format!("Correct the program, because a restart applies {} again", describe(command))
         };
-        let applied = match self.typed.as_ref().filter(|_| !version.types.is_empty()) {
+        let typed = if version.types.is_empty() { None } else { self.typed.as_ref() };
+        let applied = match typed {
             _ if command.is_refused => {
                 Ok(Err(Rejected::new(String::from_utf8_lossy(&command.payload)).into()))
             }

@@ -212,8 +212,10 @@ impl SharedMachine {
         else {
             return false;
         };
-        let locked =
-            self.state.try_lock().filter(|_| self.blocking_steps.load(Ordering::Relaxed) == 0);
+        let locked = self.state.try_lock();
+        if self.blocking_steps.load(Ordering::Relaxed) > 0 {
+            return true;
+        }
         let Some(Ok(ReplicatedState { application: Application::OnDisk(_, state), .. })) =
             locked.as_deref()
         else {

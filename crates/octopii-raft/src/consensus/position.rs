@@ -93,7 +93,8 @@ impl Consensus {
         mut command: Command,
     ) -> Result<Result<Bytes, Rejected>, ConsensusError> {
         self.check(&command, false)?;
-        command.id.seen = seen.filter(|_| self.inner.machine.version().number >= version::FOURTH);
+        let has_positions = self.inner.machine.version().number >= version::FOURTH;
+        command.id.seen = if has_positions { seen } else { None };
         match self.submit_unchecked(command, false).await {
             Err(ConsensusError::Rejected(rejected)) => Ok(Err(rejected)),
             answer => answer.map(Ok),

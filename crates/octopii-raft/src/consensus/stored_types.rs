@@ -58,7 +58,8 @@ pub(super) async fn check(
         let topic = topic.clone();
         let key = |version: u32| format!("initial-state-{version}");
         let keeping = move || {
-            typed.keep_initial(&|version| topic.metadata(&key(version)).filter(|_| !is_blank))
+            let stored = |version| if is_blank { None } else { topic.metadata(&key(version)) };
+            typed.keep_initial(&stored)
         };
         for (version, state) in machine.executor.blocking(keeping).await {
             records.push((key(version), if state.len() <= PART { state } else { Vec::new() }));

@@ -121,11 +121,11 @@ pub(super) fn removable(
     // its keys.
     let leases = Lease::by_key(state, keys, unread)?;
     let describe = |(key, head): (Vec<u8>, Head)| {
-        let stored = match leases.as_ref().filter(|_| head.numbers.is_none()) {
-            Some(leases) => {
+        let stored = match &leases {
+            Some(leases) if head.numbers.is_none() => {
                 Stored { lease: leases.get(&key[..]).copied(), len: head.len, ..Stored::default() }
             }
-            None => complete(state, &key, head)?,
+            _ => complete(state, &key, head)?,
         };
         Ok((key, stored))
     };

@@ -129,7 +129,9 @@ fn waiters(state: &StateView, name: &[u8]) -> io::Result<Option<KeyRange>> {
 fn first_waiter(state: &StateView, waiters: &KeyRange) -> io::Result<Option<(Vec<u8>, u64)>> {
     for entry in keys::range(state, waiters) {
         let entry = entry?;
-        if let Some(lease) = entry.lease.filter(|_| entry.key.len() == waiters.start.len()) {
+        if let Some(lease) = entry.lease
+            && entry.key.len() == waiters.start.len()
+        {
             return Ok(Some((entry.key, lease)));
         }
     }
@@ -154,7 +156,10 @@ fn waiter_key(name: &[u8], revision: u64) -> Vec<u8> {
 /// Returns the key of the lock for which the key `waiter` waits.
 pub(super) fn lock_of(waiter: &[u8]) -> Option<Vec<u8>> {
     let (name, place) = waiter.strip_prefix(b"lock-queue/")?.split_last_chunk::<DIGITS>()?;
-    name.strip_suffix(b"/").filter(|_| place.iter().all(u8::is_ascii_digit)).map(lock_key)
+    if !place.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    name.strip_suffix(b"/").map(lock_key)
 }
 
 pub(super) fn lock_key(name: &[u8]) -> Vec<u8> {

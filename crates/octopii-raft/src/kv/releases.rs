@@ -382,7 +382,7 @@ pub(super) fn stored(
     has_followers: bool,
 ) -> io::Result<Stored> {
     let mut stored = Stored { records: records(state, name)?, ..Stored::default() };
-    let followed = name.filter(|_| has_followers);
+    let followed = if has_followers { name } else { None };
     for Record { name, head, versions, .. } in &stored.records {
         let ledger = ledger(state, name)?;
         let named = [*head, ledger.rollout.as_ref().map(|rollout| rollout.version)];

@@ -50,7 +50,10 @@ impl Consensus {
         let finding = self.machine().read_for_renewal(move |state| {
             let timer = |id| {
                 let may_renew = owner.is_none() || owners::find(state, id)? == owner;
-                Ok(Lease::find(state, id)?.filter(|_| may_renew).map(|lease| lease.renewed))
+                match Lease::find(state, id)? {
+                    Some(lease) if may_renew => Ok(Some(lease.renewed)),
+                    _ => Ok(None),
+                }
             };
             leases.into_iter().map(timer).collect::<io::Result<Vec<_>>>()
         });

@@ -43,7 +43,7 @@ impl StoreCaller {
             return Ok(());
         }
         // A waiter reads its own key in the queue of a lock.
-        let lock = locks::lock_of(&keys.start).filter(|_| keys.is_one_key());
+        let lock = if keys.is_one_key() { locks::lock_of(&keys.start) } else { None };
         self.check_keys(keys).or_else(|denied| self.check_keys(&KeyRange::key(lock.ok_or(denied)?)))
     }
 

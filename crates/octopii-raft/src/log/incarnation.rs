@@ -35,7 +35,10 @@ pub fn ensure_incarnation(wal: &WriteAheadLog, older: Option<u64>) -> io::Result
     if let Some(incarnation) = metadata(&topic, INCARNATION)? {
         return Ok(incarnation);
     }
-    let incarnation = older.filter(|_| topic.metadata(VOTE).is_some()).unwrap_or_else(rand::random);
+    let incarnation = match older {
+        Some(older) if topic.metadata(VOTE).is_some() => older,
+        _ => rand::random(),
+    };
     let ticket =
         topic.set_metadata(INCARNATION, wire::encode(&incarnation)).map_err(io::Error::other)?;
     ticket.wait().map_err(io::Error::other)?;

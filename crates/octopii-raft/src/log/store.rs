@@ -166,7 +166,9 @@ impl SharedLog {
     /// Adds the commit position to `batch` if the log has an older one.
     fn add_committed(&self, batch: &mut Batch) {
         let mut state = self.state.lock();
-        if let Some(committed) = state.committed.filter(|_| state.committed_unsaved) {
+        if let Some(committed) = state.committed
+            && state.committed_unsaved
+        {
             batch.set_metadata(&self.topic, COMMITTED, wire::encode(&WireLogId::from(committed)));
             state.committed_unsaved = false;
         }

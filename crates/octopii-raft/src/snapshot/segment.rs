@@ -51,8 +51,11 @@ impl Segments {
     pub(crate) fn next(&mut self, mut bytes: u64) -> Parts {
         let rest = Arc::clone(&self.rest);
         let entries = std::iter::from_fn(move || {
+            if bytes == 0 {
+                return None;
+            }
             let mut rest = rest.lock();
-            let entry = rest.as_mut().filter(|_| bytes > 0)?.next();
+            let entry = rest.as_mut()?.next();
             match &entry {
                 Some(Ok((key, value))) => {
                     bytes = bytes.saturating_sub((key.len() + value.len()) as u64);

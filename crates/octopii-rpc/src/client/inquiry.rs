@@ -46,7 +46,8 @@ impl Inquiry {
         method: &str,
         prepared: &PreparedCall,
     ) -> Option<Box<Self>> {
-        let types = client.declared.filter(|_| prepared.reader().is_some())?;
+        let types = client.declared?;
+        prepared.reader()?;
         let metadata = prepared.options.metadata.clone();
         Some(Box::new(Self {
             client: client.clone(),

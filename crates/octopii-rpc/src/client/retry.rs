@@ -172,13 +172,14 @@ mod tests {
             ..RetryPolicy::default()
         };
         let budget = RetryBudget::new(&policy, now);
-        assert_eq!((0..10).filter(|_| budget.take(now)).count(), 3);
+        let granted_of_ten = || (0..10).map(|_| u32::from(budget.take(now))).sum::<u32>();
+        assert_eq!(granted_of_ten(), 3);
         budget.deposit();
         assert!(!budget.take(now), "a retry needs a whole token");
         budget.deposit();
         assert!(budget.take(now) && !budget.take(now));
         (0..100).for_each(|_| budget.deposit());
-        assert_eq!((0..10).filter(|_| budget.take(now)).count(), 3, "the capacity is 3");
+        assert_eq!(granted_of_ten(), 3, "the capacity is 3");
     }
 
     #[test]

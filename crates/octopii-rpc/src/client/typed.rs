@@ -42,11 +42,10 @@ pub(super) struct CallTypes<'a> {
 impl CallTypes<'_> {
     /// Returns the self-describing body of the request, if it needs one.
     pub(super) fn named(self, agreement: &Agreement) -> Result<Option<Bytes>, Status> {
-        let needs_names = self.needs_names(agreement)?;
-        self.request
-            .filter(|_| needs_names)
-            .map(|request| agreement.named(request.value))
-            .transpose()
+        if !self.needs_names(agreement)? {
+            return Ok(None);
+        }
+        self.request.map(|request| agreement.named(request.value)).transpose()
     }
 
     pub(super) fn needs_names(self, agreement: &Agreement) -> Result<bool, Status> {

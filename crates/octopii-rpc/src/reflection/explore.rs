@@ -350,7 +350,10 @@ impl Explorer<'_> {
     fn attempts(&self, goal: Goal<'_>) -> impl Iterator<Item = Option<Observation>> {
         let mut next = Some(0);
         std::iter::from_fn(move || {
-            let attempt = next.take().filter(|_| !self.types.is_full())?;
+            let attempt = next.take()?;
+            if self.types.is_full() {
+                return None;
+            }
             let run = Run::new(self.types.readable, &self.path, goal, attempt);
             (self.explore)(&run);
             self.types.steps.set(self.types.steps.get().saturating_add(run.steps.get()));

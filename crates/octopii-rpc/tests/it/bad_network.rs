@@ -73,7 +73,9 @@ impl Proxy {
                 // An error means that nothing listens there at the moment.
                 let Ok(len) = inside.recv(&mut buffer).await else { continue };
                 let to = *client.lock().unwrap();
-                if let Some(to) = to.filter(|_| !dice()) {
+                if let Some(to) = to
+                    && !dice()
+                {
                     let (datagram, outside) = (buffer[..len].to_vec(), Arc::clone(&outside));
                     tokio::spawn(async move {
                         tokio::time::sleep(delay).await;

@@ -128,10 +128,13 @@ fn with_nodes(packet_faults: PacketFaults, node: fn() -> Node, test: fn(&mut Clu
 }
 
 async fn run(machine: Machine, identity: Identity, node: Rc<Node>) -> Outcome {
-    let members = member::members(&machine).into_iter().filter(|_| NODES.contains(&machine.name()));
+    let mut members = member::members(&machine);
+    if !NODES.contains(&machine.name()) {
+        members.clear();
+    }
     let config = Config {
         bind: machine.lookup(machine.name(), PORT),
-        members: members.map(|(id, addr)| (id, addr.into())).collect(),
+        members: members.into_iter().map(|(id, addr)| (id, addr.into())).collect(),
         identity: IdentitySource::Identity(identity),
         ..Config::new("/data")
     };

@@ -91,7 +91,10 @@ impl Overlap {
         let above = path.ancestors().zip(&own).find(|(_, it)| Some(**it) == source);
         let inside = above.and_then(|(above, _)| path.strip_prefix(above).ok()).map(Path::to_owned);
         // Where the receiver cannot leave the destination out, the sender must stop at it.
-        let destination = own.first().copied().filter(|_| inside.is_none()).unwrap_or(UNKNOWN);
+        let destination = match own.first() {
+            Some(mark) if inside.is_none() => *mark,
+            _ => UNKNOWN,
+        };
         Self { source, origin: None, inside, destination }
     }
 
@@ -129,15 +132,17 @@ pub(crate) fn greet(
     let if_earlier =
         (plan.delete && namesakes.iter().any(is_locked)).then(|| refusal(IN_DESTINATION));
     let own = marks(vfs, source);
-    let whole = own.first().copied().filter(|_| plan.exclude == Exclude::default()).into_iter();
-    let whole = whole
+    let own_whole = if plan.exclude == Exclude::default() { own.first().copied() } else { None };
+    let whole = own_whole
+        .into_iter()
         .chain(others.filter(|(_, is_whole)| *is_whole).filter_map(|(path, _)| mark_at(vfs, path)));
     // A mark that appears twice would tell the caller of a fetch that it has guessed a name above
     // the share.
     let further =
         namesakes.iter().filter(|dir| !source.starts_with(dir)).filter_map(|dir| mark_at(vfs, dir));
     let marks: Vec<_> = own.into_iter().chain(further).take(MAX_MARKS).collect();
-    let whole = whole.filter(|_| plan.delete).take(MAX_MARKS - marks.len()).collect();
+    let whole =
+        if plan.delete { whole.take(MAX_MARKS - marks.len()).collect() } else { Vec::new() };
     let sends_digests = plan.exclude.protected().is_ok();
     (
         Greeting { reports_corrections: plan.on_corrected.is_some(), sends_digests, marks, whole },

@@ -111,7 +111,9 @@ impl Content for RelayedContent {
         // If a node appears under several addresses, it cannot resume: each of its transfers would
         // replace the others.
         let is_listed_once = context.plan().connected(self.i, receiver);
-        offer.resume = offer.resume.filter(|_| self.resumes && is_listed_once);
+        if !self.resumes || !is_listed_once {
+            offer.resume = None;
+        }
     }
 
     fn start(
@@ -234,7 +236,8 @@ impl RelayFeed {
             }
             match self.direct.clone() {
                 Some(rest) if !rest.is_empty() => {
-                    if let Some(differences) = self.differences.as_mut().filter(|_| !self.is_repair)
+                    if !self.is_repair
+                        && let Some(differences) = &mut self.differences
                     {
                         let next = tokio::select! {
                             biased;

@@ -146,10 +146,13 @@ async fn try_accept(
     could_free_space: &mut bool,
 ) -> Result<Accepted, Refusal> {
     let policy = shared.policy(&offer.purpose)?;
-    let about = body
-        .resume
-        .filter(|_| body.size.is_some() && body.block_size >= SMALLEST_BLOCK)
-        .map(|key| JournalHeader { key, size: body.size, block_size: body.block_size });
+    let can_resume = body.size.is_some() && body.block_size >= SMALLEST_BLOCK;
+    let about = match body.resume {
+        Some(key) if can_resume => {
+            Some(JournalHeader { key, size: body.size, block_size: body.block_size })
+        }
+        _ => None,
+    };
     let busy =
         || Refusal::new(FailureCode::Busy, "an earlier transfer of this content has not ended yet");
     let claim = match body.resume {
@@ -278,11 +281,14 @@ async fn prepare(
         let offer = Arc::clone(offer);
         let checking = move || {
             check_name_is_free(&*vfs, &path, existing)?;
-            let replaced =
-                || OlderVersion::open(&*vfs, &path).filter(|_| existing == Existing::Replace);
-            let older =
-                || policy.older_version(&offer).and_then(OlderVersion::new).or_else(replaced);
-            Ok(has_references.then(older).flatten())
+            if !has_references {
+                return Ok(None);
+            }
+            if let Some(older) = policy.older_version(&offer).and_then(OlderVersion::new) {
+                return Ok(Some(older));
+            }
+            let found = OlderVersion::open(&*vfs, &path);
+            Ok(if existing == Existing::Replace { found } else { None })
         };
         older = shared.executor.blocking(checking).await.map_err(refuse)?;
     }
@@ -364,11 +370,15 @@ async fn negotiate(
     older.iter_mut().for_each(|older| older.is_signed = is_signed);
     let shares = relay_offer.is_some();
     let lists_older = older.is_some() && !is_signed;
-    let older_len = older.as_ref().filter(|_| is_signed).map(|older| older.len);
-    let older_sample = match older.clone().filter(|_| is_signed && body.relay.is_some()) {
-        Some(older) => shared.executor.blocking(move || older.sample()).await,
-        None => None,
-    };
+    let mut older_len = None;
+    let mut older_sample = None;
+    if is_signed && let Some(older) = &older {
+        older_len = Some(older.len);
+        if body.relay.is_some() {
+            let older = older.clone();
+            older_sample = shared.executor.blocking(move || older.sample()).await;
+        }
+    }
     sink.checker.older = older;
     let acceptance = Acceptance {
         shares,

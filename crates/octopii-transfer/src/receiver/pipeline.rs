@@ -111,7 +111,7 @@ impl WritePipeline {
     ) -> Self {
         let have = sink.checker.offset();
         verified.send_replace(have);
-        let earlier = sink.store.file().filter(|_| !sink.earlier.entries.is_empty());
+        let earlier = if sink.earlier.entries.is_empty() { None } else { sink.store.file() };
         let checking_earlier = earlier.map(|temporary| {
             let on = executor.clone();
             let activity = Arc::clone(&activity);

@@ -232,7 +232,7 @@ fn key_before_growth(vfs: &dyn Vfs, path: &Path, now: &FileVersion) -> Option<Re
         changed_ns: i128::from_le_bytes(*changed.first_chunk()?),
         ..*now
     };
-    decode_header(&header, &before).filter(|_| before.len < now.len)
+    if before.len < now.len { decode_header(&header, &before) } else { None }
 }
 
 #[cfg(test)]

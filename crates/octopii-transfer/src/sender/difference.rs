@@ -200,7 +200,9 @@ impl Differ {
             let room = MAX_ALLOWANCE - self.allowance.load(Ordering::Relaxed);
             self.allowance.fetch_add(room.min(earned), Ordering::Relaxed);
             for (mut block, difference) in executor.blocking(move || batch.encode()).await {
-                if let Some(difference) = difference.filter(|_| !self.requests.is_stopped()) {
+                if let Some(difference) = difference
+                    && !self.requests.is_stopped()
+                {
                     block.refer(difference);
                 }
                 if encoded.send(block).await.is_err() {

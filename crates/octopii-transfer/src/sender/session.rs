@@ -221,11 +221,11 @@ impl SendSession {
         mut error: TransferError,
         mut retry: Option<&mut Retry>,
     ) -> Result<Option<Acknowledgement>, TransferError> {
-        let whole = self.whole().filter(|_| is_outcome_uncertain(&error));
+        let whole = if is_outcome_uncertain(&error) { self.whole() } else { None };
         let mut is_open = whole.is_some();
         loop {
             let mut may_offer = !is_open;
-            if let Some((size, _)) = whole.filter(|_| is_open) {
+            if is_open && let Some((size, _)) = whole {
                 let has_all = self.sent.load(Ordering::Relaxed) >= size;
                 let peer = (self.addr, self.plan.node_id);
                 let idle = self.plan.idle_timeout;

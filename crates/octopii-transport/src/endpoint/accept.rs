@@ -55,8 +55,10 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
     let doubting = shared.executor.spawn(doubt_connections(Arc::clone(&shared)));
     while let Some(incoming) = shared.quic.accept().await {
         let from = incoming.remote_address();
-        let carrier =
-            shared.tcp.as_ref().filter(|_| is_carried(from)).and_then(|tcp| tcp.claim(from));
+        let carrier = match &shared.tcp {
+            Some(tcp) if is_carried(from) => tcp.claim(from),
+            _ => None,
+        };
         // A peer over UDP can have the same port number. The dialling side then tries another one.
         let carrier = carrier.filter(|it| shared.pool.live(it.remote).is_none());
         if is_carried(from) && carrier.is_none() {
@@ -306,7 +308,9 @@ async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
     let can_have_twin = connection.is_tcp()
         && !connection.state().dialled
         && connection.peer().role == PeerRole::Member;
-    if let Some(quiet) = shared.options.close_unused.filter(|_| !can_have_twin) {
+    if let Some(quiet) = shared.options.close_unused
+        && !can_have_twin
+    {
         shared.executor.spawn(connection.clone().close_when_unused(quiet, b"unused"));
     }
     if shared.connections.has_revocations() {

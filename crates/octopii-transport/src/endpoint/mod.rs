@@ -106,7 +106,7 @@ impl Endpoint {
         // A simulated network has no TCP.
         let tunnels = tunnels.or_else(|| options.socket.is_none().then(Tunnels::default));
         let monitor = Arc::new(Monitor::new(identity.node_id()));
-        let real_tunnels = tunnels.clone().filter(|_| options.socket.is_none());
+        let real_tunnels = if options.socket.is_none() { tunnels.clone() } else { None };
         let bulk =
             Bulk::new(executor.clone(), Arc::clone(&monitor), bind_addr, real_tunnels.clone());
         let tcp =

@@ -157,10 +157,10 @@ impl Shared {
 
     /// Returns what can carry a new connection to `addr`. A tunnel takes the place of UDP.
     pub(super) fn transport(&self, addr: SocketAddr) -> Transport {
-        self.tcp
-            .as_ref()
-            .filter(|_| !self.has_tunnel(addr))
-            .map_or(Transport::Udp, |tcp| *tcp.transport.lock())
+        match &self.tcp {
+            Some(tcp) if !self.has_tunnel(addr) => *tcp.transport.lock(),
+            _ => Transport::Udp,
+        }
     }
 
     pub(super) fn credentials(&self) -> Arc<Credentials> {

@@ -159,7 +159,10 @@ impl Pattern {
                 }
             };
         }
-        Some((id.filter(|_| rest.is_empty())?, role))
+        if !rest.is_empty() {
+            return None;
+        }
+        Some((id?, role))
     }
 }
 

@@ -41,7 +41,9 @@ impl Stamp {
     }
 
     pub(super) fn crash(&mut self, survives: impl FnOnce(Unit) -> bool) {
-        if let Some(durable) = self.durable.take().filter(|_| !survives(Unit::Attributes)) {
+        if let Some(durable) = self.durable.take()
+            && !survives(Unit::Attributes)
+        {
             (self.mode, self.modified) = durable;
         }
     }

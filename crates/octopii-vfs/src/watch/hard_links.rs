@@ -74,13 +74,11 @@ impl HardLinks {
             if path.parent().is_some() && ignored(&path, is_directory) {
                 continue;
             }
-            let Some(parent) = path.parent().filter(|_| !is_directory) else {
-                todo.extend(
-                    (is_changed || is_renewed)
-                        .then(|| entries(&path, is_changed))
-                        .into_iter()
-                        .flatten(),
-                );
+            let parent = if is_directory { None } else { path.parent() };
+            let Some(parent) = parent else {
+                if is_changed || is_renewed {
+                    todo.extend(entries(&path, is_changed));
+                }
                 continue;
             };
             if *home != parent {

@@ -76,13 +76,14 @@ impl Spares {
             let is_alone = Arc::strong_count(&file) == 1;
             let len = file.len().ok().filter(|len| fits(*len, segment_size));
             let spare = dir.join(spare_name(sequence));
-            match len.filter(|_| is_alone && self.files.len() < wanted) {
-                Some(len) if vfs.rename(&path, &spare).is_ok() => {
-                    self.files.push(Spare { path: spare, file, len });
-                }
-                _ => {
-                    let _ = vfs.remove_file(&path);
-                }
+            let is_wanted = is_alone && self.files.len() < wanted;
+            if is_wanted
+                && let Some(len) = len
+                && vfs.rename(&path, &spare).is_ok()
+            {
+                self.files.push(Spare { path: spare, file, len });
+            } else {
+                let _ = vfs.remove_file(&path);
             }
         }
         // Reuse the files only if their new names are durable. Otherwise a crash could restore them

@@ -222,7 +222,7 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
         offset: u64,
         may_be_in_progress: bool,
     ) -> Result<Option<Outcome>, OpenError> {
-        let mut pauses = WRITE_PAUSES.into_iter().filter(|_| may_be_in_progress);
+        let mut pauses = WRITE_PAUSES.into_iter();
         loop {
             let now = self.file.refresh()?;
             // The frame was written after the start of the dump, which ends before it.
@@ -232,6 +232,9 @@ impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
             // Reusing a file replaces its header first, so this check comes after the read.
             if self.file.refresh()?.header != Some(*header) {
                 return Ok(Some(Outcome::Reused));
+            }
+            if !may_be_in_progress {
+                return Ok(None);
             }
             let Some(pause) = pauses.next() else { return Ok(None) };
             std::thread::sleep(Duration::from_millis(pause));

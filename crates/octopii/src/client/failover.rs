@@ -192,15 +192,13 @@ impl Client {
         let first = self.rpc.call_on(connection, method, body.clone(), left()).await;
         let Err(status) = &first else { return first };
         let is_harmless = rule == RetryRule::ReadOnly || status.code == Code::Unavailable;
-        match self
-            .successor(connection)
-            .filter(|_| is_harmless || rule != RetryRule::OnlyIfNotExecuted)
-        {
-            Some(next) => {
+        let may_repeat = is_harmless || rule != RetryRule::OnlyIfNotExecuted;
+        match self.successor(connection) {
+            Some(next) if may_repeat => {
                 let second = Box::pin(self.rpc.call_on(&next, method, body, left())).await;
                 if is_harmless { second } else { second.or(first) }
             }
-            None => first,
+            _ => first,
         }
     }
 
@@ -238,8 +236,9 @@ impl Client {
 
     /// Waits until the client should ask the next node. The current node may still answer.
     async fn wait_for_failover(&self, asked: Option<&Connection>, rule: RetryRule) {
-        let Some(asked) = asked.filter(|_| rule != RetryRule::OnlyIfNotExecuted) else {
-            return std::future::pending().await;
+        let asked = match asked {
+            Some(asked) if rule != RetryRule::OnlyIfNotExecuted => asked,
+            _ => return std::future::pending().await,
         };
         let sleep = |time| self.endpoint.executor().sleep(time);
         let timer = async || {
@@ -392,7 +391,7 @@ impl<'a> MemberConnections<'a> {
         while !self.dialing.is_empty() {
             let left = self.end.saturating_duration_since(executor.now());
             let patience = if self.waiting.is_empty() { left } else { left.min(DIAL_NEXT) };
-            let latest = self.latest.filter(|_| !self.waiting.is_empty());
+            let latest = if self.waiting.is_empty() { None } else { self.latest };
             let dialled = async {
                 tokio::select! {
                     biased;

@@ -103,8 +103,8 @@ impl Expectation {
 
     /// Reports the file at `path`, which had the content already, if the offer has other metadata.
     pub(super) fn report_corrected(&self, peer: SocketAddr, path: &Path) {
-        if let Some(name) =
-            path.file_name().filter(|_| self.expected.is_corrected.load(Ordering::Relaxed))
+        if let Some(name) = path.file_name()
+            && self.expected.is_corrected.load(Ordering::Relaxed)
         {
             self.expected.plan.report_corrected(peer, name.as_ref());
         }

@@ -179,7 +179,10 @@ impl Selected {
             let path = Path::new(OsStr::from_bytes(path));
             let is_in_order =
                 path.parent().is_none_or(|parent| seen.contains(parent)) && seen.insert(path);
-            let depth = Self::DEPTHS.get(usize::from(*depth)).filter(|_| is_in_order);
+            if !is_in_order {
+                return Err(invalid());
+            }
+            let depth = Self::DEPTHS.get(usize::from(*depth));
             Ok((path.to_owned(), *depth.ok_or_else(invalid)?))
         });
         paths.collect()

@@ -185,7 +185,9 @@ impl Fetch {
         });
         request.options.no_resume |= resuming.is_none();
         let ended = self.call(peer, request.clone(), reports).await;
-        if let Some((bytes, digest)) = reports.would_send.filter(|_| self.plan.dry_run()) {
+        if let Some((bytes, digest)) = reports.would_send
+            && self.plan.dry_run()
+        {
             let comparing =
                 executor.blocking(move || (expectation.compare(bytes, digest), expectation));
             let (compared, expectation) = comparing.await;

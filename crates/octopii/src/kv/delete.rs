@@ -81,7 +81,10 @@ impl Kv {
         let KvResponse::Entries { entries, more } = self.query(&page).await?.response else {
             return Err(other_machine());
         };
-        Ok(entries.last().filter(|_| more).and_then(|(key, _)| KeyRange::key(key).end))
+        if !more {
+            return Ok(None);
+        }
+        Ok(entries.last().and_then(|(key, _)| KeyRange::key(key).end))
     }
 }
 

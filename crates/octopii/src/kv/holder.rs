@@ -44,9 +44,10 @@ impl OctopiiNode {
     /// The node answers from its own state, so a known token also works without a quorum. Before it
     /// returns `None`, it catches up with the cluster, because the token can be new.
     pub async fn find_http_token(&self, secret: &str) -> Result<Option<HttpToken>, Status> {
-        let Some(consensus) = self.consensus().ok().filter(|_| is_secret(secret)) else {
+        let Ok(consensus) = self.consensus() else { return Ok(None) };
+        if !is_secret(secret) {
             return Ok(None);
-        };
+        }
         let hash = Digest::of(secret.as_bytes()).0;
         let finding = async {
             if let Some(token) = consensus.find_http_token(hash).await? {

@@ -174,7 +174,7 @@ async fn start(
         data_dir,
     };
     // The wait is part of the start, so that it does not use up the time of the first requests.
-    if let Some(consensus) = parts.consensus.as_ref().filter(|_| must_wait) {
+    if must_wait && let Some(consensus) = &parts.consensus {
         consensus.wait_for_earlier_cluster().await;
     }
     begin.send(()).map_err(|()| StartError::ShuttingDown)?;
@@ -334,7 +334,9 @@ fn spawn_join(
         if begun.await.is_ok() {
             let result = join(consensus, members, given).await;
             let report = || drop(outcome.send_replace(Some(result.clone())));
-            if let Some(advertiser) = advertiser.filter(|_| result.is_ok()) {
+            if let Some(advertiser) = advertiser
+                && result.is_ok()
+            {
                 advertiser.run(report).await;
             }
             report();
@@ -472,7 +474,7 @@ fn open_disk(
         ..WalOptions::default()
     };
     let wal = data_dir.open_log(settings.wal.apply(options))?;
-    let alone_at = config.members.values().next().filter(|_| config.members.len() == 1);
+    let alone_at = if config.members.len() == 1 { config.members.values().next() } else { None };
     adopt_backup(&wal, &**vfs, &data_dir.path.join("state"), alone_at)?;
     Ok(DiskState { config, data_dir, wal: Some(wal), issuer, endpoint })
 }

@@ -107,11 +107,10 @@ pub async fn finish_switch(node: &OctopiiNode) {
 
 impl Host {
     async fn open(&self, context: &Context) -> Result<(&Transfers, &Site), Status> {
-        let node = self.node.get().filter(|_| context.peer.node_id == self.sender);
-        let transfers = &node
-            .ok_or_else(|| Status::new(Code::PermissionDenied, "only the command can ask this"))?
-            .parts
-            .transfers;
+        let transfers = match self.node.get() {
+            Some(node) if context.peer.node_id == self.sender => &node.parts.transfers,
+            _ => return Err(Status::new(Code::PermissionDenied, "only the command can ask this")),
+        };
         let dir = self.dir.clone();
         Ok((
             transfers,

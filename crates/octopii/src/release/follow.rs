@@ -201,7 +201,9 @@ impl Follow {
             () = stop => {}
             ended = Box::pin(self.run(&contact, &mut last)) => return ended.map(drop),
         }
-        if let Some(last) = last.filter(|_| !self.runs_once) {
+        if let Some(last) = last
+            && !self.runs_once
+        {
             let mut statement = last.borrow().clone();
             statement.report.has_stopped = true;
             let client = contact.releases().client;

@@ -73,7 +73,8 @@ impl Report {
             .collect();
         // The read fails if the state machine is not the store, or if consensus has stopped, which
         // the status shows.
-        if let Some(consensus) = consensus.filter(|_| disk_free.is_some())
+        if let Some(consensus) = consensus
+            && disk_free.is_some()
             && let Some(Ok(tokens)) =
                 endpoint.executor().timeout(DISK_TIMEOUT, consensus.stored_http_tokens()).await
         {
@@ -108,7 +109,11 @@ impl Report {
 
     /// Returns the report for a reader. Only operators learn the ids and names of tokens.
     pub fn for_reader(mut self, is_operator: bool) -> Self {
-        self.expiring.iter_mut().filter(|_| !is_operator).for_each(|(_, name)| *name = None);
+        if !is_operator {
+            for (_, name) in &mut self.expiring {
+                *name = None;
+            }
+        }
         self
     }
 }

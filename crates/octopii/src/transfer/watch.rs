@@ -67,10 +67,13 @@ impl Watch {
         plan: TransferPlan,
         peers: Vec<Address>,
     ) -> Result<Self, TransferError> {
-        let Some(path) = source.path().filter(|_| plan.quorum().is_none() && !plan.dry_run())
-        else {
-            let message = "only a directory can be watched, without a quorum or a dry run";
-            return Err(TransferError::InvalidOptions(message));
+        let can_be_watched = plan.quorum().is_none() && !plan.dry_run();
+        let path = match source.path() {
+            Some(path) if can_be_watched => path,
+            _ => {
+                let message = "only a directory can be watched, without a quorum or a dry run";
+                return Err(TransferError::InvalidOptions(message));
+            }
         };
         let executor = node.executor().clone();
         let peers = distinct(&peers);

@@ -61,7 +61,10 @@ fn main() {
                 outcome => case.check::<Old>(way, outcome),
             }
         }
-        for way in to_new.into_iter().filter(|_| case.addition.is_none()) {
+        if case.addition.is_some() {
+            continue;
+        }
+        for way in to_new {
             match carry(way, &case.value) {
                 // A released caller refuses a variant that has moved back.
                 Err(status) if is_old && status.message.contains("variant 1, Done") => {}

@@ -418,12 +418,9 @@ async fn every_route_beside_every_token() {
             (token.is_operator, token.is_read_only) =
                 (column == "operator", column.contains("read-only"));
             token.releases.extend(column.split_once('=').map(|(_, name)| name.to_owned()));
-            token.prefixes.extend(
-                ["in/", "locks/in/"]
-                    .map(Vec::from)
-                    .into_iter()
-                    .filter(|_| column.contains("prefix")),
-            );
+            if column.contains("prefix") {
+                token.prefixes.extend(["in/", "locks/in/"].map(Vec::from));
+            }
         };
         let user = fixture.cluster.user_with(limit).await;
         let lease = if user.token.is_read_only { "1".to_owned() } else { user.lease().await };

@@ -70,7 +70,9 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     if may_keep && machine.executor.blocking(move || shared.check_space(MIN_FREE).is_ok()).await {
         last = last.min(replicated.max(machine.growth().followed_by(config.catch_up_bytes, saved)));
     }
-    if let Some(last) = last.filter(|_| last > purged) {
+    if last > purged
+        && let Some(last) = last
+    {
         raft.trigger().purge_log(last).await?;
         machine.growth().purged(last);
     }

@@ -129,11 +129,10 @@ impl DeadLeader {
             });
             let begun = Instant::now();
             let (own, answers) = tokio::join!(self.confirm(vote), join_all(asking));
-            let Some(own) =
-                own.filter(|_| connection.is_in_doubt() && !self.has_heard_since(begun))
-            else {
+            let Some(own) = own else { return false };
+            if !connection.is_in_doubt() || self.has_heard_since(begun) {
                 return false;
-            };
+            }
             let agreed: BTreeMap<_, _> =
                 answers.into_iter().flatten().chain([(self.local.node_id, own)]).collect();
             // The others have a doubt of their own, so a better candidate asks too.
@@ -188,7 +187,10 @@ impl DeadLeader {
         }
         // Silence alone can be a pause of the leader, which the timeouts are meant to tolerate.
         let is_gone = connection.is_in_doubt() && self.vote() == vote;
-        self.local.raft.data_metrics().borrow_watched().last_log.filter(|_| is_gone)
+        if !is_gone {
+            return None;
+        }
+        self.local.raft.data_metrics().borrow_watched().last_log
     }
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn living_leader(
     let is_recent = silence(&metrics, removal)
         .or(since_election)
         .is_some_and(|silence| silence < patience(&network.config));
-    metrics.current_leader.filter(|_| is_recent && metrics.running_state.is_ok())
+    if is_recent && metrics.running_state.is_ok() { metrics.current_leader } else { None }
 }
 
 /// Returns the members that have not answered this leader recently.

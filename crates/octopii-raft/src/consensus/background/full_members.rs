@@ -38,8 +38,8 @@ pub(crate) async fn run(leader: LeaderOperations) {
         // An installed snapshot starts to count again.
         checked = deleted.min(checked);
         sent = deleted.min(sent);
-        if let Some((member, room, next)) =
-            stalled(&leader).filter(|_| deleted >= checked + MIN_DELETED)
+        if let Some((member, room, next)) = stalled(&leader)
+            && deleted >= checked + MIN_DELETED
         {
             checked = deleted;
             // Frequent small deletions, such as those of locks, must not cause one snapshot after

@@ -225,9 +225,10 @@ impl LeaderOperations {
                 support.number
             ));
         }
-        let Some(typed) = machine.typed.as_ref().filter(|_| support.number > version::FIRST) else {
+        let Some(typed) = &machine.typed else { return Attempt::Done(()) };
+        if support.number <= version::FIRST {
             return Attempt::Done(());
-        };
+        }
         let is_unchanged = typed.is_unchanged(&support.types);
         let fits = if version.types.is_empty() {
             is_unchanged.clone()

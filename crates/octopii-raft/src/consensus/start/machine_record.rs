@@ -97,7 +97,9 @@ pub(super) async fn adopt(node: LeaderOperations) {
         let conflicts =
             |it: &&MachineKind| **it != own && !is_convertible(it, own) && !is_convertible(own, it);
         let others: Vec<_> = kinds.iter().flatten().flatten().filter(conflicts).collect();
-        if let Some(other) = others.first().filter(|_| 2 * others.len() > kinds.len()) {
+        if let Some(other) = others.first()
+            && 2 * others.len() > kinds.len()
+        {
             return stop(node, other).await;
         } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(

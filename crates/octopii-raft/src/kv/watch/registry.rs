@@ -123,7 +123,10 @@ impl Registry {
     /// registry is closed.
     pub(super) fn take(&self, session: u64) -> Option<(News, u64)> {
         let state = &mut *self.state.lock();
-        let queue = state.queues.get_mut(&session).filter(|_| !state.is_closed)?;
+        if state.is_closed {
+            return None;
+        }
+        let queue = state.queues.get_mut(&session)?;
         queue.bytes = 0;
         Some((std::mem::take(&mut queue.news), state.revision + 1))
     }

@@ -79,7 +79,8 @@ impl StateView {
         let view = Arc::downgrade(&self.stored);
         let last = end.clone();
         let rest = parts.map_while(move |(start, end)| {
-            let Some(view) = view.upgrade().filter(|_| plain.is_some()) else {
+            let view = if plain.is_some() { view.upgrade() } else { None };
+            let Some(view) = view else {
                 let from = start.clone();
                 let rest = plain
                     .take()?

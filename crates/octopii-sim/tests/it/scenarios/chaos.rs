@@ -85,7 +85,10 @@ fn run_with(seed: u64, faults: usize) -> Trace {
             let leads = |at: &usize| {
                 world.nodes[*at].consensus.borrow().as_ref().is_some_and(Consensus::is_leader)
             };
-            let leader = members.into_iter().find(leads).filter(|_| rng.one_in(2));
+            let leader = match members.into_iter().find(leads) {
+                Some(leader) if rng.one_in(2) => Some(leader),
+                _ => None,
+            };
             let victim = leader.unwrap_or(members[rng.below(3) as usize]);
             if rng.one_in(5)
                 && let Some(spare) = spares.next()
@@ -129,13 +132,25 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
         1 => scenario.crash_after(name, rng.below(60)),
         2 => HOSTS.into_iter().for_each(|name| scenario.crash(name)),
         3 | 4 => others().for_each(|other| scenario.partition(name, other)),
-        5 => others().filter(|_| rng.one_in(2)).for_each(|other| scenario.partition(name, other)),
+        5 => {
+            for other in others() {
+                if rng.one_in(2) {
+                    scenario.partition(name, other);
+                }
+            }
+        }
         6 => node.has_slow_disk.store(true, Ordering::Relaxed),
         // The store refuses to grow. The node must neither stop nor need a restart.
         7 => shrink(scenario, 48 << 20),
         8 if scenario.is_up(name) => scenario.kill(name),
         // To the others, a living node looks killed. In one case it still reaches them.
-        8 | 9 => others().filter(|_| !rng.one_in(4)).for_each(|other| scenario.reject(other, name)),
+        8 | 9 => {
+            for other in others() {
+                if !rng.one_in(4) {
+                    scenario.reject(other, name);
+                }
+            }
+        }
         10 => others().for_each(|other| {
             scenario.reject(other, name);
             scenario.reject(name, other);
@@ -174,7 +189,9 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
         snapshot_rate: 3000,
         ..RaftConfig::default()
     };
-    if let Some(identity) = world.wiped_identity.get().filter(|_| identity.node_id() == 1) {
+    if identity.node_id() == 1
+        && let Some(identity) = world.wiped_identity.get()
+    {
         return wiped::run(&machine, identity, config, &world).await;
     }
     let store = RecordingStore { machine: machine.clone(), history: Arc::clone(&world.history) };
@@ -213,10 +230,13 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
         }
         world.nodes[consensus.node_id() as usize - 1].errands.run(consensus).await;
         let may_stop = world.nodes[consensus.node_id() as usize - 1].has_full_disk.get();
-        if let Some(reason) = consensus.status().stopped.filter(|_| !may_stop) {
+        if let Some(reason) = consensus.status().stopped
+            && !may_stop
+        {
             return Err(format!("{} has stopped: {reason}", machine.name()).into());
         }
-        if let Some((old, new)) = world.replacement.get().filter(|_| consensus.is_leader())
+        if let Some((old, new)) = world.replacement.get()
+            && consensus.is_leader()
             && consensus
                 .add_learner(new as u64 + 1, machine.lookup(HOSTS[new], member::PORT))
                 .await

@@ -65,7 +65,11 @@ pub(super) fn run(seed: u64) -> Trace {
 /// Causes a fault. Some last until another leader has ended the leases of the victim.
 fn inject_fault(scenario: &mut Scenario, world: &World, rng: &mut Rng) {
     let leads = |at: &usize| world.nodes[*at].borrow().as_ref().is_some_and(OctopiiNode::is_leader);
-    let victim = (0..3).find(leads).filter(|_| !rng.one_in(8)).unwrap_or(rng.below(3) as usize);
+    let leader = match (0..3).find(leads) {
+        Some(leader) if !rng.one_in(8) => Some(leader),
+        _ => None,
+    };
+    let victim = leader.unwrap_or(rng.below(3) as usize);
     let (name, others) = (NODES[victim], [1, 2].map(|step| NODES[(victim + step) % 3]));
     let fault = rng.below(7);
     match fault {

@@ -214,9 +214,13 @@ impl<'a> Run<'a> {
             3 | 4 => self.scenario.crash_after(victim, self.rng.below(60)),
             5 => hosts.iter().for_each(|name| self.scenario.crash(name)),
             6 => others().for_each(|other| self.scenario.partition(victim, other)),
-            _ => others()
-                .filter(|_| self.rng.one_in(2))
-                .for_each(|other| self.scenario.partition(victim, other)),
+            _ => {
+                for other in others() {
+                    if self.rng.one_in(2) {
+                        self.scenario.partition(victim, other);
+                    }
+                }
+            }
         }
         self.run_for(200 + duration);
         tracing::info!("the fault ends");

@@ -188,11 +188,13 @@ impl Machines {
                 !(is_hidden(path) && failed_at == Some(Path::new(COPY).join(path)))
             });
             // If it refuses a hard link, the next transfer must replace the copy.
-            for path in copied_links.iter().filter(|_| failed_at.is_some()) {
-                let (first, _) =
-                    source.iter().find(|(_, it)| it.inode == source[path].inode).unwrap();
-                let inode = copy[first].inode;
-                copy.get_mut(path).unwrap().inode = inode;
+            if failed_at.is_some() {
+                for path in &copied_links {
+                    let (first, _) =
+                        source.iter().find(|(_, it)| it.inode == source[path].inode).unwrap();
+                    let inode = copy[first].inode;
+                    copy.get_mut(path).unwrap().inode = inode;
+                }
             }
             is_equal(case, &source, &copy)?;
         }

@@ -89,7 +89,10 @@ fn wait_for_progress(scenario: &mut Scenario, world: &World, count: u64) {
 /// Causes a fault and ends it. The client must get along without one node meanwhile.
 fn inject_fault(scenario: &mut Scenario, world: &World, rng: &mut Rng) {
     let leads = |at: &usize| world.nodes[*at].borrow().as_ref().is_some_and(OctopiiNode::is_leader);
-    let leader = (0..NODES.len()).find(leads).filter(|_| rng.one_in(2));
+    let leader = match (0..NODES.len()).find(leads) {
+        Some(leader) if rng.one_in(2) => Some(leader),
+        _ => None,
+    };
     let at = leader.unwrap_or(rng.below(NODES.len() as u64) as usize);
     let victim = NODES[at];
     let others = || NODES.into_iter().chain([CLIENT]).filter(move |other| *other != victim);

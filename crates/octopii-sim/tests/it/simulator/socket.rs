@@ -161,7 +161,9 @@ impl SimSocket {
             true => 1.0 - self.packet_faults.lost_reports,
             false => self.packet_faults.false_reports,
         };
-        if let Some(report) = self.report.get().filter(|_| share > 0.0 && self.rng().chance(share))
+        if let Some(report) = self.report.get()
+            && share > 0.0
+            && self.rng().chance(share)
         {
             report(to);
         }
@@ -196,7 +198,12 @@ impl DatagramSocket for SimSocket {
                 (rng.chance(self.packet_faults.loss), rng.chance(self.packet_faults.duplication));
             if lost { 0 } else { 1 + usize::from(doubled) }
         };
-        let sent = (0..copies).filter(|_| self.depart(payload, to)).count();
+        let mut sent = 0;
+        for _ in 0..copies {
+            if self.depart(payload, to) {
+                sent += 1;
+            }
+        }
         self.record(["lost", "sent", "sent twice"][sent], payload, to);
         Ok(())
     }

@@ -51,7 +51,10 @@ impl Departures {
         tokio::spawn(async move {
             while let Some((at, payload, to)) = departing.recv().await {
                 sleep_until(at).await;
-                let Some(socket) = socket.upgrade().filter(|_| power.is_on()) else { return };
+                let Some(socket) = socket.upgrade() else { return };
+                if !power.is_on() {
+                    return;
+                }
                 // An error means that no machine has this address, which UDP does not report.
                 let _ = socket.try_send_to(&payload, to);
             }

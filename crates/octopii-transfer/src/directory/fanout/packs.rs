@@ -68,7 +68,7 @@ pub(super) async fn relay(
     );
     let plans: Vec<_> = peers.iter().map(|(_, attempt)| &*attempt.plan).collect();
     let mut plan = chunk_plan(PACKS, chunk_meta(tree, number), &plans);
-    plan.set_resume(false).set_compress(compress.filter(|_| fixed.is_none()));
+    plan.set_resume(false).set_compress(if fixed.is_none() { compress } else { None });
     let started = Instant::now();
     let idle = plan.idle_timeout;
     let addrs: Vec<_> = peers.iter().map(|(_, attempt)| attempt.addr).collect();
@@ -112,8 +112,10 @@ pub(super) async fn relay(
         tracing::info!(peer = %attempt.addr, "this peer is slower than the others: sending its files directly");
         let _ = attempt.deliveries.send(direct(&files, *peer, 0));
     }
-    for (peer, attempt) in peers.iter().filter(|_| !changed.is_empty()) {
-        let _ = attempt.deliveries.send(direct(&changed, *peer, 0));
+    if !changed.is_empty() {
+        for (peer, attempt) in peers.iter() {
+            let _ = attempt.deliveries.send(direct(&changed, *peer, 0));
+        }
     }
     // Wait until the peers have unpacked this chunk, because they would refuse the next one. A slow
     // disk delays it only until `until`.
@@ -138,8 +140,9 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
     while !rest.as_slice().is_empty() {
         let mut together = Vec::new();
         let mut size = 0;
-        while let Some(SharedFile { file, .. }) =
-            rest.as_slice().get(together.len()).filter(|_| size < SMALL && together.len() < RECORDS)
+        while size < SMALL
+            && together.len() < RECORDS
+            && let Some(SharedFile { file, .. }) = rest.as_slice().get(together.len())
         {
             size += file.size + RECORD_COST;
             together.push(FileRequest { entry: together.len() as u64, ..file.clone() });

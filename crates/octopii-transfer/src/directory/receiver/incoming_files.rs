@@ -196,8 +196,10 @@ impl Parents for Sessions {
     }
 
     fn promised_space(&self, offer: &Offer) -> u64 {
-        let found = self.find(offer).filter(|_| offer.purpose != PACKS);
-        found.map_or(0, |(session, entry)| session.awaited.offered_beside(entry))
+        if offer.purpose == PACKS {
+            return 0;
+        }
+        self.find(offer).map_or(0, |(session, entry)| session.awaited.offered_beside(entry))
     }
 
     fn layout(&self, offer: &Offer, name: &str) -> Layout {

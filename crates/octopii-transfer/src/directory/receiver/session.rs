@@ -257,7 +257,7 @@ impl TreeReceiver<'_> {
 
     /// Returns the digest of the manifest, if all its entries have an outcome.
     fn settled(&self) -> Option<Digest> {
-        self.ended.filter(|_| self.open.is_empty() && self.unclosed.is_empty())
+        if self.open.is_empty() && self.unclosed.is_empty() { self.ended } else { None }
     }
 
     async fn handle_message(
@@ -361,8 +361,10 @@ impl TreeReceiver<'_> {
         }
         let (checked, settled) = self.with_disk(move |work| work.check(entries)).await?;
         let PageResult { first, verdicts, deferred, in_the_way, corrected, .. } = checked;
-        for (entry, _) in corrected.iter().filter(|_| self.reports_corrections) {
-            enqueue(self.out, protocol::corrected(*entry)).await?;
+        if self.reports_corrections {
+            for (entry, _) in &corrected {
+                enqueue(self.out, protocol::corrected(*entry)).await?;
+            }
         }
         // In a dry run, no result follows a verdict.
         let is_open = |verdict: &Verdict| {
@@ -440,12 +442,11 @@ impl TreeReceiver<'_> {
             let mut work = self.work.lock();
             work.ledger.warnings = work.root.warnings.take(&work.root.path);
             // Only a sender that states its origin can read warnings.
-            work.ledger
-                .warnings
-                .iter()
-                .filter(|_| self.request.origin.is_some())
-                .map(protocol::warning)
-                .collect()
+            if self.request.origin.is_some() {
+                work.ledger.warnings.iter().map(protocol::warning).collect()
+            } else {
+                Vec::new()
+            }
         };
         self.tell(messages).await
     }

@@ -252,7 +252,7 @@ impl Opening<'_> {
         for n in numbers.candidates(claim) {
             // The user expects a mirror under the name. A copy beside it would leave the old
             // content in use.
-            let refusal = mismatch.filter(|_| claim.delete && !claim.is_fresh);
+            let refusal = if claim.delete && !claim.is_fresh { mismatch } else { None };
             match self.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
                 Ok(root) => {
                     root.owner.iter().for_each(|owner| numbers.note(n, owner));
@@ -373,7 +373,7 @@ impl Opening<'_> {
             warnings: Arc::default(),
             syncs_each: Arc::default(),
             record,
-            owner: owner.filter(|_| !claim.dry_run).map(started),
+            owner: if claim.dry_run { None } else { owner.map(started) },
             locks: Arc::new(locks),
             read_only: None,
         }

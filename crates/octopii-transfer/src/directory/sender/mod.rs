@@ -100,7 +100,7 @@ pub(crate) async fn send(
         source,
         source_id,
         plan: Arc::clone(&plan),
-        max_delete: plan.max_delete.filter(|_| plan.delete),
+        max_delete: if plan.delete { plan.max_delete } else { None },
         connected: AtomicBool::new(false),
         settled: AtomicU64::new(0),
         changed: Notify::new(),

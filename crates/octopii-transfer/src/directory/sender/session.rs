@@ -125,7 +125,7 @@ impl TreeSender {
             walk.own_copy = OwnCopy::Named(name.clone());
         }
         let name = PathBuf::from(OsString::from_vec(name));
-        let compress = self.plan.compress.filter(|_| decompresses);
+        let compress = if decompresses { self.plan.compress } else { None };
         send.limit_backlog();
         send.expect_rate(self.plan.rate_limit);
         let (out, queued) = mpsc::channel(QUEUE);
@@ -262,7 +262,8 @@ impl TreeSender {
         let protected = match self.plan.exclude.protected() {
             protected if self.plan.delete => Some(protected?),
             // The patterns also limit the search for moved files.
-            protected => protected.ok().filter(|_| is_greeted),
+            protected if is_greeted => protected.ok(),
+            _ => None,
         };
         if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
             enqueue(pages, protocol::exclude(&protected)).await?;

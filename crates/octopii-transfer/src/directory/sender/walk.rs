@@ -175,8 +175,9 @@ impl Walk {
     ) -> Result<Option<ListedEntry>, TransferError> {
         loop {
             let Some(level) = self.levels.last_mut() else { return Ok(None) };
-            if let Some(inode) =
-                level.inode.as_ref().filter(|_| self.has_directories_last && self.next == 0)
+            if let Some(inode) = &level.inode
+                && self.has_directories_last
+                && self.next == 0
             {
                 let entry = Entry::Begin { name: Vec::new(), inode: inode.clone() };
                 return Ok(Some(ListedEntry {
@@ -201,11 +202,11 @@ impl Walk {
             }
             match self.entry(&path, name, may_wait, advance) {
                 Ok(entry) => {
-                    let begun = self
-                        .levels
-                        .last()
-                        .filter(|_| matches!(entry, Entry::Directory { .. } | Entry::Begin { .. }));
-                    let mark = begun.map_or(UNKNOWN, |level| mark(&level.attributes));
+                    let is_begun = matches!(entry, Entry::Directory { .. } | Entry::Begin { .. });
+                    let mark = match self.levels.last() {
+                        Some(level) if is_begun => mark(&level.attributes),
+                        _ => UNKNOWN,
+                    };
                     return Ok(Some(ListedEntry { entry, path, left_out: None, mark }));
                 }
                 // The entry can have moved to a place that the walk has passed, so the receiver
@@ -362,7 +363,10 @@ impl Walk {
                 _ => {}
             }
         }
-        if let Some(level) = self.levels.last_mut().filter(|_| may_wait && is_directory) {
+        if may_wait
+            && is_directory
+            && let Some(level) = self.levels.last_mut()
+        {
             level.later.insert([&name[..], b"/"].concat());
             return Err(WalkError::Excluded);
         }
@@ -370,10 +374,11 @@ impl Walk {
         if self.has_directories_last && !may_wait && !is_directory && status.is_ok() {
             return Err(WalkError::Vanished(name));
         }
-        status
-            .iter()
-            .filter(|_| self.plan.delete)
-            .for_each(|found| self.visited.add(&found.attributes));
+        if self.plan.delete
+            && let Ok(found) = &status
+        {
+            self.visited.add(&found.attributes);
+        }
         if let Err(why) = check_entry_name(&name) {
             return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::BadName, why)));
         }
@@ -416,9 +421,11 @@ impl Walk {
         }
         let changed = changed.filter(|dirs| !dirs.is_all());
         let search = |within| exclude.find_content(&self.root, dir, within, advance);
-        match search(changed)
-            .or_else(|| changed.filter(|_| !self.has_optional).and_then(|_| search(None)))
-        {
+        let mut found = search(changed);
+        if found.is_none() && changed.is_some() && !self.has_optional {
+            found = search(None);
+        }
+        match found {
             Some(found) => self.found.push(found),
             // The receiver has the directory if the unchanged ones below it have anything to send.
             None if changed.is_some() && self.has_optional => self.optional = Some(dir.to_owned()),
@@ -476,17 +483,13 @@ impl Walk {
             }
             EntryKind::Directory => {
                 self.enter(path, status).map_err(|e| failed(&name, e))?;
-                Ok(
-                    match self
-                        .levels
-                        .last()
-                        .filter(|_| self.has_directories_last)
-                        .and_then(|level| level.inode.clone())
-                    {
-                        Some(inode) => Entry::Begin { name, inode },
-                        None => Entry::Directory { name, is_optional: self.is_optional(path) },
-                    },
-                )
+                if self.has_directories_last
+                    && let Some(level) = self.levels.last()
+                    && let Some(inode) = level.inode.clone()
+                {
+                    return Ok(Entry::Begin { name, inode });
+                }
+                Ok(Entry::Directory { name, is_optional: self.is_optional(path) })
             }
             EntryKind::Link => self.link(path, name, status),
             EntryKind::Special => self.special(path, name, status),

@@ -27,13 +27,11 @@ pub(crate) async fn serve(
     send: &mut SendStream,
     fetch: Fetch,
 ) -> Result<(), TransferError> {
-    let held = relay_store
-        .find(fetch.key)
-        .filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
     // A receiver without this right gets the content from the sender.
-    let held = held.filter(|_| {
-        connection.rights().check(Right::FetchFiles).is_ok() || connection.rights().names_releases()
-    });
+    let rights = connection.rights();
+    let may_fetch = rights.check(Right::FetchFiles).is_ok() || rights.names_releases();
+    let held = if may_fetch { relay_store.find(fetch.key) } else { None };
+    let held = held.filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
     let found = held
         .ok_or((FailureCode::Rejected, "this node does not have that content"))
         .and_then(|held| {

@@ -230,8 +230,10 @@ async fn read_references(
     recv.read_exact(&mut count).await?;
     let count = usize::from(u16::from_le_bytes(count));
     let sent = rest.checked_sub(protocol::LENGTH + protocol::COUNT + count * protocol::PART);
-    let sent = sent.filter(|_| count <= protocol::MAX_PARTS);
-    let sent = sent.ok_or(TransferError::Protocol("a block has more parts than its message"))?;
+    let sent = match sent {
+        Some(sent) if count <= protocol::MAX_PARTS => sent,
+        _ => return Err(TransferError::Protocol("a block has more parts than its message")),
+    };
     let mut parts = vec![0; count * protocol::PART];
     recv.read_exact(&mut parts).await?;
     let parts = decode_parts(&parts, len, sent, older_len)?;

@@ -107,17 +107,13 @@ impl OpenDestination {
                     temporary.abort = with.abort.clone();
                 }
                 let is_small = size.is_some_and(|size| size <= shared_syncs::MAX_SIZE);
-                let sender = with
-                    .sender
-                    .as_deref()
-                    .copied()
-                    .filter(|_| is_small && have.bytes == 0 && level == AckLevel::Durable);
+                let can_share_sync = is_small && have.bytes == 0 && level == AckLevel::Durable;
+                let sender = if can_share_sync { with.sender.as_deref().copied() } else { None };
                 temporary.group =
                     sender.and_then(|sender| with.sync_groups.join(&*with.vfs, sender, dir));
-                let sparse_len = announced
-                    .stored
-                    .filter(|_| !matches!(with.layout, Layout::Behind(_)))
-                    .map(|_| have.bytes);
+                let is_sparse =
+                    announced.stored.is_some() && !matches!(with.layout, Layout::Behind(_));
+                let sparse_len = is_sparse.then_some(have.bytes);
                 if let Some(end) = sparse_len {
                     // Holes are not written, so the file must not contain older content there.
                     temporary.cut(end)?;

@@ -103,7 +103,8 @@ impl<'a> Search<'a> {
         let first_shift = self.position.shift;
         let mut hit = if self.is_lost() { self.probe(&blocks).await } else { None };
         let cutter = self.cutter.take().or_else(|| hit.map(|_| PieceCutter::new(self.size, start)));
-        let Some(cutter) = cutter.filter(|_| !self.requests.is_stopped()) else {
+        let cutter = if self.requests.is_stopped() { None } else { cutter };
+        let Some(cutter) = cutter else {
             blocks.splice(..0, self.open.drain(..));
             return Batch { blocks, matches: Vec::new(), shifts: None };
         };
@@ -128,7 +129,7 @@ impl<'a> Search<'a> {
         self.matches.append(&mut matches);
         let is_lost = hit.is_none()
             && position.missed >= within(position.matched.saturating_mul(8), PATIENCE);
-        self.cutter = Some(cutter).filter(|_| !is_lost);
+        self.cutter = if is_lost { None } else { Some(cutter) };
         self.take_batch([first_shift, position.shift])
     }
 
@@ -213,12 +214,11 @@ impl<'a> Search<'a> {
 
     /// Searches the samples in a part of these blocks. Returns the shift of a hit.
     async fn probe(&mut self, blocks: &[Block]) -> Option<i64> {
+        if self.requests.is_stopped() {
+            return None;
+        }
         // Pages of zeroes cannot hit.
-        let end = blocks
-            .iter()
-            .max_by_key(|block| block.sent_len())
-            .filter(|_| !self.requests.is_stopped())?
-            .end();
+        let end = blocks.iter().max_by_key(|block| block.sent_len())?.end();
         let range = end.saturating_sub(STRIDE + SAMPLE).max(blocks[0].offset)..end;
         let shift = self.position.shift;
         let blocks = blocks.to_vec();

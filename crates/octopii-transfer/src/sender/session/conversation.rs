@@ -73,7 +73,8 @@ impl SendSession {
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
             let exists = accepted.exists;
-            let level = self.plan.compress.filter(|_| offer.compressed && accepted.decompresses);
+            let is_compressed = offer.compressed && accepted.decompresses;
+            let level = if is_compressed { self.plan.compress } else { None };
             let feed = content.start(accepted, self.verified.subscribe()).await;
             drop(hashing);
             // A dry run cancels the transfer as soon as it has compared the content.

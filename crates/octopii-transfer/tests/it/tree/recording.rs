@@ -72,7 +72,7 @@ impl VfsDir for RecordingDir {
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {
         let born = self.0.created(&self.spelled(path))?;
-        Ok(born.filter(|_| !self.1.is_ageless()))
+        Ok(if self.1.is_ageless() { None } else { born })
     }
 
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {

@@ -211,7 +211,9 @@ impl SendStream {
                 if kind.priority() != DEFAULT_PRIORITY {
                     self.set_priority(kind.priority());
                 }
-                if let Some(account) = self.account().filter(|_| kind != StreamKind::Message) {
+                if let Some(account) = self.account()
+                    && kind != StreamKind::Message
+                {
                     account.set_transfer();
                 }
                 self.set_bulk();

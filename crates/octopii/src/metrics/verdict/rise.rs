@@ -24,7 +24,10 @@ impl Rise {
         let current = survey.cluster_version;
         let newest = survey.supports.values().copied().fold(current, u32::max);
         let mut rise = Self { current, newest, older: BTreeSet::new(), silent: BTreeSet::new() };
-        for member in members.iter().filter(|_| current < newest) {
+        if current == newest {
+            return rise;
+        }
+        for member in members {
             match survey.supports.get(&member.id) {
                 Some(supported) if *supported == newest => {}
                 Some(_) => rise.older.extend([member.id]),

@@ -268,14 +268,16 @@ impl<'a> Run<'a> {
         let record = &orders.record;
         let target = self.target(orders);
         let mut steps = Vec::from_iter(target.map(|target| (Step::Switch, target)));
-        if let Some(linked) = self.linked.filter(|_| !self.is_linked_by_hand)
+        if let Some(linked) = self.linked
+            && !self.is_linked_by_hand
             && target != Some(linked)
             && record.versions.contains_key(&linked)
         {
             steps.push((Step::Repair, linked));
         }
         let State { announced, unchecked, .. } = self.site.state();
-        if let Some(current) = self.current.filter(|_| !self.is_linked_by_hand)
+        if let Some(current) = self.current
+            && !self.is_linked_by_hand
             && announced != Some(current)
             && unchecked != Some(current)
             && (orders.permits_command(current) || self.follow.runs_once)
@@ -291,8 +293,11 @@ impl<'a> Run<'a> {
             // version.
             let mut uploads =
                 record.versions.iter().filter(|(_, it)| !it.is_committed && !it.holders.is_empty());
-            let newest_upload = uploads.next_back().filter(|_| self.follow.keep.is_none());
-            steps.extend(newest_upload.map(|(version, _)| (Step::Prefetch, *version)));
+            if self.follow.keep.is_none()
+                && let Some((newest, _)) = uploads.next_back()
+            {
+                steps.push((Step::Prefetch, *newest));
+            }
         }
         steps.retain(|step| !self.done.contains(step));
         steps

@@ -55,7 +55,7 @@ impl LeavingLinks {
     }
 
     pub(super) fn warning(&self) -> Option<String> {
-        let absolute = Some(&self.absolute).filter(|_| !self.has_files);
+        let absolute = if self.has_files { None } else { Some(&self.absolute) };
         let (path, target) = self.local.first.as_ref().or_else(|| absolute?.first.as_ref())?;
         let example = format!("{} -> {}", display_path(path), display_path(target));
         let links = match self.local.count + absolute.map_or(0, |it| it.count) {

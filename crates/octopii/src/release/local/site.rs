@@ -209,9 +209,14 @@ impl Site {
             return Ok(());
         }
         let earlier_good = *self.good.lock();
-        let good = before.announced.filter(|_| state.announced.is_none()).or(earlier_good);
+        let good = if state.announced.is_none() {
+            before.announced.or(earlier_good)
+        } else {
+            earlier_good
+        };
         let store = || {
-            if let Some(good) = good.filter(|_| *stored != Stored::Whole || good != earlier_good) {
+            let is_stored = *stored == Stored::Whole && good == earlier_good;
+            if !is_stored && let Some(good) = good {
                 self.repository.store(GOOD, &good)?;
             }
             self.repository.store(STATE, &state)

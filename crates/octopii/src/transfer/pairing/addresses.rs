@@ -70,12 +70,10 @@ fn listed_ipv4s(trie: &str) -> impl Iterator<Item = IpAddr> {
     let lines = trie.lines().zip(trie.lines().skip(1));
     lines.filter_map(|(line, next)| {
         let is_local = next.trim() == "/32 host LOCAL";
-        line.trim()
-            .strip_prefix("|-- ")
-            .filter(|_| is_local)?
-            .parse::<Ipv4Addr>()
-            .ok()
-            .map(IpAddr::V4)
+        if !is_local {
+            return None;
+        }
+        line.trim().strip_prefix("|-- ")?.parse::<Ipv4Addr>().ok().map(IpAddr::V4)
     })
 }
 

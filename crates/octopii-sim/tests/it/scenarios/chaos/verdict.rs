@@ -180,7 +180,9 @@ impl Trial<'_> {
     fn writes(&mut self, put: Errand) -> bool {
         let end = self.scenario.elapsed() + WRITE_TIME;
         let mut members = self.running().into_iter().cycle();
-        while let Some(at) = members.next().filter(|_| self.scenario.elapsed() < end) {
+        while let Some(at) = members.next()
+            && self.scenario.elapsed() < end
+        {
             if self.ask(at, put).has_committed {
                 return true;
             }

@@ -30,10 +30,13 @@ pub(super) async fn start_node(
     socket: Arc<dyn DatagramSocket>,
     raft: RaftConfig,
 ) -> Result<OctopiiNode, Box<dyn Error>> {
-    let members = member::members(machine).into_iter().filter(|_| machine.name() != SPARE);
+    let mut members = member::members(machine);
+    if machine.name() == SPARE {
+        members.clear();
+    }
     let config = Config {
         bind: machine.lookup(machine.name(), PORT),
-        members: members.map(|(id, addr)| (id, addr.into())).collect(),
+        members: members.into_iter().map(|(id, addr)| (id, addr.into())).collect(),
         identity: IdentitySource::Identity(identity),
         raft,
         ..Config::new("/data")

@@ -150,7 +150,9 @@ impl Model {
                 true => self.check_copy(&host, image, version),
                 false => Err(format!("the manifest of version {version} on {host} is not durable")),
             };
-            if let Some(doubt) = verdict.err().filter(|_| self.erased != Some(host)) {
+            if let Err(doubt) = verdict
+                && self.erased != Some(host)
+            {
                 doubts.insert((version, node), doubt);
             }
         }

@@ -40,7 +40,8 @@ pub(super) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
             tree.insert(path, random_file(rng, len));
         }
     }
-    if let Some(Entry::File(_, large)) = tree.get_mut(Path::new("large")).filter(|_| rng.one_in(3))
+    if let Some(Entry::File(_, large)) = tree.get_mut(Path::new("large"))
+        && rng.one_in(3)
     {
         large[rng.below(LARGE as u64) as usize] ^= 1;
     }

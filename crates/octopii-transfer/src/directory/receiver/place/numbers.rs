@@ -44,7 +44,10 @@ impl<'a> Numbers<'a> {
         let slots = file.as_ref().and_then(|file| file.len().ok()).unwrap_or(0) / SLOT as u64;
         let mut page = Vec::new();
         (0..=u64::from(u32::MAX)).filter(move |&n| {
-            let Some(file) = file.as_ref().filter(|_| n < slots) else { return true };
+            let Some(file) = &file else { return true };
+            if n >= slots {
+                return true;
+            }
             if n % PAGE == 0 {
                 page.resize((slots - n).min(PAGE) as usize * SLOT, 0);
                 if file.read_exact_at(&mut page, n * SLOT as u64).is_err() {
@@ -60,7 +63,10 @@ impl<'a> Numbers<'a> {
     /// Records the owner of a numbered copy. The name without a number has no slot: every transfer
     /// looks at it.
     pub(crate) fn note(&self, n: u64, owner: &Owner) {
-        let Some(path) = self.path.as_ref().filter(|_| n > 0) else { return };
+        let Some(path) = &self.path else { return };
+        if n == 0 {
+            return;
+        }
         let record = owner.encode();
         let mut slot = [&checksum(&[&record])[..], &[record.len() as u8], &record].concat();
         slot.resize(SLOT, 0);

@@ -347,8 +347,9 @@ impl SenderState {
         if !similar.is_empty() {
             return Jobs::Digests(similar);
         }
-        let first = |jobs: &VecDeque<FileRequest>| {
-            jobs.front().filter(|_| keeps_order).map_or(u64::MAX, |job| job.entry)
+        let first = |jobs: &VecDeque<FileRequest>| match jobs.front() {
+            Some(job) if keeps_order => job.entry,
+            _ => u64::MAX,
         };
         let first_small = first(&self.small);
         let first_large = first(&self.large);
