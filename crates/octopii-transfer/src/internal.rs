@@ -19,7 +19,8 @@ pub mod rules {
     pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
     pub use crate::directory::receiver::requested::Basis;
     pub use crate::directory::receiver::rules::{
-        Action, Conventions, Decision, Node, Place, RestoredTimes, RuleSet, Rules, open_snapshot,
+        Action, Conventions, Decision, EntryPlace, Node, RestoredTimes, RuleSet, Rules,
+        open_snapshot,
     };
     pub use crate::protocol::inode::Inode;
     pub use crate::receiver::write::inode::{

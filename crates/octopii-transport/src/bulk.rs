@@ -141,18 +141,18 @@ impl Bulk {
         if self.forced_from.lock().is_some() { FORCED_SETUP } else { SETUP }
     }
 
-    fn take_place(&self, connection: &Connection) -> Option<Place> {
+    fn take_permit(&self, connection: &Connection) -> Option<BulkPermit> {
         let at_peer = Arc::clone(&connection.state().bulk.open);
         let beside_peer = Arc::strong_count(&at_peer) - 1;
         let at_endpoint = Arc::clone(&self.places).try_acquire_owned().ok()?;
         (beside_peer <= MAX_PER_PEER)
-            .then_some(Place { _at_endpoint: at_endpoint, _at_peer: at_peer })
+            .then_some(BulkPermit { _at_endpoint: at_endpoint, _at_peer: at_peer })
     }
 }
 
 /// The right to one bulk connection.
 #[derive(Debug)]
-struct Place {
+struct BulkPermit {
     _at_endpoint: OwnedSemaphorePermit,
     _at_peer: Arc<()>,
 }

@@ -25,17 +25,18 @@ const MAX_DEPTH: usize = 16;
 
 /// Executes a run through `T`.
 pub(crate) fn explore<T: DeserializeOwned>(run: &Run<'_>) {
-    Probe { run, place: Place::Path(run.path) }.start(&|probe| T::deserialize(probe).is_ok());
+    Probe { run, place: ProbePosition::Path(run.path) }
+        .start(&|probe| T::deserialize(probe).is_ok());
 }
 
 #[derive(Clone, Copy)]
 struct Probe<'a> {
     run: &'a Run<'a>,
-    place: Place<'a>,
+    place: ProbePosition<'a>,
 }
 
 #[derive(Clone, Copy)]
-enum Place<'a> {
+enum ProbePosition<'a> {
     /// On the path, with these steps left.
     Path(&'a [Step]),
     /// In an arbitrary value, at this depth.
@@ -51,14 +52,14 @@ impl<'a> Probe<'a> {
         }
     }
 
-    fn at(self, place: Place<'a>) -> Self {
+    fn at(self, place: ProbePosition<'a>) -> Self {
         Self { place, ..self }
     }
 
     /// Records an observation at the end of the path, and ends the run. Before the end, the type
     /// behaves differently than in the earlier runs, so this records nothing.
     fn end<T>(self, seen: Observation) -> Probed<T> {
-        if let (Place::Path([]), Goal::Look) = (self.place, self.run.goal) {
+        if let (ProbePosition::Path([]), Goal::Look) = (self.place, self.run.goal) {
             self.run.seen.replace(Some(seen));
         }
         Err(ProbeError::Other)
@@ -66,7 +67,7 @@ impl<'a> Probe<'a> {
 
     /// Handles the request for a value without parts. Succeeds if the caller must supply one.
     fn scalar(self, seen: Observation) -> Probed<()> {
-        if let Place::Beside(_) = self.place { self.run.step() } else { self.end(seen) }
+        if let ProbePosition::Beside(_) = self.place { self.run.step() } else { self.end(seen) }
     }
 
     fn opaque(self, visitor: &dyn Expected) -> Probed<()> {
@@ -76,9 +77,11 @@ impl<'a> Probe<'a> {
     /// Returns the deserializer for the content of an option, a newtype or a list.
     fn inside(self, seen: Observation) -> Probed<Self> {
         match self.place {
-            Place::Path([Step::Inside, rest @ ..]) => Ok(self.at(Place::Path(rest))),
-            Place::Path(_) => self.end(seen),
-            Place::Beside(depth) => self.deeper(depth),
+            ProbePosition::Path([Step::Inside, rest @ ..]) => {
+                Ok(self.at(ProbePosition::Path(rest)))
+            }
+            ProbePosition::Path(_) => self.end(seen),
+            ProbePosition::Beside(depth) => self.deeper(depth),
         }
     }
 
@@ -87,20 +90,20 @@ impl<'a> Probe<'a> {
         if depth == MAX_DEPTH {
             Err(ProbeError::Other)
         } else {
-            Ok(self.at(Place::Beside(depth + 1)))
+            Ok(self.at(ProbePosition::Beside(depth + 1)))
         }
     }
 
     /// Returns the elements of a tuple.
     fn elements(self, seen: Observation, len: usize) -> Probed<Elements<'a>> {
         match self.place {
-            Place::Path(&[Step::Element(before), ref rest @ ..]) => Ok(Elements {
+            ProbePosition::Path(&[Step::Element(before), ref rest @ ..]) => Ok(Elements {
                 before,
-                beside: self.at(Place::Beside(0)),
-                last: Some(self.at(Place::Path(rest))),
+                beside: self.at(ProbePosition::Beside(0)),
+                last: Some(self.at(ProbePosition::Path(rest))),
             }),
-            Place::Path(_) => self.end(seen),
-            Place::Beside(depth) => {
+            ProbePosition::Path(_) => self.end(seen),
+            ProbePosition::Beside(depth) => {
                 Ok(Elements { before: len, beside: self.deeper(depth)?, last: None })
             }
         }
@@ -115,23 +118,27 @@ impl<'a> Probe<'a> {
     ) -> Probed<V::Value> {
         let (names, place) = match (self.place, self.run.goal) {
             // By position, because several names can refer to the same field.
-            (Place::Beside(_), _) => return visitor.visit_seq(self.elements(seen, len)?),
-            (Place::Path([]), Goal::Give(names)) => (names, Place::Beside(0)),
-            (Place::Path([Step::Field(name), rest @ ..]), _) => {
-                (std::slice::from_ref(name), Place::Path(rest))
+            (ProbePosition::Beside(_), _) => return visitor.visit_seq(self.elements(seen, len)?),
+            (ProbePosition::Path([]), Goal::Give(names)) => (names, ProbePosition::Beside(0)),
+            (ProbePosition::Path([Step::Field(name), rest @ ..]), _) => {
+                (std::slice::from_ref(name), ProbePosition::Path(rest))
             }
             _ => return self.end(seen),
         };
         let outcome = visitor.visit_map(Fields { names: names.iter(), value: self.at(place) });
-        let Place::Path([]) = self.place else { return outcome };
+        let ProbePosition::Path([]) = self.place else { return outcome };
         self.run.seen.replace(Some(Observation::Given(outcome.map(drop))));
         Err(ProbeError::Other)
     }
 
     fn entries(self, visitor: &dyn Expected) -> Probed<Entries<'a>> {
         let (key, value) = match self.place {
-            Place::Path([Step::Key, rest @ ..]) => (Some(Place::Path(rest)), Place::Path(rest)),
-            Place::Path([Step::Value, rest @ ..]) => (Some(Place::Beside(0)), Place::Path(rest)),
+            ProbePosition::Path([Step::Key, rest @ ..]) => {
+                (Some(ProbePosition::Path(rest)), ProbePosition::Path(rest))
+            }
+            ProbePosition::Path([Step::Value, rest @ ..]) => {
+                (Some(ProbePosition::Beside(0)), ProbePosition::Path(rest))
+            }
             _ => (None, self.scalar(Observation::Map(expected(visitor))).map(|()| self.place)?),
         };
         Ok(Entries { key, value: self.at(value) })
@@ -139,11 +146,11 @@ impl<'a> Probe<'a> {
 
     fn variant(self, seen: Observation, names: &'static [Name]) -> Probed<Variant<'a>> {
         match self.place {
-            Place::Path(&[Step::Variant(name, number), ref rest @ ..]) => {
-                Ok(Variant { name, number, content: self.at(Place::Path(rest)) })
+            ProbePosition::Path(&[Step::Variant(name, number), ref rest @ ..]) => {
+                Ok(Variant { name, number, content: self.at(ProbePosition::Path(rest)) })
             }
-            Place::Path(_) => self.end(seen),
-            Place::Beside(depth) => {
+            ProbePosition::Path(_) => self.end(seen),
+            ProbePosition::Beside(depth) => {
                 let number =
                     if names.len() > 1 { self.run.attempt().min(names.len() - 1) } else { 0 };
                 let name = names.get(number).ok_or(ProbeError::Other)?;
@@ -234,7 +241,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
-        if let Place::Beside(_) = self.place {
+        if let ProbePosition::Beside(_) = self.place {
             self.run.step()?;
             return visitor.visit_none();
         }
@@ -254,7 +261,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
         // An arbitrary list is empty.
         let last = Some(self.inside(Observation::Sequence)?)
-            .filter(|last| matches!(last.place, Place::Path(_)));
+            .filter(|last| matches!(last.place, ProbePosition::Path(_)));
         visitor.visit_seq(Elements { before: 0, beside: self, last })
     }
 
@@ -348,7 +355,7 @@ impl<'de> SeqAccess<'de> for Elements<'_> {
 
 /// The entries of a map. Either their key or their value is on the path, or the map is empty.
 struct Entries<'a> {
-    key: Option<Place<'a>>,
+    key: Option<ProbePosition<'a>>,
     value: Probe<'a>,
 }
 
@@ -390,11 +397,15 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     type Error = ProbeError;
 
     fn unit_variant(self) -> Probed<()> {
-        if let Place::Beside(_) = self.place { Ok(()) } else { self.end(Observation::UnitVariant) }
+        if let ProbePosition::Beside(_) = self.place {
+            Ok(())
+        } else {
+            self.end(Observation::UnitVariant)
+        }
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Probed<S::Value> {
-        let is_beside = matches!(self.place, Place::Beside(_));
+        let is_beside = matches!(self.place, ProbePosition::Beside(_));
         seed.deserialize(if is_beside { self } else { self.inside(Observation::NewtypeVariant)? })
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use tokio::time::{Instant, sleep};
 
-use super::Place;
+use super::BulkPermit;
 use super::control::{Message, unexpected};
 use super::gauge::{PERIOD, TcpSample};
 use super::link::Writer;
@@ -34,7 +34,7 @@ pub(super) struct Established {
     pub(super) writer: Writer,
     pub(super) orders: SendStream,
     pub(super) reports: RecvStream,
-    pub(super) _place: Place,
+    pub(super) _permit: BulkPermit,
 }
 
 /// How a detour has ended. The backlog then begins with the first byte that the receiver lacks.

@@ -57,9 +57,9 @@ impl Receiver<'_> {
         let Message::Request { stream, secret, port } = request else { return Err(unexpected()) };
         let entrance = self.connection.state().bulk.detours.entrance(stream);
         let entrance = entrance.ok_or_else(|| io::Error::other("the stream takes no detour"))?;
-        let _place = self
+        let _permit = self
             .bulk
-            .take_place(self.connection)
+            .take_permit(self.connection)
             .ok_or_else(|| io::Error::other("too many bulk connections"))?;
         let reader = tokio::select! {
             biased;

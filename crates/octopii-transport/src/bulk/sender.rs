@@ -16,7 +16,7 @@ use super::gauge::{FAST_LINK, MUCH_LEFT, QuicSample, SAMPLE};
 use super::handshake::Handshake;
 use super::link::Writer;
 use super::meeting::{Meeting, Role};
-use super::{Bulk, BulkRoute, FIRST_BYTE, Place, Secret};
+use super::{Bulk, BulkPermit, BulkRoute, FIRST_BYTE, Secret};
 use crate::connection::Diverters;
 use crate::connection::slots::Class;
 use crate::connection::stream::backlog::{Backlog, Owner, PIECE};
@@ -213,9 +213,9 @@ impl Sender {
 
     /// Returns `None` if there are too many bulk connections now.
     fn dial(&self, stream: u64) -> Option<Dial> {
-        let place = self.bulk.take_place(&self.connection)?;
+        let permit = self.bulk.take_permit(&self.connection)?;
         let establishing =
-            establish(Arc::clone(&self.bulk), self.connection.clone(), stream, place);
+            establish(Arc::clone(&self.bulk), self.connection.clone(), stream, permit);
         let limit = self.bulk.setup_limit();
         let task = self.bulk.executor.spawn(async move { timeout(limit, establishing).await? });
         Some(AbortOnDropHandle::new(task))
@@ -255,7 +255,7 @@ async fn establish(
     bulk: Arc<Bulk>,
     connection: Connection,
     stream: u64,
-    place: Place,
+    permit: BulkPermit,
 ) -> io::Result<Established> {
     let (mut orders, mut reports) =
         connection.open_untyped(Some(Class::Transfer)).await.map_err(io::Error::other)?;
@@ -284,5 +284,5 @@ async fn establish(
         }
     };
     let Message::Connected = Message::read(&mut reports).await? else { return Err(unexpected()) };
-    Ok(Established { writer, orders, reports, _place: place })
+    Ok(Established { writer, orders, reports, _permit: permit })
 }

@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLo
 
 use crate::model::{self, Action};
 use crate::salvage;
-use crate::seeds::{Place, for_each_seed, mix, share_of};
+use crate::seeds::{RunPosition, for_each_seed, mix, share_of};
 use crate::session::{DIR, History, Session, check_inspection};
 
 pub(crate) fn options(disk: &Disk) -> Options {
@@ -154,7 +154,7 @@ fn aftermath(disk: &Disk, mut history: History, rng: &mut Rng) {
     }
 }
 
-fn crash_at_every_call(seed: u64, place: &Place) {
+fn crash_at_every_call(seed: u64, place: &RunPosition) {
     let mut rng = Rng::new(mix(seed, 0));
     let (mut disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let (script, n): (Script, _) =
@@ -195,7 +195,7 @@ fn power_cut_at_every_call() {
 }
 
 /// Crashes one log ten times in a row.
-fn cycles(seed: u64, place: &Place) {
+fn cycles(seed: u64, place: &RunPosition) {
     let mut rng = Rng::new(mix(!seed, 0));
     let (mut disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let script = if seed.is_multiple_of(3) { model::slow_script } else { model::script };

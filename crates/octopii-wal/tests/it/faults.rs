@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Durability, Error, OpenError, Options, WriteAheadLo
 
 use crate::crash::{any_options, options};
 use crate::model::{self, Action};
-use crate::seeds::{Place, for_each_seed, mix, share_of};
+use crate::seeds::{RunPosition, for_each_seed, mix, share_of};
 use crate::session::{DIR, Failure, History, Session};
 
 const KINDS: [io::ErrorKind; 3] =
@@ -95,7 +95,7 @@ fn assert_stopped(log: &WriteAheadLog) {
     assert!(matches!(log.close(), Err(Error::Poisoned { .. })));
 }
 
-fn fail_every_change(seed: u64, place: &Place) {
+fn fail_every_change(seed: u64, place: &RunPosition) {
     let (disk, history) = used(seed);
     let total = {
         let disk = disk.after_kill();
@@ -118,10 +118,10 @@ fn fail_every_change(seed: u64, place: &Place) {
 fn every_write_call_fails_once() {
     for_each_seed("every_write_call_fails_once", share_of(40), fail_every_change);
     // Seed 16 catches the mutant `length-written-again`, which the first fifth misses.
-    fail_every_change(16, &Place::default());
+    fail_every_change(16, &RunPosition::default());
 }
 
-fn fail_every_look(seed: u64, place: &Place) {
+fn fail_every_look(seed: u64, place: &RunPosition) {
     let (disk, history) = used(seed);
     let total = {
         let disk = disk.after_kill();
@@ -182,7 +182,7 @@ fn recovered_entries_survive_after_a_failed_sync() {
 }
 
 /// Tests a disk that is full temporarily, with a random size.
-fn fill(seed: u64, _: &Place) {
+fn fill(seed: u64, _: &RunPosition) {
     let mut rng = Rng::new(mix(seed, 0));
     let (disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let options = Options { committer: Committer::Caller, ..any_options(&mut rng) };

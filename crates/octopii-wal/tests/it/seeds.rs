@@ -19,14 +19,14 @@ const SEED: &str = "OCTOPII_WAL_SEED";
 
 /// Current position of a test in the run of a seed.
 #[derive(Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct RunPosition {
     call: Cell<usize>,
     state: Cell<usize>,
     during: Cell<Option<Operation>>,
     only: [Option<usize>; 2],
 }
 
-impl Place {
+impl RunPosition {
     /// Sets the current call for messages.
     pub(crate) fn during(&self, call: Option<Operation>) {
         self.during.set(call);
@@ -64,14 +64,14 @@ pub(crate) fn mix(seed: u64, purpose: u64) -> u64 {
 }
 
 /// Calls `run` for each seed. Fails if it panics for one.
-pub(crate) fn for_each_seed(test: &str, seeds: Range<u64>, run: impl Fn(u64, &Place) + Sync) {
+pub(crate) fn for_each_seed(test: &str, seeds: Range<u64>, run: impl Fn(u64, &RunPosition) + Sync) {
     if let Ok(wanted) = std::env::var(SEED) {
         let mut parts = wanted
             .split(':')
             .map(|n| n.parse::<u64>().expect("OCTOPII_WAL_SEED: seed[:call[:state]]"));
         let seed = parts.next().unwrap();
         let only = [parts.next().map(|n| n as usize), parts.next().map(|n| n as usize)];
-        return run(seed, &Place { only, ..Place::default() });
+        return run(seed, &RunPosition { only, ..RunPosition::default() });
     }
     let seeds = match std::env::var("OCTOPII_SEEDS") {
         Ok(range) => {
@@ -88,7 +88,7 @@ pub(crate) fn for_each_seed(test: &str, seeds: Range<u64>, run: impl Fn(u64, &Pl
         if seed >= seeds.end || failed.load(Ordering::Relaxed) {
             return;
         }
-        let place = Place::default();
+        let place = RunPosition::default();
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed, &place))) {
             failed.store(true, Ordering::Relaxed);
             let text = panic.downcast_ref::<String>().cloned();

@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Options, WriteAheadLog};
 
 use crate::crash::options;
 use crate::model::content;
-use crate::seeds::{Place, for_each_seed, mix};
+use crate::seeds::{RunPosition, for_each_seed, mix};
 use crate::session::DIR;
 
 const WRITERS: u64 = 4;
@@ -18,7 +18,7 @@ fn entry(writer: u64, index: u64) -> bytes::Bytes {
 }
 
 /// Each writer appends to its own topic and to a common one in one batch, until the disk fails.
-fn power_cut_under_writers(seed: u64, _: &Place) {
+fn power_cut_under_writers(seed: u64, _: &RunPosition) {
     let mut rng = Rng::new(mix(seed, 0));
     let disk = Disk::with_dir("/wal");
     let options =

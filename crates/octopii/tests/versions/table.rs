@@ -73,11 +73,11 @@ pub(crate) enum Way {
 pub(crate) const REQUESTS: [Way; 2] = [Way::Request, Way::Requests];
 pub(crate) const RESPONSES: [Way; 2] = [Way::Response, Way::Responses];
 
-pub(crate) type Old = Place<OldJob, OldState>;
-pub(crate) type New = Place<NewJob, NewState>;
+pub(crate) type Old = Nesting<OldJob, OldState>;
+pub(crate) type New = Nesting<NewJob, NewState>;
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Place<J, S> {
+pub(crate) enum Nesting<J, S> {
     Plain(J),
     Deep(Vec<BTreeMap<String, (u8, Option<J>)>>),
     Tagged(Tagged<J>),

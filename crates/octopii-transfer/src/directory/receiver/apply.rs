@@ -28,7 +28,7 @@ use super::manifest::Order;
 use super::metadata::Metadata;
 use super::requested::{Basis, RequestedFile};
 use super::rules::snapshots::below_top;
-use super::rules::{Action, Conventions, Decision, Place};
+use super::rules::{Action, Conventions, Decision, EntryPlace};
 use super::unlisted::UnlistedPaths;
 use crate::FailureReason;
 use crate::directory::overlap::Overlap;
@@ -94,7 +94,7 @@ impl Applier {
     /// `page`.
     pub(super) fn carry_out(
         &mut self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         decision: &mut dyn Decision,
         page: &mut PageResult,
     ) -> Result<Verdict, EntryFailure> {
@@ -114,7 +114,7 @@ impl Applier {
 
     fn attempt(
         &mut self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         action: Action,
         page: &mut PageResult,
     ) -> Result<Verdict, Obstacle> {
@@ -187,7 +187,10 @@ impl Applier {
 
     /// Returns the directory that has the name of a new entry. It stays until that entry has
     /// arrived.
-    fn directory_in_the_way(&self, place: &Place<'_>) -> Result<Option<Replaced>, EntryFailure> {
+    fn directory_in_the_way(
+        &self,
+        place: &EntryPlace<'_>,
+    ) -> Result<Option<Replaced>, EntryFailure> {
         if place.found()?.is_none_or(|found| found.attributes.kind != EntryKind::Directory) {
             return Ok(None);
         }
@@ -199,7 +202,7 @@ impl Applier {
         Ok(Some(dir))
     }
 
-    fn keep(&self, place: &Place<'_>, correction: Option<Metadata>) -> Result<(), Obstacle> {
+    fn keep(&self, place: &EntryPlace<'_>, correction: Option<Metadata>) -> Result<(), Obstacle> {
         if self.open.dry_run {
             return Ok(());
         }
@@ -230,7 +233,7 @@ impl Applier {
 
     fn request(
         &mut self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         metadata: Metadata,
         basis: Option<Basis>,
         layout: Layout,
@@ -260,7 +263,7 @@ impl Applier {
     /// Has the commit after its first name create a hard link.
     fn defer_link(
         &self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         first: u64,
         first_path: PathBuf,
         page: &mut PageResult,
@@ -285,11 +288,11 @@ impl Applier {
     }
 
     /// Gives `original` the name of the entry. The end of the directory makes that durable.
-    fn link_at_once(&mut self, place: &Place<'_>, original: &Path) -> Result<(), Obstacle> {
+    fn link_at_once(&mut self, place: &EntryPlace<'_>, original: &Path) -> Result<(), Obstacle> {
         if self.open.dry_run {
             return Ok(());
         }
-        let Place { root, listed, .. } = place;
+        let EntryPlace { root, listed, .. } = place;
         let linked = self.stage_link(place, original).and_then(|hidden| {
             let renamed = root.base.rename(&hidden, &listed.path, true);
             // A rename keeps both names if they belong to one file.
@@ -305,8 +308,8 @@ impl Applier {
     }
 
     /// Gives `original` a hidden name beside the entry, and returns that name.
-    fn stage_link(&mut self, place: &Place<'_>, original: &Path) -> io::Result<PathBuf> {
-        let Place { root, listed, .. } = place;
+    fn stage_link(&mut self, place: &EntryPlace<'_>, original: &Path) -> io::Result<PathBuf> {
+        let EntryPlace { root, listed, .. } = place;
         let top = self.top()?;
         let hidden = root.staging.beside(&listed.path);
         if listed.is_file() && root.syncs_each() {

@@ -18,7 +18,7 @@ use super::manifest::{Content, Item, Listed, Manifest, Order};
 use super::policy::TreeTerms;
 use super::rules::mirror::{AllowedLinks, Mirror};
 use super::rules::snapshots::Snapshots;
-use super::rules::{Place, RuleSet, Rules, release};
+use super::rules::{EntryPlace, RuleSet, Rules, release};
 use super::target_dir::Root;
 use crate::directory::path::check_entry_name;
 use crate::directory::protocol::{Entry, Open, Verdict};
@@ -182,7 +182,7 @@ impl Checker {
         page: &mut PageResult,
     ) -> Result<Verdict, EntryFailure> {
         let is_new = matches!(around.parent, DirState::Fresh | DirState::Imagined);
-        let place = Place {
+        let place = EntryPlace {
             root,
             listed,
             is_new,

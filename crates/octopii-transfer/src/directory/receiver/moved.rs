@@ -59,13 +59,13 @@ fn key(size: u64, modified: Timestamp, path: &Path) -> Key {
 }
 
 /// The directory to search. Its methods take the paths of the destination.
-struct Place<'a> {
+struct SearchedDir<'a> {
     root: &'a Root,
     /// A copy that begins from an older snapshot has the old names only there.
     snapshot: Option<DirHandle>,
 }
 
-impl Place<'_> {
+impl SearchedDir<'_> {
     fn dir(&self) -> &DirHandle {
         self.snapshot.as_ref().unwrap_or(&self.root.base)
     }
@@ -114,8 +114,8 @@ impl PagePeers {
     }
 }
 
-/// The files of a [`Place`], as far as the search has come. It begins with the first file that is
-/// worth it.
+/// The files of a [`SearchedDir`], as far as the search has come. It begins with the first file
+/// that is worth it.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     files: BTreeSet<Key>,
@@ -135,8 +135,8 @@ impl Search {
     /// content. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
         let requests = &checker.applier.requests;
-        let place = Place { root, snapshot: checker.rules.first_snapshot() };
-        let is_empty = root.fresh && place.snapshot.is_none();
+        let searched = SearchedDir { root, snapshot: checker.rules.first_snapshot() };
+        let is_empty = root.fresh && searched.snapshot.is_none();
         if is_empty && !requests.has_bases {
             return;
         }
@@ -145,13 +145,13 @@ impl Search {
             if *verdict == Verdict::Wanted
                 && let Some(file) = requests.awaited.get(entry)
             {
-                let old = if is_empty { None } else { place.attributes(&file.path) };
+                let old = if is_empty { None } else { searched.attributes(&file.path) };
                 wanted.push(Wanted { entry, verdict, file, old });
             }
         }
         if !is_empty {
             let mut looks = self.plan_looks(root, checker, &wanted);
-            while looks > 0 && checker.pulse.work() && self.step(&place, checker).is_some() {
+            while looks > 0 && checker.pulse.work() && self.step(&searched, checker).is_some() {
                 looks -= 1;
             }
         }
@@ -159,7 +159,7 @@ impl Search {
         for wanted in wanted.into_iter().filter(|it| it.file.size > TINY) {
             if wanted.file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
                 *wanted.verdict = Verdict::Similar;
-            } else if let Some(guess) = self.guess(&place, checker, &wanted, &peers) {
+            } else if let Some(guess) = self.guess(&searched, checker, &wanted, &peers) {
                 *wanted.verdict = Verdict::Similar;
                 let fallback = wanted.file.basis.map(Box::new);
                 requests.awaited.set_basis(wanted.entry, Some(Basis { fallback, ..guess }));
@@ -205,7 +205,7 @@ impl Search {
     /// Returns the file that most likely has the wanted content under another name.
     fn guess(
         &self,
-        place: &Place<'_>,
+        searched: &SearchedDir<'_>,
         checker: &Checker,
         wanted: &Wanted<'_>,
         peers: &PagePeers,
@@ -223,11 +223,11 @@ impl Search {
         let by_time =
             |files| find(files, file, modified).filter(|(_, it)| is_distinct || has_its_name(it));
         let near = by_time(&peers.replaced)
-            .filter(|(_, path)| is_searched(place.root, checker, path, false));
+            .filter(|(_, path)| is_searched(searched.root, checker, path, false));
         // An earlier page can have replaced what the search has seen.
         let far = by_time(&self.files).filter(|(end, path)| {
             near.as_ref().is_none_or(|(near, _)| end > near)
-                && place.attributes(path).is_some_and(fits)
+                && searched.attributes(path).is_some_and(fits)
         });
         let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
         let replaced = near.as_ref().map(|(_, path)| path.clone());
@@ -240,7 +240,8 @@ impl Search {
         let by_size = || find(&self.files, file, ANY_TIME).filter(is_likely);
         let (_, path) = far.or(near).or_else(by_size)?;
 
-        let mut basis = Basis::new(Arc::clone(place.dir()), place.locate(&path).to_owned(), true);
+        let mut basis =
+            Basis::new(Arc::clone(searched.dir()), searched.locate(&path).to_owned(), true);
         basis.is_replaced = replaced == Some(path);
         if is_held && let Ok(open) = basis.dir.open(&basis.path, OpenMode::Read) {
             basis.held = Some((open, Arc::clone(&self.held)));
@@ -263,11 +264,12 @@ impl Search {
 
     /// Looks at one entry. Returns `None` at the end. What cannot be read is sent again, so errors
     /// do not matter.
-    fn step(&mut self, place: &Place<'_>, checker: &Checker) -> Option<()> {
+    fn step(&mut self, searched: &SearchedDir<'_>, checker: &Checker) -> Option<()> {
         let Some((dir, names)) = &mut self.current else {
             let dir = self.dirs.pop_front()?;
             self.dir_bytes -= PATH_COST + dir.as_os_str().len();
-            self.current = place.dir().list(place.locate(&dir)).ok().map(|names| (dir, names));
+            self.current =
+                searched.dir().list(searched.locate(&dir)).ok().map(|names| (dir, names));
             return Some(());
         };
         let Some(path) =
@@ -275,10 +277,13 @@ impl Search {
         else {
             return self.current.take().map(drop);
         };
-        let Some(found) = place.attributes(&path) else { return Some(()) };
+        let Some(found) = searched.attributes(&path) else { return Some(()) };
         let is_allowed = || {
-            is_searched(place.root, checker, &path, found.kind == EntryKind::Directory)
-                && place.dir().crosses_mount(place.locate(&path)).is_ok_and(|crosses| !crosses)
+            is_searched(searched.root, checker, &path, found.kind == EntryKind::Directory)
+                && searched
+                    .dir()
+                    .crosses_mount(searched.locate(&path))
+                    .is_ok_and(|crosses| !crosses)
         };
         let is_queued = self.start.as_ref().is_some_and(|start| start.starts_with(&path));
         match found.kind {

@@ -50,7 +50,7 @@ pub trait Rules: Send + Sync + fmt::Debug {
     fn decide<'a>(
         &'a self,
         listed: &'a Listed,
-        place: &'a Place<'a>,
+        place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure>;
 
     /// Called when an entry is durable, is left out, or has failed. A directory only needs to be
@@ -195,7 +195,7 @@ pub enum Node {
 }
 
 /// The place of a listed entry at the receiver.
-pub struct Place<'a> {
+pub struct EntryPlace<'a> {
     pub(super) root: &'a Root,
     pub(super) listed: &'a Listed,
     /// Whether the directory of the entry has not existed before this transfer, so that it contains
@@ -206,7 +206,7 @@ pub struct Place<'a> {
     pub(super) found: OnceCell<Option<Status>>,
 }
 
-impl Place<'_> {
+impl EntryPlace<'_> {
     /// Returns the directory at which paths begin.
     pub fn base(&self) -> &DirHandle {
         &self.root.base

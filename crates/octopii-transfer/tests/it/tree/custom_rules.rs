@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_transfer::internal::rules::{
-    Action, Content, Conventions, Decision, EntryFailure, Listed, Node as NewNode, Order, Place,
-    RootKind, RuleSet, Rules, SharedRoot,
+    Action, Content, Conventions, Decision, EntryFailure, EntryPlace, Listed, Node as NewNode,
+    Order, RootKind, RuleSet, Rules, SharedRoot,
 };
 use octopii_transfer::{ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms};
 use octopii_vfs::DirHandle;
@@ -60,7 +60,11 @@ impl Rules for Lenient {
         Conventions { order: Order::DirectoriesLast, ..Conventions::default() }
     }
 
-    fn decide(&self, listed: &Listed, _: &Place<'_>) -> Result<Box<dyn Decision>, EntryFailure> {
+    fn decide(
+        &self,
+        listed: &Listed,
+        _: &EntryPlace<'_>,
+    ) -> Result<Box<dyn Decision>, EntryFailure> {
         Ok(Box::new(match &listed.content {
             Content::Directory { .. } => Action::Enter { setter: None, prunes: false },
             Content::Link { target, .. } => {

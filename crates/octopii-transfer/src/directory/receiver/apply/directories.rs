@@ -15,7 +15,7 @@ use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::directory::receiver::manifest::{DirEnd, Listed};
 use crate::directory::receiver::metadata::{Metadata, SetMetadata};
 use crate::directory::receiver::place::probe::Similar;
-use crate::directory::receiver::rules::Place;
+use crate::directory::receiver::rules::EntryPlace;
 use crate::directory::receiver::target_dir::Root;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::inode::SET_GROUP_ID;
@@ -92,11 +92,11 @@ impl Applier {
 
     pub(super) fn enter(
         &mut self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         setter: Option<Arc<dyn SetMetadata>>,
         prunes: bool,
     ) -> Result<(), EntryFailure> {
-        let Place { root, listed, .. } = place;
+        let EntryPlace { root, listed, .. } = place;
         let mut dir =
             if listed.is_root() { self.open_root(root) } else { self.create_or_open(place)? };
         if !self.open.dry_run
@@ -176,7 +176,7 @@ impl Applier {
         dir
     }
 
-    fn create_or_open(&self, place: &Place<'_>) -> Result<OpenDir, EntryFailure> {
+    fn create_or_open(&self, place: &EntryPlace<'_>) -> Result<OpenDir, EntryFailure> {
         let root = place.root;
         let Listed { path, depth, .. } = place.listed;
         let limit = self.to.limits.depth.min(MAX_DEPTH);
@@ -201,7 +201,7 @@ impl Applier {
 
     /// Creates a directory, also in place of a file or a link. Returns the attributes of a
     /// directory that exists already.
-    fn create(&self, place: &Place<'_>) -> Result<Option<Attributes>, EntryFailure> {
+    fn create(&self, place: &EntryPlace<'_>) -> Result<Option<Attributes>, EntryFailure> {
         let base = place.base();
         let path = &place.listed.path;
         // In a dry run, a file can still have the name of the directory above.

@@ -13,7 +13,7 @@ use octopii_vfs::{DirHandle, EntryKind, ExtendedAttributes, SpecialFile, Status}
 
 use super::snapshots::Snapshots;
 use super::trials::{is_like_new, is_needed_copy};
-use super::{Action, Conventions, Decision, Node, Place, Rules};
+use super::{Action, Conventions, Decision, EntryPlace, Node, Rules};
 use crate::FailureReason;
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
 use crate::directory::protocol::Open;
@@ -66,7 +66,7 @@ impl Rules for Mirror {
         self.conventions
     }
 
-    fn decide<'a>(&'a self, listed: &'a Listed, place: &'a Place<'a>) -> Decided<'a> {
+    fn decide<'a>(&'a self, listed: &'a Listed, place: &'a EntryPlace<'a>) -> Decided<'a> {
         match &listed.content {
             &Content::File { mode, modified, .. } => {
                 self.file(place, Stated { mode, modified, inode: listed.inode.clone() })
@@ -111,7 +111,7 @@ impl Mirror {
     }
 
     /// Keeps an equal file, or else links one from a snapshot, or else requests the content.
-    fn file<'a>(&'a self, place: &'a Place<'a>, stated: Stated) -> Decided<'a> {
+    fn file<'a>(&'a self, place: &'a EntryPlace<'a>, stated: Stated) -> Decided<'a> {
         let path = &place.listed.path;
         let mut metadata = Metadata::new(place.archive, path, stated, None);
         metadata.mode = (self.file_mode)(metadata.mode);
@@ -154,7 +154,7 @@ impl Mirror {
     }
 
     /// Keeps an equal link or special file, or else creates it.
-    fn node<'a>(&self, place: &Place<'_>, node: Node) -> Decided<'a> {
+    fn node<'a>(&self, place: &EntryPlace<'_>, node: Node) -> Decided<'a> {
         let Listed { path, inode, .. } = place.listed;
         let metadata = inode
             .clone()
@@ -174,7 +174,7 @@ impl Mirror {
 
     /// Compares the metadata of an entry with the right content. Returns `None` if a new entry must
     /// replace it.
-    fn keep(&self, place: &Place<'_>, found: &Status, wanted: &Metadata) -> Option<Kept> {
+    fn keep(&self, place: &EntryPlace<'_>, found: &Status, wanted: &Metadata) -> Option<Kept> {
         let path = &place.listed.path;
         let has_other_names = found.links > 1;
         let Some(archived) = &wanted.archived else {
@@ -201,11 +201,11 @@ impl Mirror {
 
     fn hard_link(
         &self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         first: u64,
         first_path: &[u8],
     ) -> Result<Action, EntryFailure> {
-        let Place { root, listed, .. } = place;
+        let EntryPlace { root, listed, .. } = place;
         for name in first_path.split(|byte| *byte == b'/') {
             check_entry_name(name).map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
         }
@@ -236,7 +236,7 @@ impl Mirror {
     /// Returns the link to create, if the policy allows one.
     fn admit_link(
         &self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         target: &[u8],
         is_direct: bool,
     ) -> Result<Node, EntryFailure> {
@@ -300,7 +300,7 @@ impl<F: FnMut() -> Action> Decision for KeepOrReplace<F> {
     }
 }
 
-fn admit_special(place: &Place<'_>, kind: SpecialFile) -> Result<Node, EntryFailure> {
+fn admit_special(place: &EntryPlace<'_>, kind: SpecialFile) -> Result<Node, EntryFailure> {
     if !place.archive.is_privileged && !matches!(kind, SpecialFile::Pipe | SpecialFile::Socket) {
         let why = "the receiver does not accept devices without its option `--privileged`";
         return Err(EntryFailure::new(FailureReason::UnsupportedType, why));
@@ -310,7 +310,7 @@ fn admit_special(place: &Place<'_>, kind: SpecialFile) -> Result<Node, EntryFail
 
 /// Returns whether `found` is the listed file: by its digest if the sender has stated one, and
 /// otherwise by its time.
-fn has_content(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
+fn has_content(place: &EntryPlace<'_>, found: &Status, wanted: &Metadata) -> bool {
     if found.attributes.kind != EntryKind::File || found.attributes.len != place.listed.size() {
         return false;
     }
@@ -320,11 +320,11 @@ fn has_content(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
     }
 }
 
-fn has_time(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
+fn has_time(place: &EntryPlace<'_>, found: &Status, wanted: &Metadata) -> bool {
     place.root.probe.is_same_time(&place.listed.path, found.attributes.modified, wanted.modified)
 }
 
-fn is_node(place: &Place<'_>, found: &Status, node: &Node) -> Result<bool, EntryFailure> {
+fn is_node(place: &EntryPlace<'_>, found: &Status, node: &Node) -> Result<bool, EntryFailure> {
     match node {
         Node::Link(target) if found.attributes.kind == EntryKind::Link => {
             let own =

@@ -12,7 +12,7 @@ use std::{io, slice};
 
 use octopii_vfs::{DirHandle, EntryKind, Status, Vfs};
 
-use super::{Action, Place};
+use super::{Action, EntryPlace};
 use crate::directory::receiver::hard_link::Originals;
 use crate::directory::receiver::metadata::Metadata;
 use crate::directory::receiver::requested::Basis;
@@ -136,8 +136,12 @@ impl Snapshots {
 
 impl Search<'_> {
     /// Returns a link to the next file that has the listed content and the `wanted` metadata.
-    pub(super) fn next_link(&mut self, place: &Place<'_>, wanted: &Metadata) -> Option<Action> {
-        let Place { root, listed, .. } = place;
+    pub(super) fn next_link(
+        &mut self,
+        place: &EntryPlace<'_>,
+        wanted: &Metadata,
+    ) -> Option<Action> {
+        let EntryPlace { root, listed, .. } = place;
         let top = self.snapshots.top.as_ref()?;
         self.snapshots.was_searched.store(true, Ordering::Relaxed);
         while let Some(dir) = self.remaining.next() {
@@ -172,7 +176,7 @@ impl Search<'_> {
 
     fn has_digest(
         &mut self,
-        place: &Place<'_>,
+        place: &EntryPlace<'_>,
         top: &DirHandle,
         path: &Path,
         found: &Status,
