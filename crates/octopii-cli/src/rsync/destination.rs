@@ -32,8 +32,8 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use octopii::internal::rules::{
-    Conventions, Decision, EntryFailure, Listed, Order, Place, RestoredTimes, Rules, SharedRoot,
-    open_snapshot,
+    Conventions, Decision, EntryFailure, EntryPlace, Listed, Order, RestoredTimes, Rules,
+    SharedRoot, open_snapshot,
 };
 use octopii::transfer::{Digest, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
 use octopii_vfs::{DirHandle, EntryKind, RealVfs, Status, Vfs};
@@ -335,7 +335,7 @@ impl Rules for Destination {
     fn decide<'a>(
         &'a self,
         listed: &'a Listed,
-        place: &'a Place<'a>,
+        place: &'a EntryPlace<'a>,
     ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
         let mut entry = Entry::new(listed)?;
         let follows_link = self.rules.options.keep_dirlinks || self.is_only_implied(entry.path);

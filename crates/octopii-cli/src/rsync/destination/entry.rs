@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use octopii::internal::rules::{
-    Content, EntryFailure, Inode, Listed, Metadata, Node, Place, SetMetadata,
+    Content, EntryFailure, EntryPlace, Inode, Listed, Metadata, Node, SetMetadata,
 };
 use octopii::transfer::FailureReason;
 use octopii_vfs::{DirHandle, SpecialFile, Status};
@@ -28,7 +28,7 @@ pub(super) struct Entry<'a> {
     pub(super) occupant: Option<Status>,
 }
 
-/// What the rules need from the running transfer: a [`Place`], or a stand-in in tests.
+/// What the rules need from the running transfer: a [`EntryPlace`], or a stand-in in tests.
 pub(super) trait Lookup {
     fn base(&self) -> &DirHandle;
     fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool;
@@ -95,16 +95,16 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl Lookup for Place<'_> {
+impl Lookup for EntryPlace<'_> {
     fn base(&self) -> &DirHandle {
-        Place::base(self)
+        EntryPlace::base(self)
     }
 
     fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool {
-        Place::has_digest(self, dir, path)
+        EntryPlace::has_digest(self, dir, path)
     }
 
     fn metadata(&self, source: &Inode, setter: Arc<dyn SetMetadata>) -> Metadata {
-        Place::metadata(self, source, setter)
+        EntryPlace::metadata(self, source, setter)
     }
 }
