@@ -1,11 +1,11 @@
 //! Admission of offers: checks the limits, asks the policy and opens the destination.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{Backoff, Connection, Right};
-use octopii_vfs::{FileKind, OpenMode};
+use octopii_vfs::{FileKind, OpenMode, Vfs};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
@@ -88,18 +88,9 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
-    // The files of a directory pass only if its policy has admitted their sender. This check
-    // precedes the claim, which ends another transfer of the same content.
-    if let Err(denied) = connection.rights().check(Right::SendFiles)
-        && !shared.parents(&offer).is_some_and(|parents| parents.expects(&offer))
-    {
-        let policy = shared.policy(&offer.purpose)?;
-        let asked = Arc::clone(&offer);
-        let rights = connection.rights().clone();
-        if !shared.executor.blocking(move || policy.admits_limited(&asked, &rights)).await {
-            return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
-        }
-    }
+    // This check precedes the claim, which ends another transfer of the same content.
+    check_right_to_send(shared, &offer, connection).await?;
+
     let may_free_space =
         || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
     let mut attempts = 0;
@@ -107,21 +98,46 @@ pub(crate) async fn accept(
     loop {
         // The space can become free between the refusal and the second question.
         let mut could_free_space = may_free_space();
-        match try_accept(shared, body, Arc::clone(&offer), &mut could_free_space).await {
-            Err(refusal)
-                if refusal.code == FailureCode::StorageFull
-                    && (could_free_space || may_free_space()) => {}
-            Err(refusal) if refusal.code == FailureCode::StorageFull && !has_swept => {
-                has_swept = true;
-                sweep_for_space(shared, &offer, body).await;
-                continue;
-            }
-            decided => return decided,
+        let disk_full =
+            match try_accept(shared, body, Arc::clone(&offer), &mut could_free_space).await {
+                Err(refusal) if refusal.code == FailureCode::StorageFull => refusal,
+                decided => return decided,
+            };
+
+        if could_free_space || may_free_space() {
+            // The file waits without its slot, so that two files that do not fit never wait for
+            // each other.
+            attempts += 1;
+            sleep(SPACE_BACKOFF.jittered(attempts)).await;
+        } else if !has_swept {
+            has_swept = true;
+            sweep_for_space(shared, &offer, body).await;
+        } else {
+            return Err(disk_full);
         }
-        // Without its slot, so that two files that do not fit never wait for each other.
-        attempts += 1;
-        sleep(SPACE_BACKOFF.jittered(attempts)).await;
     }
+}
+
+/// Refuses a sender whose certificate does not permit files, unless the receiver expects this file.
+async fn check_right_to_send(
+    shared: &ReceiverState,
+    offer: &Arc<Offer>,
+    connection: &Connection,
+) -> Result<(), Refusal> {
+    let Err(denied) = connection.rights().check(Right::SendFiles) else { return Ok(()) };
+
+    // The files of a directory pass only if its policy has admitted their sender.
+    let is_of_directory = shared.parents(offer).is_some_and(|parents| parents.expects(offer));
+    if is_of_directory {
+        return Ok(());
+    }
+
+    let policy = shared.policy(&offer.purpose)?;
+    let offer = Arc::clone(offer);
+    let rights = connection.rights().clone();
+    let is_admitted =
+        shared.executor.blocking(move || policy.admits_limited(&offer, &rights)).await;
+    if is_admitted { Ok(()) } else { Err(Refusal::new(FailureCode::Rejected, denied.to_string())) }
 }
 
 /// Does the sweeps that are still to come. The partial files that this transfer can continue stay.
@@ -153,6 +169,7 @@ async fn try_accept(
         }
         _ => None,
     };
+
     let busy =
         || Refusal::new(FailureCode::Busy, "an earlier transfer of this content has not ended yet");
     let claim = match body.resume {
@@ -166,31 +183,33 @@ async fn try_accept(
             "a transfer with this id is in progress or finished; query its status",
         ));
     };
+
     let warnings = Arc::default();
     let resources = Arc::new(shared.resources_of(&*policy, &offer));
     *could_free_space |= resources.promised_space > 0;
-    match prepare(shared, &policy, &offer, body, about, &warnings, resources).await {
-        Ok((content, acceptance, relay_offer)) => {
-            let expects_name = body.extension.is_some();
-            let tracked = Arc::new(track(shared, &offer));
-            tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
-            let session = Session {
-                offer,
-                policy,
-                relay_offer,
-                claim,
-                registration,
-                expects_name,
-                warnings,
-                tracked,
-            };
-            Ok(Accepted { session, content, acceptance, slot })
-        }
+    let prepared = prepare(shared, &policy, &offer, body, about, &warnings, resources).await;
+    let Prepared { content, acceptance, relay_offer } = match prepared {
+        Ok(prepared) => prepared,
         Err(refusal) => {
             registration.forget();
-            Err(refusal)
+            return Err(refusal);
         }
-    }
+    };
+
+    let expects_name = body.extension.is_some();
+    let tracked = Arc::new(track(shared, &offer));
+    tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
+    let session = Session {
+        offer,
+        policy,
+        relay_offer,
+        claim,
+        registration,
+        expects_name,
+        warnings,
+        tracked,
+    };
+    Ok(Accepted { session, content, acceptance, slot })
 }
 
 pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
@@ -199,6 +218,13 @@ pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
     let subject =
         Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };
     shared.tracker.begin_chunk(&subject, offer.size, &offer.meta)
+}
+
+/// An opened destination, with the answer for the sender.
+struct Prepared {
+    content: Content,
+    acceptance: Acceptance,
+    relay_offer: Option<Arc<RelayOffer>>,
 }
 
 /// Asks the policy for the destination, and opens it.
@@ -210,88 +236,54 @@ async fn prepare(
     about: Option<JournalHeader>,
     warnings: &Arc<Warnings>,
     mut resources: Arc<Resources>,
-) -> Result<(Content, Acceptance, Option<Arc<RelayOffer>>), Refusal> {
+) -> Result<Prepared, Refusal> {
     let refuse = |e: TransferError| {
         tracing::debug!(id = %offer.id, "cannot receive: {e}");
         e.to_peer()
     };
     let (destination, is_privileged) = ask_policy(shared, policy, offer, body).await?;
     let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
-    let admit = |inode| {
-        ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings)).admit(inode, "".as_ref())
-    };
-    let archived = body.inode.clone().map(admit);
+    let archived = body.inode.clone().map(|inode| {
+        let rules = ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings));
+        rules.admit(inode, Path::new(""))
+    });
+
     let mut older = None;
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
-        if let Some(JournalHeader { key, .. }) = about {
-            shared.sweeper.note_wanted(PartialName::of_key(key));
-        }
-        if let Some(parents) = shared.parents(offer) {
-            let resources = Arc::make_mut(&mut resources);
-            resources.layout = parents.layout(offer, name);
-            if let Some(JournalHeader { key, .. }) = about {
-                let offer = Arc::clone(offer);
-                resources.partial_name =
-                    shared.executor.blocking(move || parents.begin_partial(&offer, key)).await;
-            }
-            if let Some(name) = resources.partial_name.clone() {
-                shared.sweeper.note_wanted(name);
-            }
-        }
+        choose_partial_file(shared, offer, name, about, &mut resources).await;
+
         let name = decode_name(name);
-        let vfs = &shared.resources.vfs;
-        if let Some((size, extension)) = body.size.zip(body.extension)
-            && let offered = (OfferedFile {
+        if let (Some(size), Some(extension)) = (body.size, body.extension) {
+            let offered = OfferedFile {
                 dir,
                 name: &name,
                 existing: *existing,
                 size,
                 extension,
                 archived: archived.clone(),
-            })
-            && let Some(mut file) = ExistingFile::find(
+            };
+            let found = ExistingFile::find(
                 &shared.executor,
                 &shared.resources,
                 offered,
                 &shared.failed_syncs,
             )
-            .await
-            && policy.required_digest(offer).is_none_or(|required| required == file.digest)
-        {
-            file.metadata.warnings = Arc::clone(warnings);
-            let have = ResumePoint { bytes: file.size, prefix: file.digest };
-            let acceptance = Acceptance {
-                shares: false,
-                decompresses: false,
-                exists: true,
-                lists_older: false,
-                older_len: None,
-                older_sample: None,
-                have,
-            };
-            return Ok((Content::Existing(Box::new(file), level), acceptance, None));
+            .await;
+            if let Some(mut file) = found
+                && policy.required_digest(offer).is_none_or(|required| required == file.digest)
+            {
+                file.metadata.warnings = Arc::clone(warnings);
+                return Ok(offer_existing(file, level));
+            }
         }
-        let vfs = Arc::clone(vfs);
+
         let path = dir.join(name);
-        let existing = *existing;
-        let has_references =
-            body.extension.is_some_and(|extension| extension.references || extension.differences);
-        let policy = Arc::clone(policy);
-        let offer = Arc::clone(offer);
-        let checking = move || {
-            check_name_is_free(&*vfs, &path, existing)?;
-            if !has_references {
-                return Ok(None);
-            }
-            if let Some(older) = policy.older_version(&offer).and_then(OlderVersion::new) {
-                return Ok(Some(older));
-            }
-            let found = OlderVersion::open(&*vfs, &path);
-            Ok(if existing == Existing::Replace { found } else { None })
-        };
-        older = shared.executor.blocking(checking).await.map_err(refuse)?;
+        older = inspect_destination(shared, policy, offer, body, path, *existing)
+            .await
+            .map_err(refuse)?;
     }
+
     let opened = match (&destination, policy.pipe(offer)) {
         (Destination::Memory { limit }, Some(pipe)) => {
             OpenDestination::of_pipe(pipe, *limit, body.size, body.block_size, about)
@@ -301,8 +293,81 @@ async fn prepare(
     let mut sink = opened.map_err(refuse)?;
     sink.archived = archived;
     sink.warnings = Arc::clone(warnings);
+
     let (acceptance, relay_offer) = negotiate(shared, body, &mut sink, older).await;
-    Ok((Content::New(sink), acceptance, relay_offer))
+    Ok(Prepared { content: Content::New(sink), acceptance, relay_offer })
+}
+
+/// Keeps the partial file that this transfer can continue from the sweeps. A file of a directory
+/// gets its layout and the name of its partial file from that directory.
+async fn choose_partial_file(
+    shared: &ReceiverState,
+    offer: &Arc<Offer>,
+    name: &str,
+    about: Option<JournalHeader>,
+    resources: &mut Arc<Resources>,
+) {
+    if let Some(JournalHeader { key, .. }) = about {
+        shared.sweeper.note_wanted(PartialName::of_key(key));
+    }
+
+    let Some(parents) = shared.parents(offer) else { return };
+    let resources = Arc::make_mut(resources);
+    resources.layout = parents.layout(offer, name);
+    if let Some(JournalHeader { key, .. }) = about {
+        let offer = Arc::clone(offer);
+        resources.partial_name =
+            shared.executor.blocking(move || parents.begin_partial(&offer, key)).await;
+    }
+    if let Some(name) = resources.partial_name.clone() {
+        shared.sweeper.note_wanted(name);
+    }
+}
+
+/// Answers that `file` can have the content already. The sender then compares the digest.
+fn offer_existing(file: ExistingFile, level: AckLevel) -> Prepared {
+    let acceptance = Acceptance {
+        shares: false,
+        decompresses: false,
+        exists: true,
+        lists_older: false,
+        older_len: None,
+        older_sample: None,
+        have: ResumePoint { bytes: file.size, prefix: file.digest },
+    };
+    Prepared { content: Content::Existing(Box::new(file), level), acceptance, relay_offer: None }
+}
+
+/// Fails if the file cannot get the name `path`. Returns the older version that the sender can
+/// refer to, if there is one.
+async fn inspect_destination(
+    shared: &ReceiverState,
+    policy: &Arc<dyn ReceivePolicy>,
+    offer: &Arc<Offer>,
+    body: &OfferBody,
+    path: PathBuf,
+    existing: Existing,
+) -> Result<Option<OlderVersion>, TransferError> {
+    let has_references =
+        body.extension.is_some_and(|extension| extension.references || extension.differences);
+    let vfs = Arc::clone(&shared.resources.vfs);
+    let policy = Arc::clone(policy);
+    let offer = Arc::clone(offer);
+    let inspecting = move || {
+        check_name_is_free(&*vfs, &path, existing)?;
+        if !has_references {
+            return Ok(None);
+        }
+
+        if let Some(older) = policy.older_version(&offer).and_then(OlderVersion::new) {
+            return Ok(Some(older));
+        }
+        // Hashes reveal the content of a file, so the sender gets them only if it may replace the
+        // file.
+        let found = OlderVersion::open(&*vfs, &path);
+        Ok(if existing == Existing::Replace { found } else { None })
+    };
+    shared.executor.blocking(inspecting).await
 }
 
 /// Returns the destination that the policy chooses, and whether the sender is privileged.
@@ -322,13 +387,10 @@ async fn ask_policy(
         policy.compare(&offer, &|path| {
             let rules = ArchiveRules::new(policy.is_privileged(&offer), 0o777, Arc::default());
             let archived = inode.clone().map(|inode| rules.admit(inode, path));
-            let vfs = &service.resources.vfs;
             let stated = FileMetadata { attributes, archived, ..Default::default() };
-            // Opening a named pipe would block.
-            vfs.metadata(path)
-                .is_ok_and(|found| found.kind == FileKind::File && Some(found.len) == offer.size)
-                && vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
+            would_correct(&*service.resources.vfs, path, offer.size, &stated)
         });
+
         let decided = policy.accept(&offer)?;
         // A directory cleans up after itself, when it knows which files it has continued.
         if let Destination::File { dir, .. } = &decided
@@ -341,6 +403,17 @@ async fn ask_policy(
     shared.executor.blocking(deciding).await
 }
 
+/// Returns whether `path` is a file of this `size` whose metadata differs from the `stated` one.
+/// Blocks.
+fn would_correct(vfs: &dyn Vfs, path: &Path, size: Option<u64>, stated: &FileMetadata) -> bool {
+    let Ok(found) = vfs.metadata(path) else { return false };
+    // Opening a named pipe would block.
+    if found.kind != FileKind::File || Some(found.len) != size {
+        return false;
+    }
+    vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
+}
+
 /// Turns on what both sides support: compression, relaying, and differences from an `older`
 /// version.
 async fn negotiate(
@@ -351,24 +424,25 @@ async fn negotiate(
 ) -> (Acceptance, Option<Arc<RelayOffer>>) {
     let decompresses =
         body.compressed && shared.options.decompress && sink.checker.enable_compression();
-    let shelve = |key| {
-        let file = Arc::clone(sink.store.file()?.file());
-        shared.relay_store.put(
-            key,
-            file,
-            body.size,
-            body.block_size,
-            decompresses,
-            sink.checker.offset(),
-        )
-    };
-    let relay_offer = body.relay.and_then(shelve).map(Arc::new);
+
+    let mut relay_offer = None;
+    if let Some(key) = body.relay
+        && let Some(partial) = sink.store.file()
+    {
+        let file = Arc::clone(partial.file());
+        let offset = sink.checker.offset();
+        let shared_file =
+            shared.relay_store.put(key, file, body.size, body.block_size, decompresses, offset);
+        relay_offer = shared_file.map(Arc::new);
+    }
     if relay_offer.is_some() {
         sink.store.expect_readers();
     }
+
     let is_signed = body.extension.is_some_and(|extension| extension.differences);
-    older.iter_mut().for_each(|older| older.is_signed = is_signed);
-    let shares = relay_offer.is_some();
+    if let Some(older) = &mut older {
+        older.is_signed = is_signed;
+    }
     let lists_older = older.is_some() && !is_signed;
     let mut older_len = None;
     let mut older_sample = None;
@@ -380,8 +454,9 @@ async fn negotiate(
         }
     }
     sink.checker.older = older;
+
     let acceptance = Acceptance {
-        shares,
+        shares: relay_offer.is_some(),
         decompresses,
         exists: false,
         lists_older,
@@ -430,6 +505,7 @@ async fn open(
         block_size: body.block_size,
         attributes: body.extension.and_then(|extension| extension.attributes),
     };
+
     let mut attempts = 0;
     loop {
         let resources = Arc::clone(resources);

@@ -91,6 +91,7 @@ async fn accept(
         );
         return Err(Refusal::new(FailureCode::Busy, message));
     };
+
     let peer = *connection.peer();
     let remote_addr = connection.remote_addr();
     let name = PathBuf::from(OsString::from_vec(open.name.clone()));
@@ -109,16 +110,19 @@ async fn accept(
         is_fresh,
         uses_empty: grant.terms.uses_empty_directory,
     };
+
     for dir in std::mem::take(&mut open.link_dest) {
-        let admitted = match grant.terms.allows_any_link_dest {
-            true => Some(dir.clone()),
-            false => admit_link_dest(trees, &policy, &offer, claim, &dir).await?,
+        let admitted = if grant.terms.allows_any_link_dest {
+            Some(dir.clone())
+        } else {
+            admit_link_dest(trees, &policy, &offer, claim, &dir).await?
         };
         match admitted {
             Some(real) => grant.terms.link_dest.push(real),
             None => grant.missing_snapshot = grant.missing_snapshot.or(Some(dir)),
         }
     }
+
     // A sender can start again before this node has noticed the lost connection.
     let is_restarted = !dry_run && trees.sessions.supersede(peer.node_id, id);
     let patience = if is_restarted { ENDING } else { LOCKED };
@@ -138,6 +142,7 @@ async fn accept(
             tracing::debug!(%id, "cannot receive a directory: {e}");
             e.to_peer()
         })?;
+
     let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(shared);
     let preparing = move || {
@@ -148,6 +153,7 @@ async fn accept(
     if !shared.executor.is_simulated() {
         work.threads = super::apply::parallel::THREADS;
     }
+
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
     let session = if dry_run { None } else { Some(register(trees, &work, arrived)?) };
@@ -173,12 +179,14 @@ async fn ask_policy(
         {
             return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
         }
+
         let mut to = asked.accept(&question)?;
         // Only archive transfers have set-id and sticky bits.
         to.mode_mask &= 0o777;
         let is_fresh = asked.is_fresh();
         let is_privileged = asked.is_privileged(&question);
         let terms = asked.terms(&question);
+
         if question.delete && !to.delete {
             let message =
                 "nothing is removed here: send it without that, or have the receiver allow it";
@@ -235,23 +243,31 @@ async fn admit_link_dest(
             "without ssh, --link-dest names a directory beside the new one, as in ../yesterday",
         ));
     };
+
     let question = TreeOffer { name: name.into(), dry_run: true, delete: false, ..offer.clone() };
     let policy = Arc::clone(policy);
     let to = trees.receiver.executor.blocking(move || policy.accept(&question)).await?;
     let vfs = Arc::clone(&trees.receiver.vfs);
     let inbox = to.dir.clone();
-    if trees.receiver.executor.blocking(move || vfs.metadata(&inbox).is_err()).await {
+    let is_missing = trees.receiver.executor.blocking(move || vfs.metadata(&inbox).is_err()).await;
+    if is_missing {
         return Ok(None);
     }
+
     let claim = WriteRequest { dry_run: true, delete: false, ..claim };
-    let older = open_root(trees, &to, claim, RootKind::Recorded, Duration::ZERO)
-        .await
-        .ok()
-        .filter(|older| older.path == to.name);
-    let why = "this sender could not update it; leave --link-dest out, or have the receiver use `--existing replace`";
-    older
-        .map(|older| (!older.fresh).then(|| older.staging.absolute(&older.path)))
-        .ok_or_else(|| refuse(why))
+    let older = match open_root(trees, &to, claim, RootKind::Recorded, Duration::ZERO).await {
+        // The copy of another sender would make the receiver choose a numbered name.
+        Ok(older) if older.path == to.name => older,
+        _ => {
+            let why = "this sender could not update it; leave --link-dest out, or have the \
+                       receiver use `--existing replace`";
+            return Err(refuse(why));
+        }
+    };
+    if older.fresh {
+        return Ok(None);
+    }
+    Ok(Some(older.staging.absolute(&older.path)))
 }
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.

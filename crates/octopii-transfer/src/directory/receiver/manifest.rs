@@ -18,6 +18,10 @@ use crate::{Digest, FailureReason};
 const DISORDER: Malformed = Malformed("names in a directory are not in order");
 const BEHIND_THE_END: Malformed = Malformed("entries follow the end of the directory");
 
+/// First byte of a sort key in the order of rsync, where directories follow all other entries.
+const SORTS_FIRST: u8 = 0;
+const SORTS_LAST: u8 = 1;
+
 /// The two forms of a manifest. `docs/formats/tree.md` describes both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -146,6 +150,7 @@ impl Manifest {
         self.check_kind(&entry)?;
         let number = self.count;
         self.count += 1;
+
         let (name, content, inode) = match entry {
             Entry::End { mode, modified, is_incomplete, inode } => {
                 self.levels.pop().ok_or(BEHIND_THE_END)?;
@@ -171,6 +176,7 @@ impl Manifest {
             Entry::Kept { name } => (name, Content::Kept, None),
             Entry::LeftOut { name, why } => (name, Content::LeftOut(why), None),
         };
+
         let depth = self.levels.len().checked_sub(1).ok_or(BEHIND_THE_END)?;
         let parent = &mut self.levels[depth];
         let path = parent.path.join(OsStr::from_bytes(&name));
@@ -179,6 +185,7 @@ impl Manifest {
             Order::ByName => parent.advance(&listed.name)?,
             Order::DirectoriesLast => parent.advance_with_directories_last(&listed)?,
         }
+
         if listed.is_directory() && !listed.is_root() {
             let len = parent.prefix_len + listed.name.len();
             // A correct sender omits such a directory. The limit also applies to refused
@@ -227,9 +234,13 @@ impl Level {
 
     fn advance_with_directories_last(&mut self, listed: &Listed) -> Result<(), Malformed> {
         let name = &listed.name[..];
-        if (listed.number == 0) != (listed.is_directory() && name.is_empty()) {
+        // The root is the first entry, and no other entry can take its form.
+        let is_first = listed.number == 0;
+        let looks_like_root = listed.is_directory() && name.is_empty();
+        if is_first != looks_like_root {
             return Err(DISORDER);
         }
+
         match listed.content {
             // The sender can give a directory up after it has listed the other entries.
             Content::LeftOut(_) => Ok(()),
@@ -239,13 +250,12 @@ impl Level {
                 Err(Malformed("a name is listed twice"))
             }
             // Directories sort as if they ended with a slash.
-            Content::Directory { .. } => self.advance(&[&[1], name, b"/"].concat()),
-            _ => {
-                if matches!(listed.content, Content::Link { .. }) {
-                    self.links.insert(name.to_owned());
-                }
-                self.advance(&[&[0], name].concat())
+            Content::Directory { .. } => self.advance(&[&[SORTS_LAST], name, b"/"].concat()),
+            Content::Link { .. } => {
+                self.links.insert(name.to_owned());
+                self.advance(&[&[SORTS_FIRST], name].concat())
             }
+            _ => self.advance(&[&[SORTS_FIRST], name].concat()),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use octopii_vfs::{Timestamp, VfsDir, VfsFile, VfsInode};
+use octopii_vfs::{EntryKind, ExtendedAttributes, Status, Timestamp, VfsDir, VfsFile, VfsInode};
 
 use crate::protocol::inode::Inode;
 use crate::receiver::write::archived::{ArchiveRules, Archived};
@@ -19,6 +19,30 @@ pub trait SetMetadata: Send + Sync + fmt::Debug {
 
     /// Gives a directory what its new entries inherit, before they arrive.
     fn prepare_directory(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode);
+}
+
+/// The metadata that an entry has on the disk, for a comparison with another entry.
+#[derive(PartialEq)]
+pub(crate) struct StoredMetadata {
+    kind: EntryKind,
+    mode: u32,
+    modified: Timestamp,
+    owner: Option<(u32, u32)>,
+    extended: ExtendedAttributes,
+}
+
+impl StoredMetadata {
+    pub(crate) fn read(base: &dyn VfsDir, path: &Path) -> io::Result<Self> {
+        let Status { attributes, owner, .. } = base.status(path)?;
+        let extended = base.extended_attributes(path)?;
+        Ok(Self {
+            kind: attributes.kind,
+            mode: attributes.mode,
+            modified: attributes.modified,
+            owner,
+            extended,
+        })
+    }
 }
 
 /// The metadata that an entry gets.

@@ -11,13 +11,13 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::Status;
 use octopii_vfs::internal::{clone_content, copy_content};
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp};
 
 use super::apply::commit::{Staged, discard};
 use super::apply::page::PageResult;
 use super::checker::Checker;
+use super::metadata::StoredMetadata;
 use super::requested::{Basis, RequestedFile};
 use super::target_dir::Root;
 use crate::Digest;
@@ -50,12 +50,48 @@ const PATH_COST: usize = 96;
 /// and a fresh checkout has new ones.
 const ANY_TIME: Timestamp = Timestamp { seconds: i64::MIN, nanoseconds: 0 };
 
-/// Size, time and the path from its end. Files with the longest common end of their paths are thus
-/// neighbours.
-type Key = (u64, Timestamp, Vec<u8>);
+/// A file in the index of the search. Among files with the same size and time, those with the
+/// longest common end of their paths are neighbours.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    size: u64,
+    modified: Timestamp,
+    reversed_path: Vec<u8>,
+}
 
-fn key(size: u64, modified: Timestamp, path: &Path) -> Key {
-    (size, modified, path.as_os_str().as_bytes().iter().rev().copied().collect())
+impl Key {
+    fn new(size: u64, modified: Timestamp, path: &Path) -> Self {
+        let reversed_path = path.as_os_str().as_bytes().iter().rev().copied().collect();
+        Self { size, modified, reversed_path }
+    }
+
+    fn has(&self, size: u64, modified: Timestamp) -> bool {
+        self.size == size && self.modified == modified
+    }
+
+    fn path(&self) -> PathBuf {
+        OsString::from_vec(self.reversed_path.iter().rev().copied().collect()).into()
+    }
+
+    /// Returns the number of bytes in which the ends of two paths are equal.
+    fn common_end(&self, other: &Self) -> usize {
+        let pairs = self.reversed_path.iter().zip(&other.reversed_path);
+        pairs.take_while(|(own, other)| own == other).count()
+    }
+}
+
+/// A file that can have the content of a wanted one.
+struct Candidate {
+    path: PathBuf,
+    /// Length of the end that `path` shares with the wanted path. A longer one makes it more
+    /// likely.
+    common_end: usize,
+}
+
+impl Candidate {
+    fn has_name_of(&self, file: &RequestedFile) -> bool {
+        self.path.file_name() == file.path.file_name()
+    }
 }
 
 /// The directory to search. Its methods take the paths of the destination.
@@ -76,6 +112,10 @@ impl SearchedDir<'_> {
 
     fn attributes(&self, path: &Path) -> Option<Attributes> {
         self.dir().attributes(self.locate(path)).ok()
+    }
+
+    fn is_on_same_mount(&self, path: &Path) -> bool {
+        self.dir().crosses_mount(self.locate(path)).is_ok_and(|crosses| !crosses)
     }
 }
 
@@ -106,7 +146,7 @@ impl PagePeers {
             if let Some(old) = old
                 && old.kind == EntryKind::File
             {
-                peers.replaced.insert(key(old.len, old.modified, &file.path));
+                peers.replaced.insert(Key::new(old.len, old.modified, &file.path));
             }
             *peers.alike.entry((file.size, file.metadata.modified)).or_default() += 1;
         }
@@ -140,6 +180,7 @@ impl Search {
         if is_empty && !requests.has_bases {
             return;
         }
+
         let mut wanted = Vec::new();
         for (entry, verdict) in (page.first..).zip(&mut page.verdicts) {
             if *verdict == Verdict::Wanted
@@ -149,12 +190,14 @@ impl Search {
                 wanted.push(Wanted { entry, verdict, file, old });
             }
         }
+
         if !is_empty {
             let mut looks = self.plan_looks(root, checker, &wanted);
             while looks > 0 && checker.pulse.work() && self.step(&searched, checker).is_some() {
                 looks -= 1;
             }
         }
+
         let peers = PagePeers::of(&wanted);
         for wanted in wanted.into_iter().filter(|it| it.file.size > TINY) {
             if wanted.file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
@@ -180,19 +223,10 @@ impl Search {
                 Some(_) => self.start.is_none() && (has_many_changes || !is_small(file.size)),
             };
             if is_first {
-                let held = Arc::clone(&self.held);
-                *self = Self {
-                    start: Some(file.path.clone()),
-                    is_for_missing: old.is_none(),
-                    held,
-                    ..Self::default()
-                };
+                self.restart(root, checker, &file.path, old.is_none());
                 looks = looks.saturating_add(FIRST_LOOKS);
-                let above = file.path.ancestors().skip(1).filter(|dir| dir.starts_with(&root.path));
-                for dir in above.filter(|dir| is_searched(root, checker, dir, true)) {
-                    self.queue(dir.to_owned());
-                }
             }
+
             if old.is_none() {
                 looks = looks.saturating_add(LOOKS_PER_FILE + file.size / BYTES_PER_LOOK);
             } else if has_many_changes {
@@ -200,6 +234,18 @@ impl Search {
             }
         }
         looks
+    }
+
+    /// Forgets what the search has seen, and begins it in the directories above `start`.
+    fn restart(&mut self, root: &Root, checker: &Checker, start: &Path, is_for_missing: bool) {
+        let held = Arc::clone(&self.held);
+        *self = Self { start: Some(start.to_owned()), is_for_missing, held, ..Self::default() };
+
+        for dir in start.ancestors().skip(1) {
+            if dir.starts_with(&root.path) && is_searched(root, checker, dir, true) {
+                self.queue(dir.to_owned());
+            }
+        }
     }
 
     /// Returns the file that most likely has the wanted content under another name.
@@ -218,27 +264,27 @@ impl Search {
         if old.is_some_and(|old| old.kind != EntryKind::File || fits(old)) {
             return None;
         }
-        let has_its_name = |path: &PathBuf| path.file_name() == file.path.file_name();
+
         let is_distinct = old.is_none() || peers.alike[&(file.size, modified)] == 1;
-        let by_time =
-            |files| find(files, file, modified).filter(|(_, it)| is_distinct || has_its_name(it));
-        let near = by_time(&peers.replaced)
-            .filter(|(_, path)| is_searched(searched.root, checker, path, false));
-        // An earlier page can have replaced what the search has seen.
-        let far = by_time(&self.files).filter(|(end, path)| {
-            near.as_ref().is_none_or(|(near, _)| end > near)
-                && searched.attributes(path).is_some_and(fits)
-        });
+        let is_plausible = |it: &Candidate| is_distinct || it.has_name_of(file);
+        let near = find(&peers.replaced, file, modified)
+            .filter(is_plausible)
+            .filter(|near| is_searched(searched.root, checker, &near.path, false));
+        let far = find(&self.files, file, modified)
+            .filter(is_plausible)
+            .filter(|far| near.as_ref().is_none_or(|near| far.common_end > near.common_end))
+            // An earlier page can have replaced what the search has seen.
+            .filter(|far| searched.attributes(&far.path).is_some_and(fits));
+
+        // This page replaces the near file, so only an open handle keeps its content.
         let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
-        let replaced = near.as_ref().map(|(_, path)| path.clone());
         let is_held = near.is_some() && far.is_none() && Arc::strong_count(&self.held) <= most;
-        // Small files share a size by chance, and pieces of a large one by design.
-        let is_likely = |(_, path): &(_, PathBuf)| {
-            old.is_none()
-                && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))
+        let replaced = near.as_ref().map(|near| near.path.clone());
+        let path = match far.or(near) {
+            Some(candidate) => candidate.path,
+            None if old.is_none() => self.find_by_size(file)?,
+            None => return None,
         };
-        let by_size = || find(&self.files, file, ANY_TIME).filter(is_likely);
-        let (_, path) = far.or(near).or_else(by_size)?;
 
         let mut basis =
             Basis::new(Arc::clone(searched.dir()), searched.locate(&path).to_owned(), true);
@@ -249,10 +295,19 @@ impl Search {
         Some(basis)
     }
 
+    /// Returns a file of a release that has the wanted size, at any time.
+    fn find_by_size(&self, file: &RequestedFile) -> Option<PathBuf> {
+        let candidate = find(&self.files, file, ANY_TIME)?;
+        // Small files share a size by chance, and pieces of a large one by design.
+        let is_likely =
+            candidate.has_name_of(file) || (!is_small(file.size) && self.has_one_of(file.size));
+        is_likely.then_some(candidate.path)
+    }
+
     /// Returns whether exactly one file of a release has this size.
     fn has_one_of(&self, size: u64) -> bool {
-        let files = self.files.range(key(size, ANY_TIME, Path::new(""))..);
-        files.take_while(|it| (it.0, it.1) == (size, ANY_TIME)).take(2).count() == 1
+        let files = self.files.range(Key::new(size, ANY_TIME, Path::new(""))..);
+        files.take_while(|it| it.has(size, ANY_TIME)).take(2).count() == 1
     }
 
     fn queue(&mut self, dir: PathBuf) {
@@ -272,54 +327,61 @@ impl Search {
                 searched.dir().list(searched.locate(&dir)).ok().map(|names| (dir, names));
             return Some(());
         };
-        let Some(path) =
-            names.find(|name| !is_own_name(name.as_bytes())).map(|name| dir.join(name))
-        else {
-            return self.current.take().map(drop);
+        let Some(name) = names.find(|name| !is_own_name(name.as_bytes())) else {
+            self.current = None;
+            return Some(());
         };
+        let path = dir.join(name);
         let Some(found) = searched.attributes(&path) else { return Some(()) };
-        let is_allowed = || {
-            is_searched(searched.root, checker, &path, found.kind == EntryKind::Directory)
-                && searched
-                    .dir()
-                    .crosses_mount(searched.locate(&path))
-                    .is_ok_and(|crosses| !crosses)
-        };
-        let is_queued = self.start.as_ref().is_some_and(|start| start.starts_with(&path));
-        match found.kind {
-            EntryKind::Directory if !is_queued && is_allowed() => self.queue(path),
-            EntryKind::File if found.len > TINY && is_allowed() => {
-                let any_time = checker.applier.conventions.finds_moved_by_size.then_some(ANY_TIME);
-                for time in [found.modified].into_iter().chain(any_time) {
-                    self.file_bytes += PATH_COST + path.as_os_str().len();
-                    self.files.insert(key(found.len, time, &path));
-                }
-                // The largest files save the most.
-                while self.file_bytes > MAX_BYTES {
-                    self.file_bytes -= PATH_COST + self.files.pop_first()?.2.len();
-                }
+
+        let is_directory = found.kind == EntryKind::Directory;
+        let is_useful = match found.kind {
+            // The directories above the start were queued first.
+            EntryKind::Directory => {
+                !self.start.as_ref().is_some_and(|start| start.starts_with(&path))
             }
-            _ => {}
+            EntryKind::File => found.len > TINY,
+            _ => false,
+        };
+        let is_allowed = is_useful
+            && is_searched(searched.root, checker, &path, is_directory)
+            && searched.is_on_same_mount(&path);
+        if !is_allowed {
+            return Some(());
+        }
+
+        if is_directory {
+            self.queue(path);
+            return Some(());
+        }
+        self.insert(Key::new(found.len, found.modified, &path));
+        if checker.applier.conventions.finds_moved_by_size {
+            self.insert(Key::new(found.len, ANY_TIME, &path));
+        }
+        // The largest files save the most.
+        while self.file_bytes > MAX_BYTES {
+            let smallest = self.files.pop_first()?;
+            self.file_bytes -= PATH_COST + smallest.reversed_path.len();
         }
         Some(())
+    }
+
+    fn insert(&mut self, file: Key) {
+        self.file_bytes += PATH_COST + file.reversed_path.len();
+        self.files.insert(file);
     }
 }
 
 /// Returns one of `files` with this size and time. Of several, it has the longest common end with
-/// the wanted path. The number is the length of that end.
-fn find(
-    files: &BTreeSet<Key>,
-    file: &RequestedFile,
-    modified: Timestamp,
-) -> Option<(usize, PathBuf)> {
-    let wanted = key(file.size, modified, &file.path);
-    let neighbours = [files.range(..&wanted).next_back(), files.range(&wanted..).next()];
-    let similar =
-        neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
-    let ends =
-        similar.map(|it| (it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count(), &it.2));
-    let (end, reversed) = ends.max()?;
-    Some((end, OsString::from_vec(reversed.iter().rev().copied().collect()).into()))
+/// the wanted path.
+fn find(files: &BTreeSet<Key>, file: &RequestedFile, modified: Timestamp) -> Option<Candidate> {
+    let wanted = Key::new(file.size, modified, &file.path);
+    let before = files.range(..&wanted).next_back();
+    let after = files.range(&wanted..).next();
+
+    let similar = before.into_iter().chain(after).filter(|it| it.has(file.size, modified));
+    let best = similar.max_by_key(|it| it.common_end(&wanted))?;
+    Some(Candidate { path: best.path(), common_end: best.common_end(&wanted) })
 }
 
 fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) -> bool {
@@ -327,10 +389,10 @@ fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) 
     if root.staging.mount_of(path) != root.staging.mount_of(&root.path) {
         return false;
     }
+
     let path = root.within(path);
-    let is_excluded = [&checker.terms.exclude, &checker.protected]
-        .iter()
-        .any(|it| it.matches(path, is_directory));
+    let is_excluded = checker.terms.exclude.matches(path, is_directory)
+        || checker.protected.matches(path, is_directory);
     (path == "" || !is_excluded) && checker.rules.is_searched(path, is_directory)
 }
 
@@ -340,90 +402,137 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     let requests = &checker.applier.requests;
     let wanted = requests.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
+
     // A sender gets one copy for each file.
     let older = basis.fallback.as_deref().or(basis.older_version()).cloned();
     requests.awaited.set_basis(entry, older.map(|older| Basis::new(older.dir, older.path, false)));
+
     // The ordinary way can wait for space, and names the cause if there is none.
     let room = requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok()?;
     let is_scarce = room < requests.awaited.missing_bytes().saturating_add(RESERVE);
     let may_link = is_scarce && Arc::ptr_eq(&basis.dir, &root.base) && may_go(checker, basis);
-    let mut is_linked = false;
+
     let at = root.staging.beside(&wanted.path);
-    let advance = || checker.pulse.work();
-    let mut copied = || -> io::Result<bool> {
-        let held = basis.held.as_ref().map(|(held, _)| Ok(Arc::clone(held)));
-        let from = held.unwrap_or_else(|| basis.dir.open(&basis.path, OpenMode::Read))?;
-        let to = root.base.open(&at, OpenMode::CreateNew)?;
-        let is_cloned = room > 0 && clone_content(&*from, &*to);
-        is_linked = !is_cloned
-            && may_link
-            && link_instead(root, &wanted, &basis.path, &at).is_ok_and(|is_linked| is_linked);
-        match is_cloned {
-            // The digest covers only this length, and the basis can have grown.
-            true => to.set_len(wanted.size)?,
-            false if is_linked && root.syncs_each() => root.base.sync_entry(&at)?,
-            false if is_linked => {}
-            false if room > wanted.size => copy_content(&*from, &*to, wanted.size, &advance)?,
-            false => return Ok(false),
-        }
-        // Through this handle, because some file systems report a failed write to no other one.
-        root.syncs_each().then(|| to.sync_all()).transpose()?;
-        Ok(hash_file(&root.base, &at, wanted.size, &advance)? == digest)
-    };
-    let is_verified =
-        copied().inspect_err(|e| tracing::debug!("cannot copy a moved file: {e}")).unwrap_or(false);
-    if !is_verified || requests.awaited.take(entry).is_none() {
+    let local = LocalCopy { root, checker, wanted: &wanted, basis, at: &at, room, may_link };
+    let made = local.make(digest).unwrap_or_else(|e| {
+        tracing::debug!("cannot copy a moved file: {e}");
+        None
+    });
+    if made.is_none() || requests.awaited.take(entry).is_none() {
         discard(&root.base, &at);
         return None;
     }
-    let RequestedFile { path, size, metadata, .. } = wanted;
-    Some(Staged {
-        metadata: (!is_linked).then_some(metadata),
-        ..Staged::new(entry, at, path, size)
-    })
+
+    // A link has the right metadata already, and shares it with the old name.
+    let metadata = if made == Some(Made::Link) { None } else { Some(wanted.metadata) };
+    Some(Staged { metadata, ..Staged::new(entry, at, wanted.path, wanted.size) })
+}
+
+/// An attempt to make a wanted file from its basis.
+struct LocalCopy<'a> {
+    root: &'a Root,
+    checker: &'a Checker,
+    wanted: &'a RequestedFile,
+    basis: &'a Basis,
+    /// Hidden name of the new file.
+    at: &'a Path,
+    /// Free space in bytes.
+    room: u64,
+    may_link: bool,
+}
+
+/// How a [`LocalCopy`] has got its content.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Made {
+    Clone,
+    Link,
+    Copy,
+}
+
+impl LocalCopy<'_> {
+    /// Returns `None` if the file does not fit, or does not have this `digest`.
+    fn make(&self, digest: Digest) -> io::Result<Option<Made>> {
+        let Self { root, checker, wanted, basis, at, room, may_link } = *self;
+        let advance = || checker.pulse.work();
+        let from = match &basis.held {
+            Some((held, _)) => Arc::clone(held),
+            None => basis.dir.open(&basis.path, OpenMode::Read)?,
+        };
+        let to = root.base.open(at, OpenMode::CreateNew)?;
+
+        let made = if room > 0 && clone_content(&*from, &*to) {
+            // The digest covers only this length, and the basis can have grown.
+            to.set_len(wanted.size)?;
+            Made::Clone
+        } else if may_link && link_instead(root, wanted, &basis.path, at).unwrap_or(false) {
+            Made::Link
+        } else if room > wanted.size {
+            copy_content(&*from, &*to, wanted.size, &advance)?;
+            Made::Copy
+        } else {
+            return Ok(None);
+        };
+
+        if made == Made::Link && root.syncs_each() {
+            root.base.sync_entry(at)?;
+        }
+        if root.syncs_each() {
+            // Through this handle, because some file systems report a failed write to no other one.
+            to.sync_all()?;
+        }
+
+        let is_verified = hash_file(&root.base, at, wanted.size, &advance)? == digest;
+        Ok(is_verified.then_some(made))
+    }
 }
 
 /// Gives `old` the hidden name `at`, if it has the length and all the metadata that its copy would
 /// get.
 fn link_instead(root: &Root, wanted: &RequestedFile, old: &Path, at: &Path) -> io::Result<bool> {
-    let base = &root.base;
     let trial = root.staging.beside(&wanted.path);
-    let describe = || -> io::Result<_> {
-        let Status { attributes, owner, .. } = base.status(&trial)?;
-        Ok((
-            attributes.kind,
-            attributes.mode,
-            attributes.modified,
-            owner,
-            base.extended_attributes(&trial)?,
-        ))
-    };
-    let link = || {
-        wanted.metadata.set_on_file(
-            &*base.open(&trial, OpenMode::CreateNew)?,
-            &wanted.path,
-            &root.warnings,
-        )?;
-        let of_copy = describe()?;
-        base.remove_file(&trial)?;
-        base.create_hard_link(&trial, old)?;
-        if describe()? != of_copy || base.attributes(&trial)?.len != wanted.size {
-            return Ok(false);
-        }
-        base.remove_file(at)?;
-        base.create_hard_link(at, &trial).map(|()| true)
-    };
-    let linked = link();
-    discard(base, &trial);
+    let linked = link_through(root, wanted, old, at, &trial);
+    discard(&root.base, &trial);
     linked
+}
+
+/// Does the work of [`link_instead`] under the hidden name `trial`, which the caller removes.
+fn link_through(
+    root: &Root,
+    wanted: &RequestedFile,
+    old: &Path,
+    at: &Path,
+    trial: &Path,
+) -> io::Result<bool> {
+    let base = &*root.base;
+
+    // Only an attempt shows which metadata this user and this file system can give a copy.
+    let empty = base.open(trial, OpenMode::CreateNew)?;
+    wanted.metadata.set_on_file(&*empty, &wanted.path, &root.warnings)?;
+    drop(empty);
+    let of_copy = StoredMetadata::read(base, trial)?;
+    base.remove_file(trial)?;
+
+    base.create_hard_link(trial, old)?;
+    let of_link = StoredMetadata::read(base, trial)?;
+    if of_link != of_copy || base.attributes(trial)?.len != wanted.size {
+        return Ok(false);
+    }
+
+    base.remove_file(at)?;
+    base.create_hard_link(at, trial)?;
+    Ok(true)
 }
 
 /// Returns whether the transfer may remove or replace the `old` name. The names of a file that was
 /// only duplicated should stay apart.
 fn may_go(checker: &Checker, old: &Basis) -> bool {
     let removes = checker.open.delete && checker.applier.conventions.links_moved;
-    removes
-        && (!checker.manifest.is_complete()
-            || checker.applier.extras.may_cover(&old.path)
-            || old.is_replaced)
+    if !removes {
+        return false;
+    }
+
+    // Before the end of the manifest, any name can still turn out to be unlisted.
+    let may_be_unlisted =
+        !checker.manifest.is_complete() || checker.applier.extras.may_cover(&old.path);
+    may_be_unlisted || old.is_replaced
 }

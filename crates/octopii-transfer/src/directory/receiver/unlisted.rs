@@ -48,25 +48,17 @@ impl UnlistedPaths {
     /// Returns false if neither `path` nor a directory above it is among these. Long lists are not
     /// searched.
     pub(crate) fn may_cover(&self, path: &Path) -> bool {
-        self.groups.len() > SEARCHED_GROUPS
-            || self.groups.iter().any(|group| {
-                let Some(name) =
-                    path.strip_prefix(&group.dir).ok().and_then(|below| below.iter().next())
-                else {
-                    return false;
-                };
-                group.names.len() > SEARCHED_BYTES
-                    || group.names.split(|byte| *byte == b'/').any(|own| own == name.as_bytes())
-            })
+        self.groups.len() > SEARCHED_GROUPS || self.groups.iter().any(|group| group.may_cover(path))
     }
 
     /// Drops the paths in the directories that `stays` selects, except those in the first `earlier`
     /// groups.
     pub(crate) fn spare(&mut self, earlier: usize, stays: impl Fn(&Path) -> bool) {
         for group in self.groups.split_off(earlier) {
-            match stays(&group.dir) {
-                true => self.bytes -= GROUP_COST + group.dir.as_os_str().len() + group.names.len(),
-                false => self.groups.push_back(group),
+            if stays(&group.dir) {
+                self.bytes -= GROUP_COST + group.dir.as_os_str().len() + group.names.len();
+            } else {
+                self.groups.push_back(group);
             }
         }
     }
@@ -79,7 +71,9 @@ impl UnlistedPaths {
         names: Vec<OsString>,
     ) -> Result<(), TransferError> {
         let mut later = self.groups.split_off(earlier);
-        names.iter().try_for_each(|name| self.add(&dir.join(name)))?;
+        for name in names {
+            self.add(&dir.join(name))?;
+        }
         self.groups.append(&mut later);
         Ok(())
     }
@@ -88,19 +82,34 @@ impl UnlistedPaths {
         let dir = path.parent().unwrap_or(Path::new(""));
         let name = path.file_name().unwrap_or_default();
         let last = self.groups.back_mut().filter(|group| group.dir.as_os_str() == dir.as_os_str());
-        self.bytes +=
-            name.len() + 1 + if last.is_some() { 0 } else { GROUP_COST + dir.as_os_str().len() };
+
+        self.bytes += name.len() + 1;
+        if last.is_none() {
+            self.bytes += GROUP_COST + dir.as_os_str().len();
+        }
         if self.bytes > MAX_BYTES {
             let message =
                 "there are too many entries to remove; remove some of them at the receiver";
             return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
         }
+
         let name = [name.as_bytes(), b"/"].concat();
         match last {
             Some(group) => group.names.extend(name),
             None => self.groups.push_back(Group { dir: dir.to_owned(), names: name, at: 0 }),
         }
         Ok(())
+    }
+}
+
+impl Group {
+    fn may_cover(&self, path: &Path) -> bool {
+        let Ok(below) = path.strip_prefix(&self.dir) else { return false };
+        let Some(name) = below.iter().next() else { return false };
+        if self.names.len() > SEARCHED_BYTES {
+            return true;
+        }
+        self.names.split(|byte| *byte == b'/').any(|own| own == name.as_bytes())
     }
 }
 

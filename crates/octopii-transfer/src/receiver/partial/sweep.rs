@@ -104,12 +104,18 @@ impl Sweeper {
     /// Sweeps all directories that can contain partial files, also if sweeps are deferred. The
     /// `spared` files stay.
     pub(crate) fn sweep_scheduled(&self, spared: &[PartialName]) {
-        let spared = [spared, &Vec::from_iter(self.wanted.lock().iter().cloned())].concat();
+        let mut spared = spared.to_vec();
+        spared.extend(self.wanted.lock().iter().cloned());
+
         let searches = std::mem::take(&mut *self.deferred.lock());
-        searches.into_iter().for_each(|search| search(self));
+        for search in searches {
+            search(self);
+        }
 
         let dirs = std::mem::take(&mut *self.scheduled.lock());
-        dirs.iter().for_each(|dir| self.sweep_now(dir, &spared));
+        for dir in &dirs {
+            self.sweep_now(dir, &spared);
+        }
     }
 
     /// Runs a search now, or before the next sweep if sweeps are deferred.
@@ -134,8 +140,10 @@ impl Sweeper {
         if swept.len() >= MAX_SWEPT {
             swept.clear();
         }
-        if swept.insert(dir.to_owned()) {
-            drop(swept);
+        let is_first = swept.insert(dir.to_owned());
+        drop(swept);
+
+        if is_first {
             self.sweep(dir, spared);
         }
     }
@@ -152,15 +160,20 @@ impl Sweeper {
 
     fn sweep_now(&self, dir: &Path, spared: &[PartialName]) {
         let options = &self.service.options;
-        let count = options.max_partial_files;
-        let bytes = options.max_partial_bytes;
-        let keeping = RetentionLimits { time: options.partial_file_ttl, count, bytes };
+        let keeping = RetentionLimits {
+            time: options.partial_file_ttl,
+            count: options.max_partial_files,
+            bytes: options.max_partial_bytes,
+        };
         let swept = sweep(&*self.service.vfs, dir, keeping, SystemTime::now(), spared);
+
         // Directories leave the schedule only before their sweep. New partial files are therefore
         // not missed.
-        if swept.as_ref().map_or(true, |swept| swept.left > 0) {
+        let is_clean = swept.as_ref().is_ok_and(|swept| swept.left == 0);
+        if !is_clean {
             self.schedule(dir);
         }
+
         match swept.map(|swept| swept.removed) {
             Ok(0) => {}
             Ok(n) => {
@@ -208,28 +221,24 @@ pub(crate) fn sweep(
     spared: &[PartialName],
 ) -> io::Result<SweepResult> {
     let entries = if_present(vfs.read_dir(dir))?;
-    let mut swept = SweepResult::default();
     let files = entries.iter().filter(|entry| entry.metadata.kind == FileKind::File);
     let names: BTreeSet<_> = files.filter_map(|entry| PartialName::parse(&entry.name)).collect();
-    let mut abandoned = Vec::new();
+
+    let mut swept = SweepResult::default();
+    let mut candidates = Vec::new();
     for name in names {
         if spared.contains(&name) {
             swept.left += 1;
-            continue;
+        } else {
+            candidates.push(Candidate::read(vfs, dir, &name, now)?);
         }
-        let path = name.file_in(dir);
-        let journal = name.journal_in(dir);
-        // If the file system has no times of modification, no file is kept.
-        let modified =
-            if_present(vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified()))?;
-        let age = modified.map_or(Duration::MAX, |at| now.duration_since(at).unwrap_or_default());
-        let was_there = vfs.metadata(&path).is_ok();
-        abandoned.push((age, path, journal, was_there));
     }
-    abandoned.sort();
-    let mut count = 0;
-    let mut bytes = 0;
-    for (age, path, journal, was_there) in abandoned {
+    // The latest files come first, so the limits remove the oldest ones.
+    candidates.sort();
+
+    let mut kept_files = 0;
+    let mut kept_bytes = 0;
+    for Candidate { age, path, journal, was_there } in candidates {
         // If the file no longer exists, the lock creates an empty one, which is removed below.
         let (file, _held) = match vfs.open_locked(&path) {
             Ok(locked) => locked,
@@ -243,24 +252,61 @@ pub(crate) fn sweep(
                 continue;
             }
         };
+
         let len = file.len()?;
         // Holes take no disk space.
         let taken = file.allocated_bytes()?.min(len);
-        let fits = count < keeping.count && taken <= keeping.bytes - bytes;
-        if len > 0 && age < keeping.time && fits {
-            count += 1;
-            bytes += taken;
+        let is_resumable = len > 0 && age < keeping.time;
+        let fits = kept_files < keeping.count && taken <= keeping.bytes - kept_bytes;
+
+        if is_resumable && fits {
+            kept_files += 1;
+            kept_bytes += taken;
             swept.left += 1;
             release_reserved_space(&file)?;
         } else {
             if_present(vfs.remove_file(&journal))?;
-            swept.removed += usize::from(if_present(vfs.remove_file(&path).map(|()| was_there))?);
+            let is_removed = if_present(vfs.remove_file(&path).map(|()| true))?;
+            if is_removed && was_there {
+                swept.removed += 1;
+            }
         }
     }
     Ok(swept)
 }
 
+/// A partial file that a sweep can remove. Candidates sort by their age.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    /// Time since the last change of the journal.
+    age: Duration,
+    path: PathBuf,
+    journal: PathBuf,
+    /// False if only the journal is left.
+    was_there: bool,
+}
+
+impl Candidate {
+    fn read(vfs: &dyn Vfs, dir: &Path, name: &PartialName, now: SystemTime) -> io::Result<Self> {
+        let path = name.file_in(dir);
+        let journal = name.journal_in(dir);
+
+        let modified = vfs.open(&journal, OpenMode::Read).and_then(|file| file.modified());
+        let age = match if_present(modified)? {
+            Some(modified) => now.duration_since(modified).unwrap_or_default(),
+            // The journal is missing, or the file system has no times of modification. Such a file
+            // is not kept.
+            None => Duration::MAX,
+        };
+        let was_there = vfs.metadata(&path).is_ok();
+        Ok(Self { age, path, journal, was_there })
+    }
+}
+
 /// Treats a missing file as removed, and a missing directory as empty.
 pub(crate) fn if_present<T: Default>(result: io::Result<T>) -> io::Result<T> {
-    result.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(T::default()) } else { Err(e) })
+    match result {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        other => other,
+    }
 }

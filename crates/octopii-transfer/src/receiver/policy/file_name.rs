@@ -12,11 +12,8 @@ use crate::protocol::name::MAX_NAME;
 /// Describes a name that the file system does not accept. Mentions the first character that some
 /// file systems do not store.
 pub(crate) fn unsupported_name(name: &OsStr) -> String {
-    let reason = match name
-        .to_string_lossy()
-        .chars()
-        .find(|c| c.is_control() || "\\:*?\"<>|".contains(*c))
-    {
+    let is_suspect = |c: &char| c.is_control() || "\\:*?\"<>|".contains(*c);
+    let reason = match name.to_string_lossy().chars().find(is_suspect) {
         Some(c) => format!("the character {c:?} in the name"),
         None => "the name".to_owned(),
     };
@@ -29,11 +26,11 @@ pub(crate) fn numbered(name: &OsStr, n: u64) -> OsString {
     let bytes = name.as_bytes();
     // A leading dot marks a hidden file, not an extension. A very long extension leaves no room for
     // the number.
-    let dot = bytes
-        .iter()
-        .rposition(|byte| *byte == b'.')
-        .filter(|dot| *dot > 0 && bytes.len() - dot < 200);
-    number_at(name, dot.unwrap_or(bytes.len()), n)
+    let stem_len = match bytes.iter().rposition(|byte| *byte == b'.') {
+        Some(dot) if dot > 0 && bytes.len() - dot < 200 => dot,
+        _ => bytes.len(),
+    };
+    number_at(name, stem_len, n)
 }
 
 /// Inserts the number `n` at a byte offset, unless it is 0. Shortens the part before it, if the
@@ -45,8 +42,10 @@ pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     let (stem, extension) = name.as_bytes().split_at(at);
     let number = format!(" ({n})");
     let room = MAX_NAME.saturating_sub(number.len() + extension.len());
-    let kept =
-        str::from_utf8(stem).map_or(room.min(stem.len()), |stem| stem.floor_char_boundary(room));
+    let kept = match str::from_utf8(stem) {
+        Ok(text) => text.floor_char_boundary(room),
+        Err(_) => room.min(stem.len()),
+    };
     OsString::from_vec([&stem[..kept], number.as_bytes(), extension].concat())
 }
 
@@ -70,8 +69,12 @@ impl LatestNumbers {
     }
 
     pub(crate) fn set(&self, series: PathBuf, n: u64) {
+        if n == 0 {
+            return;
+        }
         let mut latest = self.0.lock();
-        if n > 0 && latest.insert(series, n).is_none() && latest.len() > Self::MAX {
+        latest.insert(series, n);
+        if latest.len() > Self::MAX {
             latest.clear();
         }
     }
@@ -97,8 +100,14 @@ fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
             bits = bit + 1;
         }
     }
-    for bit in (0..bits.saturating_sub(1)).rev() {
-        taken.extend(taken.last().map(|last| last | 1 << bit).filter(|n| is_taken(*n)));
+    let Some(mut highest) = taken.last().copied() else { return taken };
+
+    for bit in (0..bits - 1).rev() {
+        let candidate = highest | 1 << bit;
+        if is_taken(candidate) {
+            taken.push(candidate);
+            highest = candidate;
+        }
     }
     taken
 }

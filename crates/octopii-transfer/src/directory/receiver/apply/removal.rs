@@ -106,6 +106,7 @@ impl Removal {
             Arc::clone(&self.rules),
         );
         counting.is_counting = true;
+
         let mut count = removed;
         while let Some((_, outcome)) = counting.next() {
             count += u64::from(outcome.is_ok());
@@ -119,6 +120,7 @@ impl Removal {
                 return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
             }
         }
+
         self.pulse.check_running()?;
         view.check()?;
         Ok(Self { allowed: most.saturating_sub(removed), ..self })
@@ -140,6 +142,7 @@ impl Removal {
             if !self.pulse.work() {
                 return None;
             }
+
             let (path, removed) = match self.emptying.last_mut() {
                 Some(dir) => match dir.names.next() {
                     Some(name) => {
@@ -148,19 +151,9 @@ impl Removal {
                         (path, removed)
                     }
                     None => {
-                        let EmptiedDir { path: dir, before, stays, .. } = self.emptying.pop()?;
-                        if stays {
-                            self.restore_attributes(&dir, &before);
-                            self.sync_remaining(&dir);
-                            self.keep_parent();
-                            continue;
-                        }
-                        let removed = self.within_limit(&dir, &before);
-                        if !matches!(removed, Ok(true)) {
-                            self.restore_attributes(&dir, &before);
-                            self.sync_remaining(&dir);
-                        }
-                        (dir, removed)
+                        let EmptiedDir { path, before, stays, .. } = self.emptying.pop()?;
+                        let removed = self.leave(&path, &before, stays);
+                        (path, removed)
                     }
                 },
                 None => {
@@ -170,6 +163,7 @@ impl Removal {
                     (path, removed)
                 }
             };
+
             match removed {
                 Ok(true) => return Some((path, Ok(EntryOutcome::Removed))),
                 Ok(false) => {}
@@ -183,45 +177,88 @@ impl Removal {
     /// returns false. Keeps excluded entries and returns false.
     fn remove_or_enter(&mut self, path: &Path) -> io::Result<bool> {
         let status = self.base.status(path)?;
-        let found = status.attributes;
-        let is_directory = found.kind == EntryKind::Directory;
-        let below = path.strip_prefix(&self.staging.root).unwrap_or(path);
-        // A link can lead to the directory that the sender excludes.
-        let can_be_directory = is_directory || found.kind == EntryKind::Link;
-        let is_excluded = self.exclude.matches(below, is_directory)
-            || self.exclude.matches(below, can_be_directory);
-        let is_inner = !self.emptying.is_empty();
-        let is_protected =
-            || !self.is_counting && self.rules.protects(&self.base, path, &status, is_inner);
-        if is_excluded
-            || is_protected()
-            || is_directory && self.overlap.is_source(&*self.base, path, &found)
-        {
+        if self.must_stay(path, &status) {
             self.keep_parent();
             return Ok(false);
         }
-        if self.staging.is_in_use(path) {
-            self.keep_parent();
-            return Ok(false);
-        }
-        if !is_directory {
+
+        if status.attributes.kind != EntryKind::Directory {
             return self.within_limit(path, &status);
         }
+        self.enter(path, status)?;
+        Ok(false)
+    }
+
+    /// Returns whether an entry stays although the source lacks it.
+    fn must_stay(&self, path: &Path, status: &Status) -> bool {
+        let found = &status.attributes;
+        let is_directory = found.kind == EntryKind::Directory;
+
+        // A link can lead to the directory that the sender excludes.
+        let can_be_directory = is_directory || found.kind == EntryKind::Link;
+        let below = self.below_root(path);
+        let is_excluded = self.exclude.matches(below, is_directory)
+            || self.exclude.matches(below, can_be_directory);
+        if is_excluded {
+            return true;
+        }
+
+        let is_inner = !self.emptying.is_empty();
+        let is_protected =
+            !self.is_counting && self.rules.protects(&self.base, path, status, is_inner);
+        if is_protected {
+            return true;
+        }
+
+        let is_source = is_directory && self.overlap.is_source(&*self.base, path, found);
+        is_source || self.staging.is_in_use(path)
+    }
+
+    fn below_root<'a>(&self, path: &'a Path) -> &'a Path {
+        path.strip_prefix(&self.staging.root).unwrap_or(path)
+    }
+
+    /// Starts to empty a directory.
+    fn enter(&mut self, path: &Path, status: Status) -> io::Result<()> {
         if self.base.crosses_mount(path)? {
             return Err(io::ErrorKind::CrossesDevices.into());
         }
-        self.make_writable(path, &found)?;
-        let names = self.base.list(path).inspect_err(|_| self.restore_attributes(path, &status))?;
+
+        self.make_writable(path, &status.attributes)?;
+        let names = match self.base.list(path) {
+            Ok(names) => names,
+            Err(e) => {
+                self.restore_attributes(path, &status);
+                return Err(e);
+            }
+        };
         let names = match self.rules.conventions().order {
             Order::DirectoriesLast => {
                 Names::default().chain(in_removal_order(&self.base, path, names))
             }
             Order::ByName => names.chain(Vec::new()),
         };
-        let stays = self.exclude.is_searched(below);
-        let path = path.to_owned();
-        self.emptying.push(EmptiedDir { path, before: status, names, stays });
-        Ok(false)
+
+        let stays = self.exclude.is_searched(self.below_root(path));
+        self.emptying.push(EmptiedDir { path: path.to_owned(), before: status, names, stays });
+        Ok(())
+    }
+
+    /// Removes a directory after its last name, and returns true. A directory that stays gets its
+    /// attributes back.
+    fn leave(&mut self, path: &Path, before: &Status, stays: bool) -> io::Result<bool> {
+        let removed = if stays {
+            self.keep_parent();
+            Ok(false)
+        } else {
+            self.within_limit(path, before)
+        };
+
+        if !matches!(removed, Ok(true)) {
+            self.restore_attributes(path, before);
+            self.sync_remaining(path);
+        }
+        removed
     }
 
     /// Removes one entry and returns true, if the limit allows it. Other programs can add entries
@@ -232,13 +269,18 @@ impl Removal {
             EntryKind::Directory => self.base.remove_dir(path),
             _ => self.base.remove_file(path),
         };
-        let is_removed = match self.is_counting {
-            true => remove().map(|()| true)?,
-            false => self.rules.remove(path, found, &remove)?,
+
+        let is_removed = if self.is_counting {
+            remove()?;
+            true
+        } else {
+            self.rules.remove(path, found, &remove)?
         };
-        match is_removed {
-            true => self.allowed = allowed,
-            false => self.keep_parent(),
+
+        if is_removed {
+            self.allowed = allowed;
+        } else {
+            self.keep_parent();
         }
         Ok(is_removed)
     }
@@ -246,9 +288,13 @@ impl Removal {
     /// Makes the removals in a directory that stays durable, unless `finish` syncs the whole file
     /// system.
     fn sync_remaining(&mut self, dir: &Path) {
-        if self.syncs_each && self.failed_sync.is_none() {
-            self.failed_sync =
-                self.base.sync_entry(dir).err().filter(|e| e.kind() != io::ErrorKind::NotFound);
+        if !self.syncs_each || self.failed_sync.is_some() {
+            return;
+        }
+        if let Err(e) = self.base.sync_entry(dir)
+            && e.kind() != io::ErrorKind::NotFound
+        {
+            self.failed_sync = Some(e);
         }
     }
 
@@ -305,10 +351,14 @@ impl Removal {
                 outcomes.push((path, Err(why)));
             }
         }
+
         if !self.syncs_each {
             self.base.sync_file_system()?;
         }
-        self.failed_sync.map_or(Ok(outcomes), Err)
+        match self.failed_sync {
+            Some(error) => Err(error),
+            None => Ok(outcomes),
+        }
     }
 }
 
@@ -323,10 +373,11 @@ pub(crate) fn in_removal_order(
     names.sort_by_cached_key(|name| {
         let is_directory =
             base.attributes(&dir.join(name)).is_ok_and(|it| it.kind == EntryKind::Directory);
-        Reverse((
-            is_directory,
-            [name.as_encoded_bytes(), if is_directory { b"/" } else { b"" }].concat(),
-        ))
+        let mut key = name.as_encoded_bytes().to_vec();
+        if is_directory {
+            key.push(b'/');
+        }
+        Reverse((is_directory, key))
     });
     names
 }
@@ -336,10 +387,12 @@ pub(crate) fn in_removal_order(
 struct LimitReached;
 
 fn not_removed(error: io::Error) -> EntryFailure {
+    let is_over_limit = error.get_ref().is_some_and(|cause| cause.is::<LimitReached>());
+    if is_over_limit {
+        return EntryFailure::new(FailureReason::Limit, error.to_string());
+    }
+
     match error.kind() {
-        _ if error.get_ref().is_some_and(|cause| cause.is::<LimitReached>()) => {
-            EntryFailure::new(FailureReason::Limit, error.to_string())
-        }
         io::ErrorKind::CrossesDevices => EntryFailure::new(
             FailureReason::NameConflict,
             "another file system is mounted there: unmount it, or keep it elsewhere",

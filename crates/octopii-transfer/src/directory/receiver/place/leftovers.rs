@@ -35,45 +35,69 @@ impl Sweeper {
         let own = staging_name();
         let dir = vfs.canonicalize(dir)?;
         let base = &*vfs.open_dir(&dir)?;
-        let sweep_staging = |staging: &PathBuf| {
-            remove_complete_files(base, staging).map(|()| self.sweep(&dir.join(staging), &[]))
-        };
-        // An error in one directory must not affect the others.
-        let report = |path: &Path, swept: io::Result<()>| match swept {
-            Err(e) if e.kind() != io::ErrorKind::WouldBlock => {
-                tracing::warn!(dir = %dir.join(path).display(), "cannot clean up after an earlier transfer: {e}");
+
+        for root in base.list(Path::new(""))?.map(PathBuf::from) {
+            let is_interrupted = base.attributes(&root.join(&own)).is_ok();
+            if is_interrupted {
+                let swept = self.sweep_tree(base, &dir, &root, &own);
+                report(&dir.join(root), swept);
             }
-            _ => {}
-        };
-        for root in base
-            .list(Path::new(""))?
-            .map(PathBuf::from)
-            .filter(|root| base.attributes(&root.join(&own)).is_ok())
-        {
-            let swept = search(base, &root, |parent, found| {
-                let _held = self.opening.lock();
-                let _lock = base.lock_dir(&root)?;
-                if !found.files.is_empty() {
-                    with_write_access(base, parent, || remove_files(base, &found.files))?;
-                }
-                found
-                    .dirs
-                    .iter()
-                    .filter(|staging| staging.ends_with(&own))
-                    .try_for_each(sweep_staging)
-            });
-            report(&root, swept);
         }
+
         // Version 0.1.0 has its files beside the directories.
         for name in base.list(Path::new(BESIDE)).unwrap_or_default() {
             let hidden = Path::new(BESIDE).join(name);
             let lock = hidden.join("lock");
             let _held = self.opening.lock();
             if base.attributes(&lock).is_ok() {
-                report(&hidden, vfs.lock(&dir.join(lock)).and_then(|_lock| sweep_staging(&hidden)));
+                let swept = vfs
+                    .lock(&dir.join(lock))
+                    .and_then(|_lock| self.sweep_staging(base, &dir, &hidden));
+                report(&dir.join(hidden), swept);
             }
         }
         Ok(())
+    }
+
+    /// Cleans up the received directory `root`. Sweeps only the staging directories with the name
+    /// `own`.
+    fn sweep_tree(
+        &self,
+        base: &dyn VfsDir,
+        base_path: &Path,
+        root: &Path,
+        own: &str,
+    ) -> io::Result<()> {
+        search(base, root, |parent, found| {
+            let _held = self.opening.lock();
+            let _lock = base.lock_dir(root)?;
+
+            if !found.files.is_empty() {
+                with_write_access(base, parent, || remove_files(base, &found.files))?;
+            }
+            for staging in &found.dirs {
+                if staging.ends_with(own) {
+                    self.sweep_staging(base, base_path, staging)?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn sweep_staging(&self, base: &dyn VfsDir, base_path: &Path, staging: &Path) -> io::Result<()> {
+        remove_complete_files(base, staging)?;
+        self.sweep(&base_path.join(staging), &[]);
+        Ok(())
+    }
+}
+
+/// Only logs the error of a sweep, because one directory must not affect the others. A lock means
+/// that a transfer is running there.
+fn report(dir: &Path, swept: io::Result<()>) {
+    if let Err(e) = swept
+        && e.kind() != io::ErrorKind::WouldBlock
+    {
+        tracing::warn!(dir = %dir.display(), "cannot clean up after an earlier transfer: {e}");
     }
 }
 
@@ -103,24 +127,23 @@ pub(crate) fn search(
             let name = name.as_bytes();
             let is_directory =
                 base.attributes(&path).is_ok_and(|found| found.kind == EntryKind::Directory);
-            match (is_own_name(name), is_directory) {
-                (true, true) if name.starts_with(STAGING_PREFIX.as_bytes()) => {
-                    hidden.dirs.push(path);
-                }
-                (true, false) if name.ends_with(TEMPORARY_SUFFIX.as_bytes()) => {
-                    hidden.files.push(path);
-                }
-                (false, true) if path.as_os_str().len() <= MAX_NAME + 1 + MAX_DIRECTORY_PATH => {
+            if !is_own_name(name) {
+                let can_be_received = path.as_os_str().len() <= MAX_NAME + 1 + MAX_DIRECTORY_PATH;
+                if is_directory && can_be_received {
                     below.push(path);
                 }
-                _ => {}
+            } else if is_directory && name.starts_with(STAGING_PREFIX.as_bytes()) {
+                hidden.dirs.push(path);
+            } else if !is_directory && name.ends_with(TEMPORARY_SUFFIX.as_bytes()) {
+                hidden.files.push(path);
             }
         }
-        let is_locked =
-            |dir| base.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
-        if dir != root && !hidden.dirs.is_empty() && is_locked(&dir) {
+
+        // Another transfer can have this directory as its root.
+        if dir != root && !hidden.dirs.is_empty() && is_locked(base, &dir) {
             continue;
         }
+
         todo.append(&mut below);
         if !hidden.files.is_empty() || !hidden.dirs.is_empty() {
             base.enter_mount(&dir)?;
@@ -130,27 +153,38 @@ pub(crate) fn search(
     Ok(())
 }
 
+fn is_locked(base: &dyn VfsDir, dir: &Path) -> bool {
+    base.lock_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
+}
+
 /// Runs `change` while the owner can write to `dir`. Then restores its mode and time, and syncs it.
 pub(crate) fn with_write_access(
     base: &dyn VfsDir,
     dir: &Path,
     change: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    // The transfer has reported attributes that the file system refuses.
-    let set = |mode, time| {
-        base.set_attributes(dir, mode, time)
-            .or_else(|e| if is_refusal(&e) { Ok(()) } else { Err(e) })
-    };
     let before = base.attributes(dir)?;
     if before.mode & 0o700 != 0o700 {
-        set(before.mode | 0o700, None)?;
+        unless_refused(base.set_attributes(dir, before.mode | 0o700, None))?;
     }
+
+    // The directory gets its attributes back even if the change fails.
     let changed = change();
     let now = base.attributes(dir)?;
-    if (now.mode, now.modified) != (before.mode, before.modified) {
-        set(before.mode, Some(before.modified))?;
+    if now.mode != before.mode || now.modified != before.modified {
+        unless_refused(base.set_attributes(dir, before.mode, Some(before.modified)))?;
     }
-    changed.and_then(|()| base.sync_dir(dir))
+
+    changed?;
+    base.sync_dir(dir)
+}
+
+/// Ignores that the file system refuses attributes, because the transfer has reported that.
+fn unless_refused(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(e) if is_refusal(&e) => Ok(()),
+        other => other,
+    }
 }
 
 pub(crate) fn remove_files(base: &dyn VfsDir, files: &[PathBuf]) -> io::Result<()> {
@@ -161,7 +195,9 @@ pub(crate) fn remove_files(base: &dyn VfsDir, files: &[PathBuf]) -> io::Result<(
 pub(crate) fn remove_hidden_dir(base: &dyn VfsDir, dir: &Path) -> io::Result<()> {
     match if_present(base.remove_dir(dir)) {
         Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty => {
-            base.list(dir)?.try_for_each(|name| if_present(base.remove_file(&dir.join(name))))?;
+            for name in base.list(dir)? {
+                if_present(base.remove_file(&dir.join(name)))?;
+            }
             base.remove_dir(dir)
         }
         other => other,
@@ -171,9 +207,16 @@ pub(crate) fn remove_hidden_dir(base: &dyn VfsDir, dir: &Path) -> io::Result<()>
 /// Removes the complete files in a staging directory, but not the partial ones, which can be
 /// resumed.
 pub(crate) fn remove_complete_files(base: &dyn VfsDir, dir: &Path) -> io::Result<()> {
-    let is_complete = |name: &OsStr| {
-        name != "lock" && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p'))
-    };
-    let mut complete = if_present(base.list(dir))?.filter(|name| is_complete(name));
-    complete.try_for_each(|name| if_present(base.remove_file(&dir.join(name))))
+    for name in if_present(base.list(dir))? {
+        if is_complete(&name) {
+            if_present(base.remove_file(&dir.join(name)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a name in a staging directory is that of a small file, a large file or a chunk
+/// of packs.
+fn is_complete(name: &OsStr) -> bool {
+    name != "lock" && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p'))
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{OpenMode, Vfs};
+use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
 use super::owner::{Owner, WriteRequest};
 use crate::Digest;
@@ -42,21 +42,25 @@ impl<'a> Numbers<'a> {
     pub(crate) fn candidates(&self, claim: &WriteRequest) -> impl Iterator<Item = u64> {
         let file = self.path.as_ref().and_then(|path| self.vfs.open(path, OpenMode::Read).ok());
         let slots = file.as_ref().and_then(|file| file.len().ok()).unwrap_or(0) / SLOT as u64;
+
         let mut page = Vec::new();
         (0..=u64::from(u32::MAX)).filter(move |&n| {
             let Some(file) = &file else { return true };
             if n >= slots {
                 return true;
             }
+
             if n % PAGE == 0 {
                 page.resize((slots - n).min(PAGE) as usize * SLOT, 0);
                 if file.read_exact_at(&mut page, n * SLOT as u64).is_err() {
                     page.fill(0);
                 }
             }
+            let start = (n % PAGE) as usize * SLOT;
+            let Some(owner) = decode(&page[start..start + SLOT]) else { return true };
+
             let is_continued = !claim.is_fresh || n + CONTINUED >= slots;
-            let owner = decode(&page[(n % PAGE) as usize * SLOT..][..SLOT]);
-            owner.is_none_or(|owner| is_continued && owner.check_sender(claim).is_ok())
+            is_continued && owner.check_sender(claim).is_ok()
         })
     }
 
@@ -67,25 +71,36 @@ impl<'a> Numbers<'a> {
         if n == 0 {
             return;
         }
+
         let record = owner.encode();
         let mut slot = [&checksum(&[&record])[..], &[record.len() as u8], &record].concat();
         slot.resize(SLOT, 0);
-        let file = match self.vfs.open(path, OpenMode::ReadWrite) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let dir = path.parent().map_or(Ok(()), |dir| self.vfs.create_dir_all(dir));
-                dir.and_then(|()| self.vfs.open(path, OpenMode::CreateNew))
-            }
-            other => other,
-        };
-        if let Err(e) = file.and_then(|file| file.write_all_at(&slot, n * SLOT as u64)) {
+
+        let written =
+            self.open_or_create(path).and_then(|file| file.write_all_at(&slot, n * SLOT as u64));
+        if let Err(e) = written {
             tracing::debug!(path = %path.display(), "cannot add a numbered directory to its index: {e}");
         }
+    }
+
+    fn open_or_create(&self, path: &Path) -> io::Result<FileHandle> {
+        match self.vfs.open(path, OpenMode::ReadWrite) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            other => return other,
+        }
+        if let Some(dir) = path.parent() {
+            self.vfs.create_dir_all(dir)?;
+        }
+        self.vfs.open(path, OpenMode::CreateNew)
     }
 }
 
 fn decode(slot: &[u8]) -> Option<Owner> {
     let (expected, rest) = slot.split_first_chunk()?;
     let (len, rest) = rest.split_first()?;
-    let record = rest.get(..usize::from(*len)).filter(|record| checksum(&[record]) == *expected)?;
+    let record = rest.get(..usize::from(*len))?;
+    if checksum(&[record]) != *expected {
+        return None;
+    }
     Owner::decode(record).ok()
 }

@@ -99,19 +99,27 @@ impl Owner {
     /// Returns the record if it describes the directory at `path`, and not an earlier one with its
     /// name. Blocks.
     pub(crate) fn confirm(self, base: &dyn VfsDir, path: &Path) -> io::Result<Option<Self>> {
-        if let Some(created) = base.created(path)?.filter(|at| *at != Timestamp::default())
-            && self.has_creation_time()
-        {
+        let created = base.created(path)?.unwrap_or_default();
+        if created != Timestamp::default() && self.has_creation_time() {
             return Ok((created == self.created).then_some(self));
         }
+
         let is_in_progress = !self.complete && base.attributes(&path.join(staging_name())).is_ok();
-        if is_in_progress
-            || samples(base, path, SEARCHED).iter().any(|found| self.samples.contains(found))
-        {
+        if is_in_progress {
             return Ok(Some(self));
         }
-        Ok((base.attributes(path)?.id.1 == self.inode)
-            .then_some(Self { is_doubtful: true, ..self }))
+
+        let found = samples(base, path, SEARCHED);
+        if found.iter().any(|sample| self.samples.contains(sample)) {
+            return Ok(Some(self));
+        }
+
+        // Many file systems use an inode again, so it is weak evidence.
+        let (_, inode) = base.attributes(path)?.id;
+        if inode != self.inode {
+            return Ok(None);
+        }
+        Ok(Some(Self { is_doubtful: true, ..self }))
     }
 
     /// Checks that the sender may update the directory. The source must be the same, and the sender
@@ -121,15 +129,17 @@ impl Owner {
         if !is_trusted {
             return Err("it came from another node");
         }
+
         let has_origins = self.origin.is_known() && claim.origin.is_known();
         if has_origins && !self.origin.is_same_machine(&claim.origin) {
             return Err("it came from another machine");
         }
-        match self.source == claim.source || (has_origins && self.origin.path == claim.origin.path)
-        {
-            true => Ok(()),
-            false => Err("it came from another source"),
+
+        let has_same_path = has_origins && self.origin.path == claim.origin.path;
+        if self.source != claim.source && !has_same_path {
+            return Err("it came from another source");
         }
+        Ok(())
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -181,13 +191,18 @@ impl Owner {
 /// evidence, and has no sample.
 fn samples(base: &dyn VfsDir, dir: &Path, count: usize) -> Vec<u64> {
     let names = base.list(dir).unwrap_or_default().filter(|name| !is_own_name(name.as_bytes()));
-    let sample = |path: &Path| {
-        let found =
-            base.attributes(path).ok().filter(|found| found.modified != Timestamp::default())?;
-        let mut bytes = [path.as_os_str().as_bytes(), &found.len.to_le_bytes()].concat();
-        put_time(&mut bytes, found.modified);
-        Digest::of(&bytes).0.first_chunk().copied().map(u64::from_le_bytes)
-    };
     let paths = std::iter::once(dir.to_owned()).chain(names.map(|name| dir.join(name)));
-    paths.take(count).filter_map(|path| sample(&path)).collect()
+    paths.take(count).filter_map(|path| sample(base, &path)).collect()
+}
+
+/// Returns a hash of the name, the size and the time of an entry.
+fn sample(base: &dyn VfsDir, path: &Path) -> Option<u64> {
+    let found = base.attributes(path).ok()?;
+    if found.modified == Timestamp::default() {
+        return None;
+    }
+
+    let mut bytes = [path.as_os_str().as_bytes(), &found.len.to_le_bytes()].concat();
+    put_time(&mut bytes, found.modified);
+    Digest::of(&bytes).0.first_chunk().copied().map(u64::from_le_bytes)
 }

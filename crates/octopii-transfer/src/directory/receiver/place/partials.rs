@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs, staging_name};
+use octopii_vfs::{DirHandle, EntryKind, OpenMode, Status, Vfs, staging_name};
 use parking_lot::Mutex;
 
 use crate::directory::receiver::requested::HIDDEN_NAME_START;
@@ -95,20 +95,15 @@ impl Partials {
         if !self.is_unfinished(own, name) {
             self.reopen_complete(own, name, &complete);
         }
-        self.unfinished
-            .lock()
-            .insert(complete, Unfinished { dir: own.clone(), name: name.clone() });
+        let file = Unfinished { dir: own.clone(), name: name.clone() };
+        self.unfinished.lock().insert(complete, file);
         if self.vfs.metadata(&name.file_in(&own.absolute)).is_ok() {
             return;
         }
 
         for dir in &self.dirs_beside(own) {
             for earlier in [name, by_key] {
-                let moved = earlier.lock_in(&*self.vfs, dir).and_then(|_lock| {
-                    self.vfs.rename(&earlier.journal_in(dir), &name.journal_in(&own.absolute))?;
-                    self.vfs.rename(&earlier.file_in(dir), &name.file_in(&own.absolute))
-                });
-                match moved {
+                match self.take_over(dir, earlier, own, name) {
                     Ok(()) => return,
                     Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                     Err(e) => {
@@ -119,17 +114,32 @@ impl Partials {
         }
     }
 
+    /// Moves the partial file `earlier` and its journal from `dir` to `own`. Fails if a running
+    /// transfer has it.
+    fn take_over(
+        &self,
+        dir: &Path,
+        earlier: &PartialName,
+        own: &StagingDir,
+        name: &PartialName,
+    ) -> io::Result<()> {
+        let _lock = earlier.lock_in(&*self.vfs, dir)?;
+        self.vfs.rename(&earlier.journal_in(dir), &name.journal_in(&own.absolute))?;
+        self.vfs.rename(&earlier.file_in(dir), &name.file_in(&own.absolute))
+    }
+
     /// Turns the complete file that a killed process has left beside its journal into the partial
     /// file again. Its name begins like that of `complete`.
     fn reopen_complete(&self, own: &StagingDir, name: &PartialName, complete: &Path) {
         if !self.has_only_journal(own, name) {
             return;
         }
+
         let start = &complete.file_name().unwrap_or_default().as_bytes()[..HIDDEN_NAME_START];
         let mut names = self.base.list(&own.path).unwrap_or_default();
-        if let Some(found) = names.find(|found| found.as_bytes().starts_with(start))
-            && let Err(e) = self.vfs.rename(&own.absolute.join(found), &name.file_in(&own.absolute))
-        {
+        let Some(found) = names.find(|found| found.as_bytes().starts_with(start)) else { return };
+
+        if let Err(e) = self.vfs.rename(&own.absolute.join(found), &name.file_in(&own.absolute)) {
             tracing::debug!(dir = %own.absolute.display(), "cannot continue a complete file: {e}");
         }
     }
@@ -154,24 +164,27 @@ impl Partials {
         let user = staging_name();
         // Any user can choose the name. The owner is compared with a directory, because network
         // file systems map users.
-        let owner_of = |path: &Path| match self.base.status(path) {
-            Ok(found) if found.attributes.kind == EntryKind::Directory => {
-                Some(found.owner.map(|(uid, _)| uid))
-            }
-            _ => None,
-        };
-        let Some(owner) = owner_of(own) else { return Vec::new() };
+        let Some(own_status) = self.directory_status(own) else { return Vec::new() };
+        let uid = |status: Status| status.owner.map(|(uid, _)| uid);
 
         let mut found = Vec::new();
         for name in self.base.list(own.parent().unwrap_or(own)).unwrap_or_default() {
             let is_of_user =
                 matches!(name.as_bytes().strip_prefix(user.as_bytes()), Some([] | [b'-', ..]));
             let path = own.with_file_name(&name);
-            if is_of_user && path != own && owner_of(&path) == Some(owner) {
+            if is_of_user
+                && path != own
+                && let Some(status) = self.directory_status(&path)
+                && uid(status) == uid(own_status)
+            {
                 found.push(name);
             }
         }
         found
+    }
+
+    fn directory_status(&self, path: &Path) -> Option<Status> {
+        self.base.status(path).ok().filter(|found| found.attributes.kind == EntryKind::Directory)
     }
 
     /// Removes the journal of a large file that has left its hidden path `complete`. Does nothing
@@ -192,11 +205,16 @@ impl Partials {
             if !self.has_only_journal(&dir, &name) {
                 continue;
             }
+
             let file = name.file_in(&dir.absolute);
             let journal = name.journal_in(&dir.absolute);
             let complete = dir.absolute.join(complete.file_name().unwrap_or_default());
-            let kept = self.vfs.rename(&complete, &file);
-            if let Err(e) = kept.or_else(|_| if_present(self.vfs.remove_file(&journal))) {
+            if self.vfs.rename(&complete, &file).is_ok() {
+                continue;
+            }
+
+            // A journal without its file is of no use.
+            if let Err(e) = if_present(self.vfs.remove_file(&journal)) {
                 tracing::debug!(dir = %dir.absolute.display(), "cannot remove a journal: {e}");
             }
         }
@@ -224,10 +242,10 @@ impl Partials {
         };
         let mut partials = BTreeSet::new();
         for name in if_present(self.base.list(&dir.path))? {
-            match PartialName::parse(&name) {
-                Some(partial) => drop(partials.insert(partial)),
-                None if is_abandoned => if_present(self.base.remove_file(&dir.path.join(name)))?,
-                None => {}
+            if let Some(partial) = PartialName::parse(&name) {
+                partials.insert(partial);
+            } else if is_abandoned {
+                if_present(self.base.remove_file(&dir.path.join(name)))?;
             }
         }
         for name in &partials {
@@ -267,6 +285,7 @@ impl Partials {
         if stays {
             return Ok(());
         }
+
         if_present(self.base.remove_file(&journal))?;
         if_present(self.base.remove_file(&name.file_in(&dir.path)))
     }

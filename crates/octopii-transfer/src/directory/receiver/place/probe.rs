@@ -56,25 +56,29 @@ impl Probe {
     pub(crate) fn is_same_time(&self, path: &Path, found: Timestamp, wanted: Timestamp) -> bool {
         let found = nanoseconds(found);
         let wanted = nanoseconds(wanted);
-        let matches = |step: i128, start: Option<i128>| {
-            found % step == 0 && (found - wanted.max(start.unwrap_or(wanted))).abs() < step
-        };
-        if found == wanted
-            || !matches(step_of(found), Some(found).filter(|found| *found <= LATEST_START))
-        {
-            return found == wanted;
+        if found == wanted {
+            return true;
         }
+
+        // A probe writes a file, so first rule out what no file system can have made of the time.
+        let possible_start = (found <= LATEST_START).then_some(found);
+        if !is_stored_as(wanted, found, step_of(found), possible_start) {
+            return false;
+        }
+
         match self.properties(path) {
-            Some(Properties { step, start, .. }) => matches(step, start),
-            // A dry run cannot write. A file system with fine times shows them in the creation
-            // time.
-            None => {
-                self.is_dry_run
-                    && self
-                        .base
-                        .created(path)
-                        .is_ok_and(|at| at.is_none_or(|at| at.nanoseconds % 100 == 0))
-            }
+            Some(Properties { step, start, .. }) => is_stored_as(wanted, found, step, start),
+            // A dry run cannot write, so it has to guess.
+            None => self.is_dry_run && self.may_have_coarse_times(path),
+        }
+    }
+
+    /// A file system with fine times shows them in the creation time.
+    fn may_have_coarse_times(&self, path: &Path) -> bool {
+        match self.base.created(path) {
+            Ok(Some(created)) => created.nanoseconds % 100 == 0,
+            Ok(None) => true,
+            Err(_) => false,
         }
     }
 
@@ -84,8 +88,9 @@ impl Probe {
         if similar.in_case && folds_case() {
             return true;
         }
-        (similar.in_form || (similar.in_both && folds_case()))
-            && self.unnoticed(path, || self.folds_form(path))
+
+        let depends_on_form = similar.in_form || (similar.in_both && folds_case());
+        depends_on_form && self.unnoticed(path, || self.folds_form(path))
     }
 
     /// Runs a probe, and gives the directory its time back. A later comparison would take the new
@@ -94,10 +99,13 @@ impl Probe {
         let dir = beside.parent().unwrap_or(beside);
         let before = self.base.attributes(dir);
         let found = probe();
-        if !self.is_dry_run
-            && let Err(e) =
-                before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified))
-        {
+        if self.is_dry_run {
+            return found;
+        }
+
+        let restored =
+            before.and_then(|before| self.base.open_inode(dir)?.set_modified(before.modified));
+        if let Err(e) = restored {
             tracing::debug!("a probe has changed the time of a directory: {e}");
         }
         found
@@ -138,28 +146,32 @@ impl Probe {
     fn measure(&self, beside: &Path) -> io::Result<Properties> {
         let at = self.staging.beside(beside);
         drop(self.base.open(&at, OpenMode::CreateNew)?);
-        let stored = |time: i128| match self.base.set_attributes(
-            &at,
-            0o600,
-            Some(Timestamp::from_nanos(time)),
-        ) {
-            Err(e) if !is_refusal(&e) => Err(e),
-            // The file system can have refused only the mode.
-            _ => Ok(nanoseconds(self.base.attributes(&at)?.modified)),
-        };
+
+        // The hidden file is removed before an error of these times is returned.
         let fine = 1_000_000_001 * SECOND + 123_456_789;
-        let times = stored(fine).and_then(|fine| Ok((fine, stored(0)?)));
+        let times =
+            self.store_time(&at, fine).and_then(|rounded| Ok((rounded, self.store_time(&at, 0)?)));
         let upper = at.with_file_name(at.file_name().unwrap_or_default().to_ascii_uppercase());
         let folds_case = self.base.attributes(&upper).is_ok();
         self.base.remove_file(&at)?;
+
         let (rounded, earliest) = times?;
-        let step =
-            Some(step_of(rounded)).filter(|step| (rounded - fine).abs() < *step).unwrap_or(1);
-        Ok(Properties {
-            step,
-            start: (1..=LATEST_START).contains(&earliest).then_some(earliest),
-            folds_case,
-        })
+        let is_rounded = (rounded - fine).abs() < step_of(rounded);
+        let step = if is_rounded { step_of(rounded) } else { 1 };
+        let start = (1..=LATEST_START).contains(&earliest).then_some(earliest);
+        Ok(Properties { step, start, folds_case })
+    }
+
+    /// Gives a file this `time`, and returns what the file system has made of it.
+    fn store_time(&self, path: &Path, time: i128) -> io::Result<i128> {
+        let set = self.base.set_attributes(path, 0o600, Some(Timestamp::from_nanos(time)));
+        // The file system can have refused only the mode.
+        if let Err(e) = set
+            && !is_refusal(&e)
+        {
+            return Err(e);
+        }
+        Ok(nanoseconds(self.base.attributes(path)?.modified))
     }
 }
 
@@ -200,6 +212,13 @@ impl SimilarNames {
         let form: String = name.nfd().collect();
         Similar { in_case, in_form: is_known(1, &form), in_both: is_known(2, &form.to_lowercase()) }
     }
+}
+
+/// Returns whether a file system can store the time `wanted` as `found`, if it has the resolution
+/// `step` and no times before `start`.
+fn is_stored_as(wanted: i128, found: i128, step: i128, start: Option<i128>) -> bool {
+    let in_range = wanted.max(start.unwrap_or(wanted));
+    found % step == 0 && (found - in_range).abs() < step
 }
 
 /// Returns the coarsest resolution that can have produced this time.

@@ -70,22 +70,31 @@ impl Record {
             self.base.note(&self.name).ok().flatten().and_then(|note| Owner::decode(&note).ok());
         self.has_note = note.is_some();
         let in_state = self.in_state.as_ref().and_then(|dir| self.read(dir));
-        for owner in
-            [in_state, note, self.read(&self.base_path.join(self.beside()))].into_iter().flatten()
-        {
+        let beside = self.read(&self.base_path.join(self.beside()));
+
+        for owner in [in_state, note, beside].into_iter().flatten() {
             if let Some(owner) = owner.confirm(&*self.base, &self.name)? {
                 return Ok(Some(owner));
             }
         }
-        // The parent can have moved. Only inode and creation time together prove that.
+        self.find_under_other_parent()
+    }
+
+    /// The parent can have moved. Only inode and creation time together prove that.
+    fn find_under_other_parent(&self) -> io::Result<Option<Owner>> {
         let Some(same_name) = self.in_state.as_ref().and_then(|dir| dir.parent()) else {
             return Ok(None);
         };
-        let found = (self.base.attributes(&self.name)?.id.1, self.base.created(&self.name)?);
-        let others = self.vfs.read_dir(same_name).unwrap_or_default();
-        let mut others = others.iter().filter_map(|entry| self.read(&same_name.join(&entry.name)));
-        Ok(others
-            .find(|owner| owner.has_creation_time() && (owner.inode, Some(owner.created)) == found))
+        let (_, inode) = self.base.attributes(&self.name)?.id;
+        let created = self.base.created(&self.name)?;
+
+        for entry in self.vfs.read_dir(same_name).unwrap_or_default() {
+            let Some(owner) = self.read(&same_name.join(&entry.name)) else { continue };
+            if owner.has_creation_time() && owner.inode == inode && Some(owner.created) == created {
+                return Ok(Some(owner));
+            }
+        }
+        Ok(None)
     }
 
     fn read(&self, dir: &Path) -> Option<Owner> {
@@ -100,15 +109,19 @@ impl Record {
     /// receiver has created the directory. Errors only lose this evidence; [`write`](Self::write)
     /// reports them.
     pub(crate) fn announce(&self) {
-        let prepare = |dir: &Path| {
-            create_dir_all_durable(&*self.vfs, dir)?;
-            match self.vfs.remove_file(&dir.join(FILE)) {
-                Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-                removed => removed.and_then(|()| self.vfs.sync_dir(dir)),
+        for dir in self.dirs() {
+            if self.prepare_empty(&dir).is_ok() {
+                return;
             }
-        };
-        if !self.dirs().any(|dir| prepare(&dir).is_ok()) {
-            tracing::debug!(name = %self.name.display(), "cannot announce a new directory");
+        }
+        tracing::debug!(name = %self.name.display(), "cannot announce a new directory");
+    }
+
+    fn prepare_empty(&self, dir: &Path) -> io::Result<()> {
+        create_dir_all_durable(&*self.vfs, dir)?;
+        match self.vfs.remove_file(&dir.join(FILE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| self.vfs.sync_dir(dir)),
         }
     }
 
@@ -120,51 +133,64 @@ impl Record {
     /// Stores the record in the first place that takes it. Durable when this returns.
     pub(crate) fn write(&mut self, owner: &Owner) -> io::Result<()> {
         let bytes = owner.encode();
-        let write = |dir: &Path| {
-            create_dir_all_durable(&*self.vfs, dir)?;
-            write_file_durable(&*self.vfs, &dir.join(FILE), &bytes)
-        };
-        let set_note = |note| {
-            with_write_access(&*self.base, &self.name, || self.base.set_note(&self.name, note))
-        };
         self.is_beside = false;
+
         if let Some(dir) = &self.in_state {
-            match write(dir) {
-                Ok(()) if std::mem::take(&mut self.has_note) => return set_note(None),
-                Ok(()) => return Ok(()),
+            match self.write_in(dir, &bytes) {
+                Ok(()) => return self.remove_note(),
                 Err(e) => {
                     tracing::warn!(dir = %dir.display(), "cannot record the source of a directory: {e}");
                 }
             }
         }
-        if set_note(Some(&bytes)).is_ok() {
+
+        if self.set_note(Some(&bytes)).is_ok() {
             self.has_note = true;
             return Ok(());
         }
+
         self.is_beside = true;
-        write(&self.base_path.join(self.beside()))
+        self.write_in(&self.base_path.join(self.beside()), &bytes)
+    }
+
+    fn write_in(&self, dir: &Path, record: &[u8]) -> io::Result<()> {
+        create_dir_all_durable(&*self.vfs, dir)?;
+        write_file_durable(&*self.vfs, &dir.join(FILE), record)
+    }
+
+    fn set_note(&self, note: Option<&[u8]>) -> io::Result<()> {
+        with_write_access(&*self.base, &self.name, || self.base.set_note(&self.name, note))
+    }
+
+    fn remove_note(&mut self) -> io::Result<()> {
+        if !self.has_note {
+            return Ok(());
+        }
+        self.has_note = false;
+        self.set_note(None)
     }
 
     /// Removes the place beside the directory with all its files, unless the record needs it.
     pub(crate) fn remove_beside(&self) -> io::Result<()> {
+        use io::ErrorKind::{DirectoryNotEmpty, NotFound};
         let beside = self.beside();
         if self.base.attributes(&beside).is_err() {
             return Ok(());
         }
+
         if self.is_beside {
-            let mut unneeded = self.base.list(&beside)?.filter(|name| name != FILE);
-            return unneeded.try_for_each(|name| self.base.remove_file(&beside.join(name)));
-        }
-        remove_hidden_dir(&*self.base, &beside)?;
-        match self.base.remove_dir(Path::new(BESIDE)) {
-            Err(e)
-                if matches!(
-                    e.kind(),
-                    io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound
-                ) =>
-            {
-                Ok(())
+            for name in self.base.list(&beside)? {
+                if name != FILE {
+                    self.base.remove_file(&beside.join(name))?;
+                }
             }
+            return Ok(());
+        }
+
+        remove_hidden_dir(&*self.base, &beside)?;
+        // The places of other directories can remain.
+        match self.base.remove_dir(Path::new(BESIDE)) {
+            Err(e) if matches!(e.kind(), DirectoryNotEmpty | NotFound) => Ok(()),
             other => other,
         }
     }

@@ -92,27 +92,24 @@ impl Staging {
         is_mirror: bool,
     ) -> Self {
         let exists = |name: &String| base.attributes(&root.join(name)).is_ok();
-        let mut shared_names = Vec::new();
-        if let RootKind::Shared(shared) = &kind {
-            // A transfer with another root does not see the lock, but can write to the same
-            // subdirectory.
-            let (device, inode) = base.attributes(root).map_or((0, 0), |found| found.id);
-            let key = [u64::from(shared.key()), device, inode].map(u64::to_le_bytes);
-            let start =
-                format!("{}-{}-", staging_name(), &Digest::of(key.as_flattened()).to_string()[..8]);
-            shared_names.extend((0..SHARED_NAMES).map(|number| format!("{start}{number}")));
-        }
+        let mut shared_names = match &kind {
+            RootKind::Shared(shared) => names_in_shared_root(base, root, shared.key()),
+            RootKind::Recorded | RootKind::Unrecorded => Vec::new(),
+        };
         shared_names.sort_by_cached_key(|name| !exists(name));
+
         let ttl = service.options.partial_file_ttl;
         let retention = match &kind {
             RootKind::Shared(shared) if shared.requests_files() => Retention::Partials(ttl),
             RootKind::Shared(_) => Retention::Everything,
             RootKind::Recorded | RootKind::Unrecorded => Retention::Foreign(ttl),
         };
+        let was_interrupted =
+            is_incomplete == Some(true) || exists(shared_names.first().unwrap_or(&staging_name()));
+
         Self {
             partials: Partials::new(Arc::clone(&service.vfs), Arc::clone(base), retention),
-            was_interrupted: is_incomplete == Some(true)
-                || exists(shared_names.first().unwrap_or(&staging_name())),
+            was_interrupted,
             has_record: is_incomplete.is_some(),
             base: Arc::clone(base),
             base_path: base_path.to_owned(),
@@ -159,9 +156,12 @@ impl Staging {
         let base = &*self.base;
         let dir = self.root.join(name);
         let id = || base.attributes(&dir).ok().map(|found| found.id);
-        match with_write_access(base, &self.root, || base.create_dir(&dir)) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists && id().is_none() => return Err(e),
-            _ => {}
+        let created = with_write_access(base, &self.root, || base.create_dir(&dir));
+        if let Err(e) = created
+            && e.kind() != io::ErrorKind::AlreadyExists
+            && id().is_none()
+        {
+            return Err(e);
         }
 
         // The previous holder removes the directory before it lets go.
@@ -177,7 +177,11 @@ impl Staging {
 
     /// Enters the mount of an existing directory. Returns whether it begins another file system.
     pub(crate) fn enter(&self, dir: &Path) -> io::Result<bool> {
-        Ok(self.base.enter_mount(dir)? && self.state.lock().mounts.insert(dir.to_owned()))
+        if !self.base.enter_mount(dir)? {
+            return Ok(false);
+        }
+        let is_new = self.state.lock().mounts.insert(dir.to_owned());
+        Ok(is_new)
     }
 
     /// Returns the directory that begins the file system of `path`, if that is not the one of the
@@ -213,9 +217,13 @@ impl Staging {
         // Other threads wait, because the staging directory shows after a crash that hidden files
         // can be left.
         self.begun.call_once(|| self.begin());
-        let (start, dot) =
-            if self.kind.is_shared() { (self.name(), ".") } else { (TEMPORARY_PREFIX, "") };
-        path.with_file_name(format!("{start}{dot}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
+
+        let start = if self.kind.is_shared() {
+            format!("{}.", self.name())
+        } else {
+            TEMPORARY_PREFIX.to_owned()
+        };
+        path.with_file_name(format!("{start}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
     }
 
     /// Returns the path of a large file that has arrived.
@@ -224,8 +232,11 @@ impl Staging {
     }
 
     fn staging_dir_of(&self, file: &Path) -> StagingDir {
-        let dir = self.dir_for(file).map(|dir| dir.join(self.name()));
-        self.locate(dir.or_else(|| self.earlier.clone()).unwrap_or_default())
+        let path = match self.dir_for(file) {
+            Some(dir) => dir.join(self.name()),
+            None => self.earlier.clone().unwrap_or_default(),
+        };
+        self.locate(path)
     }
 
     fn locate(&self, path: PathBuf) -> StagingDir {
@@ -318,19 +329,21 @@ impl Staging {
         if state.has_ended {
             return Err(io::ErrorKind::Interrupted.into());
         }
+
         // Each time, because another transfer removes the directory if it finds it empty.
-        match self.base.create_dir(&dir.join(self.name())) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-            _ => {}
+        if let Err(e) = self.base.create_dir(&dir.join(self.name()))
+            && e.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(e);
         }
-        if state.dirs.insert(dir.to_owned()) {
-            // A power cut could otherwise keep hidden files and lose the only sign that they exist.
-            if dir == self.root && !self.has_record {
-                match self.base.sync_dir(dir) {
-                    // A root that this user cannot read cannot be searched either.
-                    Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
-                    synced => synced?,
-                }
+
+        let is_first = state.dirs.insert(dir.to_owned());
+        // A power cut could otherwise keep hidden files and lose the only sign that they exist.
+        if is_first && dir == self.root && !self.has_record {
+            match self.base.sync_dir(dir) {
+                // A root that this user cannot read cannot be searched either.
+                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
+                synced => synced?,
             }
         }
         Ok(())
@@ -354,8 +367,12 @@ impl Staging {
         }
 
         let is_staged = dir != self.root && self.state.lock().dirs.contains(dir);
+        if !is_staged {
+            return;
+        }
         // After an error, `finish` tries again and reports it.
-        if is_staged && self.clear(&dir.join(self.name())).is_ok_and(|is_gone| is_gone) {
+        let is_gone = self.clear(&dir.join(self.name())).unwrap_or(false);
+        if is_gone {
             self.state.lock().dirs.remove(dir);
         }
     }
@@ -366,6 +383,7 @@ impl Staging {
         if let Some(partial) = PartialName::parse(name) {
             return self.partials.clear_single(&self.locate(dir.to_owned()), &partial);
         }
+
         // `finish` searches for the own directories of another root. It passes over those of a
         // transfer into a subdirectory.
         let is_searched = !self.kind.is_shared() && *name == *staging_name();
@@ -378,14 +396,17 @@ impl Staging {
         if self.was_interrupted || self.name.get().is_some() {
             own_suffix = name.as_bytes().strip_prefix(self.name().as_bytes());
         }
-        match own_suffix {
-            Some([]) => drop(self.state.lock().dirs.insert(dir.to_owned())),
-            Some([b'.', ..]) if self.was_interrupted => self.base.remove_file(&path)?,
-            _ if self.base.attributes(&path)?.kind == EntryKind::Directory => {
-                self.clear(&path)?;
-            }
-            _ if self.partials.is_expired_small_file(&path) => self.base.remove_file(&path)?,
-            _ => {}
+        let is_own_staging_dir = matches!(own_suffix, Some([]));
+        let is_own_small_file = matches!(own_suffix, Some([b'.', ..]));
+
+        if is_own_staging_dir {
+            self.state.lock().dirs.insert(dir.to_owned());
+        } else if is_own_small_file && self.was_interrupted {
+            self.base.remove_file(&path)?;
+        } else if self.base.attributes(&path)?.kind == EntryKind::Directory {
+            self.clear(&path)?;
+        } else if self.partials.is_expired_small_file(&path) {
+            self.base.remove_file(&path)?;
         }
         Ok(())
     }
@@ -403,20 +424,32 @@ impl Staging {
         let base = &*self.base;
         let dirs = self.end();
         self.partials.keep_unfinished();
-        self.earlier.iter().try_for_each(|dir| remove_complete_files(base, dir))?;
+        if let Some(earlier) = &self.earlier {
+            remove_complete_files(base, earlier)?;
+        }
+
         // Without a record, the staging directory of the root must outlast the removed files on the
         // disk.
-        let is_synced = || base.is_file_system_sync_reliable() && base.sync_file_system().is_ok();
         let has_written = self.state.lock().count > 0;
-        let mut has_files = has_written && !self.has_record && !is_synced();
+        let mut has_files = false;
+        if has_written && !self.has_record {
+            let is_synced = base.is_file_system_sync_reliable() && base.sync_file_system().is_ok();
+            has_files = !is_synced;
+        }
+
         // The root comes last.
         for dir in dirs.iter().rev() {
             let staging = dir.join(self.name());
             remove_complete_files(base, &staging)?;
-            if *dir != self.root || !(has_files || keeps_root || self.was_interrupted) {
-                has_files |= with_write_access(base, dir, || base.remove_dir(&staging)).is_err();
+            let must_stay = *dir == self.root && (has_files || keeps_root || self.was_interrupted);
+            if must_stay {
+                continue;
             }
+            // Partial files keep the directory.
+            let removed = with_write_access(base, dir, || base.remove_dir(&staging));
+            has_files |= removed.is_err();
         }
+
         self.lock.lock().take();
         Ok(())
     }
@@ -481,6 +514,18 @@ impl Staging {
         state.has_ended = true;
         std::mem::take(&mut state.dirs)
     }
+}
+
+/// Returns the names that the staging directories of the source with this `key` can have in a
+/// shared root.
+fn names_in_shared_root(base: &DirHandle, root: &Path, key: u32) -> Vec<String> {
+    // A transfer with another root does not see the lock, but can write to the same subdirectory.
+    let (device, inode) = base.attributes(root).map_or((0, 0), |found| found.id);
+    let key = [u64::from(key), device, inode].map(u64::to_le_bytes);
+    let hash = Digest::of(key.as_flattened()).to_string();
+
+    let start = format!("{}-{}-", staging_name(), &hash[..8]);
+    (0..SHARED_NAMES).map(|number| format!("{start}{number}")).collect()
 }
 
 /// Returns the name of a chunk of packs.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, ExtendedAttributes, SpecialFile, Status};
 
-use super::snapshots::Snapshots;
+use super::snapshots::{Search, Snapshots};
 use super::trials::{is_like_new, is_needed_copy};
 use super::{Action, Conventions, Decision, EntryPlace, Node, Rules};
 use crate::FailureReason;
@@ -115,6 +115,7 @@ impl Mirror {
         let path = &place.listed.path;
         let mut metadata = Metadata::new(place.archive, path, stated, None);
         metadata.mode = (self.file_mode)(metadata.mode);
+
         let found = place.found()?;
         let found_kind = found.map(|found| found.attributes.kind);
         let mut kept = None;
@@ -127,29 +128,9 @@ impl Mirror {
         if kept.is_some() {
             self.snapshots.note_match();
         }
+
         let mut search = self.snapshots.search(&self.originals);
-        let replace = move || {
-            if found_kind == Some(EntryKind::File)
-                && let Some(archived) = &metadata.archived
-            {
-                archived.advise_of_acls(
-                    path,
-                    &place.base().extended_attributes(path).unwrap_or_default(),
-                );
-            }
-            // A link would need the name at once, but a directory stays until its replacement has
-            // arrived.
-            if found_kind != Some(EntryKind::Directory)
-                && let Some(link) = search.next_link(place, &metadata)
-            {
-                return link;
-            }
-            Action::Request {
-                metadata: metadata.clone(),
-                basis: search.basis.take(),
-                layout: Layout::OfSource,
-            }
-        };
+        let replace = move || next_replacement(place, found_kind, &metadata, &mut search);
         Ok(Box::new(KeepOrReplace::new(kept, replace)))
     }
 
@@ -159,6 +140,7 @@ impl Mirror {
         let metadata = inode
             .clone()
             .map(|inode| Metadata::new(place.archive, path, Stated::of_inode(inode), None));
+
         let mut kept = None;
         if let Some(found) = place.found()?
             && is_node(place, &found, &node)?
@@ -168,6 +150,7 @@ impl Mirror {
                 None => Some(Kept::default()),
             };
         }
+
         let replace = move || Action::Create { node: node.clone(), metadata: metadata.clone() };
         Ok(Box::new(KeepOrReplace::new(kept, replace)))
     }
@@ -181,21 +164,28 @@ impl Mirror {
             if found.attributes.mode == wanted.mode && has_time(place, found, wanted) {
                 return Some(Kept::default());
             }
-            return (!has_other_names)
-                .then(|| Kept { correction: Some(wanted.clone()), before: None });
+            if has_other_names {
+                return None;
+            }
+            return Some(Kept { correction: Some(wanted.clone()), before: None });
         };
+
         let attributes = place.base().extended_attributes(path).ok();
         let is_current = attributes.as_ref().is_some_and(|all| archived.matches(found, all));
         if !has_other_names {
             let correction = (!is_current).then(|| wanted.clone());
             return Some(Kept { correction, before: attributes.map(|all| (*found, all)) });
         }
+
         // A new file would be no better if this user or this file system cannot set what differs.
-        let is_final = || match self.open.dry_run {
-            true => attributes.is_some_and(|all| !archived.corrects(found, &all)),
-            false => is_like_new(place.root, path, found, archived).unwrap_or(false),
+        let is_good_enough = if is_current {
+            true
+        } else if self.open.dry_run {
+            attributes.is_some_and(|all| !archived.corrects(found, &all))
+        } else {
+            is_like_new(place.root, path, found, archived).unwrap_or(false)
         };
-        let can_stay = (is_current || is_final()) && self.originals.keep(found.attributes.id);
+        let can_stay = is_good_enough && self.originals.keep(found.attributes.id);
         can_stay.then(Kept::default)
     }
 
@@ -213,6 +203,7 @@ impl Mirror {
             return Err(EntryFailure::new(FailureReason::Link, "a hard link to a later entry"));
         }
         self.originals.check(first)?;
+
         let first_path = root.path.join(OsStr::from_bytes(first_path));
         if let Some(Status { attributes: found, .. }) = place.found()?
             && found.kind != EntryKind::Directory
@@ -224,9 +215,8 @@ impl Mirror {
                 && original.len == found.len
                 && !self.open.checksum
                 && !self.open.dry_run;
-            if original.id == found.id
-                || (may_be_copy && is_needed_copy(root, &listed.path, &first_path))
-            {
+            let is_linked = original.id == found.id;
+            if is_linked || (may_be_copy && is_needed_copy(root, &listed.path, &first_path)) {
                 return Ok(Action::Keep { correction: None });
             }
         }
@@ -246,6 +236,7 @@ impl Mirror {
         // `a/../b` could lead outside later, when `a` has become a link.
         let direct = direct_target(target);
         let can_shorten = is_direct && stays_inside(&direct, *depth);
+
         match self.links {
             AllowedLinks::Any => Ok(Node::Link(target.to_owned())),
             _ if !is_inside && !can_shorten => refuse(
@@ -256,10 +247,8 @@ impl Mirror {
             }
             AllowedLinks::Inside if is_inside => Ok(Node::Link(target.to_owned())),
             AllowedLinks::Inside => {
-                place
-                    .root
-                    .warnings
-                    .add(path, "the receiver shortened targets of links such as a/../b to b");
+                let warning = "the receiver shortened targets of links such as a/../b to b";
+                place.root.warnings.add(path, warning);
                 Ok(Node::Link(direct))
             }
         }
@@ -297,6 +286,35 @@ impl<F: FnMut() -> Action> Decision for KeepOrReplace<F> {
             (Some(archived), Some((found, attributes))) => archived.corrects(found, attributes),
             _ => true,
         }
+    }
+}
+
+/// Returns the next way to a new file: a link from a snapshot, and finally a request for the
+/// content.
+fn next_replacement(
+    place: &EntryPlace<'_>,
+    found_kind: Option<EntryKind>,
+    metadata: &Metadata,
+    search: &mut Search<'_>,
+) -> Action {
+    let path = &place.listed.path;
+    if found_kind == Some(EntryKind::File)
+        && let Some(archived) = &metadata.archived
+    {
+        let replaced = place.base().extended_attributes(path).unwrap_or_default();
+        archived.advise_of_acls(path, &replaced);
+    }
+
+    // A link would need the name at once, but a directory stays until its replacement has arrived.
+    if found_kind != Some(EntryKind::Directory)
+        && let Some(link) = search.next_link(place, metadata)
+    {
+        return link;
+    }
+    Action::Request {
+        metadata: metadata.clone(),
+        basis: search.basis.take(),
+        layout: Layout::OfSource,
     }
 }
 

@@ -144,29 +144,33 @@ impl Search<'_> {
         let EntryPlace { root, listed, .. } = place;
         let top = self.snapshots.top.as_ref()?;
         self.snapshots.was_searched.store(true, Ordering::Relaxed);
+
         while let Some(dir) = self.remaining.next() {
             let original = dir.join(root.within(&listed.path));
             let path = below_top(&original);
-            let Some(found) =
-                top.status(path).ok().filter(|it| it.attributes.kind == EntryKind::File)
-            else {
+            let Ok(found) = top.status(path) else { continue };
+            if found.attributes.kind != EntryKind::File {
                 continue;
-            };
+            }
+
             let has_time =
                 root.probe.is_same_time(&listed.path, found.attributes.modified, wanted.modified);
-            let has_content = found.attributes.len == listed.size()
-                && if listed.digest().is_some() {
-                    self.has_digest(place, top, path, &found)
-                } else {
-                    has_time
-                };
-            if self.basis.as_ref().is_none_or(|earlier| has_content && !earlier.may_be_equal) {
+            let has_content = if found.attributes.len != listed.size() {
+                false
+            } else if listed.digest().is_some() {
+                self.has_digest(place, top, path, &found)
+            } else {
+                has_time
+            };
+
+            let is_best_basis =
+                self.basis.as_ref().is_none_or(|earlier| has_content && !earlier.may_be_equal);
+            if is_best_basis {
                 self.basis = Some(Basis::new(Arc::clone(top), path.to_owned(), has_content));
             }
-            if has_content
-                && (has_time || !self.snapshots.needs_same_time)
-                && self.can_share(top, path, &found, wanted)
-            {
+
+            let is_equal = has_content && (has_time || !self.snapshots.needs_same_time);
+            if is_equal && self.can_share(top, path, &found, wanted) {
                 self.snapshots.note_match();
                 return Some(Action::LinkUnchanged { original });
             }
@@ -183,11 +187,11 @@ impl Search<'_> {
     ) -> bool {
         let id = found.attributes.id;
         let known = self.snapshots.known_digests.get(&id);
-        if self.different.contains(&id)
-            || known.is_some_and(|known| Some(*known) != place.listed.digest())
-        {
+        let has_other_digest = known.is_some_and(|known| Some(*known) != place.listed.digest());
+        if has_other_digest || self.different.contains(&id) {
             return false;
         }
+
         let has_digest = place.has_digest(top, path);
         // Some file systems report no inode numbers, but those have no hard links either.
         if !has_digest && found.links > 1 {
@@ -199,7 +203,8 @@ impl Search<'_> {
     /// Returns whether the file has all the metadata that a new one would get.
     fn can_share(&self, top: &DirHandle, path: &Path, found: &Status, wanted: &Metadata) -> bool {
         let Some(archived) = &wanted.archived else { return found.attributes.mode == wanted.mode };
-        top.extended_attributes(path).is_ok_and(|all| !archived.corrects(found, &all))
-            && self.originals.keep(found.attributes.id)
+        let has_metadata =
+            top.extended_attributes(path).is_ok_and(|all| !archived.corrects(found, &all));
+        has_metadata && self.originals.keep(found.attributes.id)
     }
 }

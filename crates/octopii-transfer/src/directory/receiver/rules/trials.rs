@@ -5,8 +5,9 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 
-use octopii_vfs::{Attributes, EntryKind, OpenMode, Status};
+use octopii_vfs::{EntryKind, OpenMode, Status};
 
+use crate::directory::receiver::metadata::StoredMetadata;
 use crate::directory::receiver::target_dir::Root;
 use crate::receiver::write::archived::Archived;
 
@@ -26,27 +27,26 @@ pub(super) fn is_like_new(
         (_, Some(kind)) => base.create_special(&at, kind)?,
         _ => drop(base.open(&at, OpenMode::CreateNew)?),
     }
-    let is_like = archived.apply(base.open_inode(&at), path) && has_same_metadata(root, &at, path);
-    base.remove_file(&at).map(|()| is_like)
+
+    let is_applied = archived.apply(base.open_inode(&at), path);
+    let is_like = is_applied && has_same_metadata(root, &at, path);
+    base.remove_file(&at)?;
+    Ok(is_like)
 }
 
 /// Returns whether the file at `path` has the metadata of its first name, and the file system
 /// refuses a hard link.
 pub(super) fn is_needed_copy(root: &Root, path: &Path, first_path: &Path) -> bool {
     let at = root.staging.beside(path);
-    has_same_metadata(root, path, first_path)
-        && root
-            .base
-            .create_hard_link(&at, first_path)
-            .and_then(|()| root.base.remove_file(&at))
-            .is_err()
+    if !has_same_metadata(root, path, first_path) {
+        return false;
+    }
+
+    let linked = root.base.create_hard_link(&at, first_path);
+    linked.and_then(|()| root.base.remove_file(&at)).is_err()
 }
 
 fn has_same_metadata(root: &Root, a: &Path, b: &Path) -> bool {
-    let metadata = |path| {
-        let Status { attributes: Attributes { kind, mode, modified, .. }, owner, .. } =
-            root.base.status(path).ok()?;
-        Some((kind, mode, modified, owner, root.base.extended_attributes(path).ok()?))
-    };
-    metadata(a).is_some_and(|a| Some(a) == metadata(b))
+    let Ok(of_a) = StoredMetadata::read(&*root.base, a) else { return false };
+    StoredMetadata::read(&*root.base, b).is_ok_and(|of_b| of_a == of_b)
 }

@@ -30,23 +30,28 @@ impl TreeReceiver<'_> {
         if self.in_the_way.is_empty() {
             return Ok(());
         }
-        let has_original = |work: &Deferred| match work {
-            Deferred::HardLink(link, _) => {
-                link.entry < earliest && link.originals.check(link.first).is_ok()
-            }
-            Deferred::Close(_) => false,
-        };
-        let links: Vec<_> = self
-            .work
-            .lock()
-            .closing
-            .iter()
-            .filter(|work| has_original(work))
-            .map(Deferred::entry)
-            .collect();
-        let dirs =
-            staged.iter().chain(&links).filter_map(|entry| self.in_the_way.remove(entry)).collect();
+
+        let links = self.ready_links(earliest);
+        let mut dirs = Vec::new();
+        for entry in staged.iter().chain(&links) {
+            dirs.extend(self.in_the_way.remove(entry));
+        }
         self.remove_replaced(dirs).await
+    }
+
+    /// Returns the waiting hard links before the entry `earliest` whose originals have not failed.
+    fn ready_links(&self, earliest: u64) -> Vec<u64> {
+        let work = self.work.lock();
+        let mut links = Vec::new();
+        for deferred in &work.closing {
+            if let Deferred::HardLink(link, _) = deferred
+                && link.entry < earliest
+                && link.originals.check(link.first).is_ok()
+            {
+                links.push(deferred.entry());
+            }
+        }
+        links
     }
 
     /// Removes directories that entries of another type replace.
@@ -67,13 +72,21 @@ impl TreeReceiver<'_> {
         if dirs.is_empty() || self.work.lock().disk_failure.is_some() {
             return Ok(());
         }
+
+        // The limit covers the whole transfer, so the unlisted entries that are known by now count
+        // too.
         if self.request.max_delete.is_some() && self.over_limit.is_none() {
             let mut known = self.work.lock().checker.applier.extras.clone();
-            dirs.iter().try_for_each(|dir| known.add(&dir.path))?;
+            for dir in &dirs {
+                known.add(&dir.path)?;
+            }
             self.prepare(known).await?;
         }
+
         let mut paths = UnlistedPaths::default();
-        dirs.iter().try_for_each(|dir| paths.add(&dir.path))?;
+        for dir in &dirs {
+            paths.add(&dir.path)?;
+        }
         self.remove(paths).await
     }
 
@@ -82,29 +95,41 @@ impl TreeReceiver<'_> {
         &mut self,
         incoming: &mut Receiver<Message>,
     ) -> Result<(), TransferError> {
-        let (extras, has_failures, disk_failure, root) = {
-            let work = &mut *self.work.lock();
-            let extras = std::mem::take(&mut work.checker.applier.extras);
-            (extras, work.ledger.tally.failed > 0, work.disk_failure, work.root.path.clone())
-        };
-        match disk_failure {
-            // Senders of version 0.1.0 promise their users that a failed entry prevents all
-            // removals.
-            _ if extras.is_empty() || (has_failures && !self.request.is_extended) => {}
-            Some(reason) => {
-                let why = "nothing was removed, because an entry that has failed can be the new name of an old one: \
-                           correct the cause, and send again";
-                let outcomes = vec![(root, Err(EntryFailure::new(reason, why)))];
-                let outcomes = self.with_disk(move |work| work.settle_removed(outcomes)).await;
-                self.tell(protocol::removed(&outcomes)).await?;
-            }
-            None => {
-                let extras =
-                    if self.can_ask { self.ask(extras, &root, incoming).await? } else { extras };
-                self.remove(extras).await?;
-            }
+        let extras = std::mem::take(&mut self.work.lock().checker.applier.extras);
+        let has_failures = self.work.lock().ledger.tally.failed > 0;
+        // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
+        let is_prevented = has_failures && !self.request.is_extended;
+
+        if !extras.is_empty() && !is_prevented {
+            self.remove_extras(extras, incoming).await?;
         }
-        self.over_limit.take().map_or(Ok(()), Err)
+        match self.over_limit.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the `extras` that the sender confirms. After a failure of the disk, only reports
+    /// that they stay.
+    async fn remove_extras(
+        &mut self,
+        mut extras: UnlistedPaths,
+        incoming: &mut Receiver<Message>,
+    ) -> Result<(), TransferError> {
+        let root = self.work.lock().root.path.clone();
+        let disk_failure = self.work.lock().disk_failure;
+        if let Some(reason) = disk_failure {
+            let why = "nothing was removed, because an entry that has failed can be the new name \
+                       of an old one: correct the cause, and send again";
+            let outcomes = vec![(root, Err(EntryFailure::new(reason, why)))];
+            let outcomes = self.with_disk(move |work| work.settle_removed(outcomes)).await;
+            return self.tell(protocol::removed(&outcomes)).await;
+        }
+
+        if self.can_ask {
+            extras = self.ask(extras, &root, incoming).await?;
+        }
+        self.remove(extras).await
     }
 
     /// Has the sender look the paths up again, because a listing can miss a name. Returns those
@@ -117,42 +142,36 @@ impl TreeReceiver<'_> {
     ) -> Result<UnlistedPaths, TransferError> {
         let mut absent = UnlistedPaths::default();
         while !paths.is_empty() {
+            // A question takes only as many paths as fit into its message.
             let mut asked = Vec::new();
             let taken = paths.by_ref().inspect(|path| asked.push(path.clone()));
             let within = taken.map(|path| path.strip_prefix(root).unwrap_or(&path).to_owned());
             let (question, count) = protocol::unlisted(within);
             self.tell(vec![question]).await?;
-            let answers = loop {
-                match incoming.recv().await {
-                    Some(Message { tag: Tag::Absent, body }) => {
-                        break protocol::decode_absent(&body, count)?;
-                    }
-                    // It concerns an entry that has its outcome already.
-                    Some(_) => {}
-                    // The reader has failed. Its future returns the error.
-                    None => std::future::pending().await,
+
+            let answers = await_absent(incoming).await;
+            let answers = protocol::decode_absent(&answers.body, count)?;
+            for (path, is_absent) in asked.iter().zip(answers) {
+                if is_absent {
+                    absent.add(path)?;
                 }
-            };
-            asked
-                .iter()
-                .zip(answers)
-                .filter(|(_, is_absent)| *is_absent)
-                .try_for_each(|(path, _)| absent.add(path))?;
+            }
         }
         Ok(absent)
     }
 
     fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let work = self.work.lock();
-        let own =
-            Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
+        // The patterns of the receiver's policy take the place of the sender's.
+        let own = work.checker.terms.exclude.protected()?;
+        let exclude = if own.as_text().is_empty() { self.exclude.clone() } else { own };
         let overlap = Arc::clone(&work.checker.applier.overlap);
         Ok(Removal::new(
             Arc::clone(&work.root.base),
             Arc::clone(&work.root.staging),
             Arc::clone(&self.pulse),
             paths,
-            own.unwrap_or_else(|| self.exclude.clone()),
+            exclude,
             overlap,
             Arc::clone(&work.checker.rules),
         ))
@@ -181,6 +200,7 @@ impl TreeReceiver<'_> {
             (None, Some(paths)) => self.removal(paths)?,
             (None, None) => return Ok(()),
         };
+
         let base_path = self.work.lock().root.base_path.clone();
         loop {
             let step = move |work: &mut ReceiverDisk| {
@@ -194,6 +214,7 @@ impl TreeReceiver<'_> {
             }
             self.tell(protocol::removed(&outcomes)).await?;
         }
+
         let finish = move |work: &mut ReceiverDisk| {
             let outcomes = removal
                 .finish(&work.root.warnings)
@@ -202,5 +223,18 @@ impl TreeReceiver<'_> {
         };
         let outcomes = self.with_disk(finish).await?;
         self.tell(protocol::removed(&outcomes)).await
+    }
+}
+
+/// Waits for the sender's answer to a question about unlisted paths.
+async fn await_absent(incoming: &mut Receiver<Message>) -> Message {
+    loop {
+        match incoming.recv().await {
+            Some(answer @ Message { tag: Tag::Absent, .. }) => return answer,
+            // It concerns an entry that has its outcome already.
+            Some(_) => {}
+            // The reader has failed. Its future returns the error.
+            None => std::future::pending().await,
+        }
     }
 }
