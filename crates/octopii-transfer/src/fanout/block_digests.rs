@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::protocol::relay::Vouched;
-use crate::sender::source::BlockReader;
+use crate::sender::block_reader::BlockReader;
 use crate::{Digest, TransferError};
 
 /// Hashing stays at most this far ahead of the receivers. The content is then still in the

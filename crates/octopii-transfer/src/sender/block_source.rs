@@ -26,11 +26,12 @@ use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{
     self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE,
 };
+use crate::sender::block_reader::BlockReader;
 use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{Content, Feed, Next, Step, Whole};
 use crate::sender::difference::{Differ, Turn};
 use crate::sender::encoding::Block;
-use crate::sender::source::{BlockReader, DirFile, OpenSource};
+use crate::sender::source::{DirFile, OpenSource};
 use crate::shared::Shared;
 use crate::{ChunkSource, Digest, TransferError, TransferPlan, encode_name};
 

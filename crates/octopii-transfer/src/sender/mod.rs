@@ -1,5 +1,6 @@
 //! Sending one chunk to one peer.
 
+pub(crate) mod block_reader;
 pub(crate) mod block_source;
 pub(crate) mod changing;
 pub(crate) mod checkpoints;

@@ -25,9 +25,10 @@ use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
+use crate::sender::block_reader::BlockReader;
 use crate::sender::changing::{LOOKS, OnChange, QUIET, backdated};
 use crate::sender::checkpoints::Checkpoints;
-use crate::sender::source::{BlockReader, DirFile, OpenSource, age, read_available};
+use crate::sender::source::{DirFile, OpenSource, age, read_available};
 use crate::{Digest, EntryError};
 
 /// A file that the receiver has requested.

@@ -1,0 +1,249 @@
+//! Reads and hashes a source block by block, and checks that the content is of one version.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use octopii_transport::Executor;
+
+use crate::digest::PrefixHasher;
+use crate::protocol::{CHECKPOINT, MAX_BLOCK};
+use crate::sender::changing::Tolerance;
+use crate::sender::checkpoints::Checkpoints;
+use crate::sender::encoding::Block;
+use crate::sender::source::OpenSource;
+use crate::{Digest, TransferError};
+
+/// A [`SecondRead`] begins in the last part of the content, which is this fraction of it.
+const LAST_PART: u64 = 64;
+
+/// Minimum number of blocks that are read ahead of their hashing.
+const READ_AHEAD: usize = 3;
+
+/// Reads and hashes a source from an offset to its end. All functions but [`read`](Self::read)
+/// block the thread.
+#[derive(Debug)]
+pub(crate) struct BlockReader {
+    source: Arc<OpenSource>,
+    checkpoints: Arc<Checkpoints>,
+    offset: u64,
+    hasher: PrefixHasher,
+    second_read: Option<SecondRead>,
+    /// Content of the blocks from `offset` on.
+    ahead: VecDeque<Bytes>,
+}
+
+/// Proof that a file had the sent content at one moment, for a file whose time cannot show that.
+///
+/// Every byte is read once before that moment, and once after it. The rest of the content is
+/// therefore hashed in advance, and the part that was sent is hashed again. That takes long for a
+/// large file, so it happens in steps between the last blocks. The receiver would end a silent
+/// transfer.
+#[derive(Debug)]
+struct SecondRead {
+    /// Part of the sent content that is not hashed again yet.
+    left: Range<u64>,
+    hasher: PrefixHasher,
+    /// Digests of the sent part and of the whole content, from the reads before the moment.
+    expected: (Digest, Digest),
+}
+
+impl BlockReader {
+    /// Starts at the beginning.
+    pub(crate) fn new(source: Arc<OpenSource>, checkpoints: Arc<Checkpoints>) -> Self {
+        Self {
+            source,
+            checkpoints,
+            offset: 0,
+            hasher: PrefixHasher::default(),
+            second_read: None,
+            ahead: VecDeque::new(),
+        }
+    }
+
+    /// Starts at `offset`. If there is no checkpoint for this offset, hashes the content before it
+    /// first.
+    pub(crate) fn at(
+        source: Arc<OpenSource>,
+        checkpoints: Arc<Checkpoints>,
+        offset: u64,
+    ) -> Result<Self, TransferError> {
+        let known = checkpoints.at(offset).and_then(|chain| PrefixHasher::after(chain, offset));
+        let mut reader = Self::new(source, checkpoints);
+        match known {
+            Some(hasher) => {
+                reader.offset = offset;
+                reader.hasher = hasher;
+            }
+            None => {
+                let step = CHECKPOINT.min(1 << 20);
+                while reader.offset < offset {
+                    reader.next_block(step.min(offset - reader.offset) as u32)?;
+                }
+            }
+        }
+        Ok(reader)
+    }
+
+    /// Returns the offset of the next block.
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Returns the digest of the content before the next block.
+    pub(crate) fn digest(&self) -> Digest {
+        self.hasher.prefix()
+    }
+
+    /// Returns the [next blocks](Self::next_blocks). While one thread hashes them, another one
+    /// reads those behind them. `block_size` must be the same in each call.
+    pub(crate) async fn read(
+        mut self: Box<Self>,
+        executor: &Executor,
+        block_size: u32,
+        wanted: usize,
+    ) -> Result<(Box<Self>, Vec<Block>), TransferError> {
+        let source = Arc::clone(&self.source);
+        let numbers = wanted.max(self.ahead.len())..wanted + wanted.max(READ_AHEAD);
+        let offsets = numbers.map(|number| self.offset + number as u64 * u64::from(block_size));
+        // A `SecondRead` counts on the order of the reads in the last part.
+        let offsets: Vec<_> =
+            offsets.filter(|at| !source.is_in_last_part(at + u64::from(block_size))).collect();
+        let hashing = executor
+            .blocking(move || self.next_blocks(block_size, wanted).map(|blocks| (self, blocks)));
+        if offsets.is_empty() {
+            return hashing.await;
+        }
+        let reading = executor.blocking(move || -> Result<Vec<_>, _> {
+            offsets.into_iter().map(|at| source.content_at(at, block_size as usize)).collect()
+        });
+        let (hashed, read) = tokio::join!(hashing, reading);
+        let (mut reader, blocks) = hashed?;
+        reader.ahead.extend(read?);
+        Ok((reader, blocks))
+    }
+
+    /// Reads the next `wanted` blocks. Returns fewer blocks only at the end of the source.
+    pub(crate) fn next_blocks(
+        &mut self,
+        block_size: u32,
+        wanted: usize,
+    ) -> Result<Vec<Block>, TransferError> {
+        std::iter::from_fn(|| self.next_block(block_size).transpose()).take(wanted).collect()
+    }
+
+    /// Reads the next block, or returns `None` at the end. The last block can be shorter than
+    /// `block_size`.
+    fn next_block(&mut self, block_size: u32) -> Result<Option<Block>, TransferError> {
+        let offset = self.offset;
+        let len = (self.source.size() - offset).min(u64::from(block_size)) as usize;
+        self.check_source(block_size)?;
+        if len == 0 {
+            return Ok(None);
+        }
+        let content = match self.ahead.pop_front() {
+            Some(content) => content,
+            None => self.source.content_at(offset, len)?,
+        };
+        self.hasher.update(&content);
+        self.offset += len as u64;
+        if self.offset.is_multiple_of(CHECKPOINT)
+            && let Some(chain) = self.hasher.chain()
+        {
+            self.checkpoints.note(self.offset, chain);
+        }
+        Ok(Some(Block::new(offset, content, self.hasher.prefix())))
+    }
+
+    fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
+        if self.source.tolerance.as_ref().is_some_and(Tolerance::is_mixed) {
+            return Ok(());
+        }
+        match self.check_one_version(block_size) {
+            Err(TransferError::SourceChanged(_)) => self.source.accept_change(),
+            checked => checked,
+        }
+    }
+
+    /// Checks that the content is not a mix of two versions. The check is complete at the end of
+    /// the content.
+    fn check_one_version(&mut self, block_size: u32) -> Result<(), TransferError> {
+        let source = &*self.source;
+        let rest = self.source.size() - self.offset;
+        if source.fails_early {
+            source.needs_second_read()?;
+        }
+        if !source.is_in_last_part(self.offset) {
+            return Ok(());
+        }
+        if source.needs_second_read()? && self.second_read.is_none() {
+            let mut whole = self.hasher.clone();
+            source.hash(&mut whole, self.offset..source.size())?;
+            let expected = (self.hasher.prefix(), whole.prefix());
+            self.second_read = Some(SecondRead {
+                left: 0..self.offset,
+                hasher: PrefixHasher::default(),
+                expected,
+            });
+        }
+        let Some(SecondRead { left, hasher, expected }) = &mut self.second_read else {
+            return Ok(());
+        };
+        let end = left.start + (left.end - left.start) / (rest.div_ceil(block_size.into()) + 1);
+        source.hash(hasher, left.start..end)?;
+        left.start = end;
+        if rest > 0 {
+            return Ok(());
+        }
+        let is_one_version = *expected == (hasher.prefix(), self.hasher.prefix());
+        let is_first_version =
+            source.sample.is_none() || source.sample == Some(source.read_sample()?);
+        if is_one_version && is_first_version { Ok(()) } else { Err(source.changed()) }
+    }
+}
+
+impl OpenSource {
+    fn is_in_last_part(&self, offset: u64) -> bool {
+        self.size().saturating_sub(offset) <= self.size() / LAST_PART
+    }
+
+    fn hash(&self, hasher: &mut PrefixHasher, range: Range<u64>) -> Result<(), TransferError> {
+        for at in range.clone().step_by(MAX_BLOCK as usize) {
+            hasher.update(&self.content_at(at, (range.end - at).min(MAX_BLOCK.into()) as usize)?);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use octopii_vfs::RealVfs;
+
+    use super::*;
+    use crate::ChunkSource;
+
+    #[tokio::test]
+    async fn last_part_is_not_read_ahead() {
+        const BLOCK: u32 = 4096;
+        let content: Bytes = (0..640 * BLOCK).map(|i| (i / 1000) as u8).collect();
+        let source =
+            OpenSource::open(&ChunkSource::Memory(content.clone()), &RealVfs::shared()).unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let mut reader =
+            Box::new(BlockReader::new(Arc::new(source), Arc::new(Checkpoints::in_memory())));
+        let mut ahead_until = 0;
+        for wanted in [1, 8, 2].into_iter().cycle() {
+            let (rest, blocks) = reader.read(&executor, BLOCK, wanted).await.unwrap();
+            reader = rest;
+            if !reader.ahead.is_empty() {
+                ahead_until = reader.offset / u64::from(BLOCK) + reader.ahead.len() as u64;
+            }
+            if blocks.len() < wanted {
+                break;
+            }
+        }
+        assert_eq!(ahead_until, 629, "the last part begins with block 630");
+        assert_eq!(reader.digest(), Digest::of(&content));
+    }
+}
