@@ -27,7 +27,6 @@ use octopii_transfer::Transfer;
 use octopii_transport::{Address, Endpoint, Executor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
-use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -48,7 +47,7 @@ use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
 use crate::network::removal::Removal;
 use crate::protocol::proposal::{Command, ProposalId, Proposer};
-use crate::protocol::types::TypeConfig;
+use crate::released_text::{is_normal_stop, is_shut_down};
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
 use crate::stats::{self, Stats, Troubles};
@@ -330,11 +329,8 @@ impl Consensus {
     /// A request notices only that the core has ended. The status has the reason.
     fn name_cause(&self, error: ConsensusError) -> ConsensusError {
         match error {
-            ConsensusError::Stopped(reason) if reason == SHUT_DOWN => {
-                let cause = self
-                    .status()
-                    .stopped
-                    .filter(|cause| *cause != status::cause(&Fatal::<TypeConfig>::Stopped));
+            ConsensusError::Stopped(reason) if is_shut_down(&reason) => {
+                let cause = self.status().stopped.filter(|cause| !is_normal_stop(cause));
                 ConsensusError::Stopped(cause.unwrap_or(reason))
             }
             error => error,

@@ -1,12 +1,28 @@
-//! Recognizes sentences of peers, where the released formats have no code. No other module reads
-//! their messages.
+//! Recognizes sentences, where the released formats and error types have no code. No other module
+//! reads their messages.
 
 use octopii_rpc::{Code, Status};
+use openraft::errors::Fatal;
+
+use crate::error::SHUT_DOWN;
+use crate::protocol::types::TypeConfig;
 
 /// Returns whether a member has refused a snapshot for lack of space.
 pub(crate) fn lacks_space(error: &Status) -> bool {
     let text = error.message.to_lowercase();
     ["disk space", "no space left", "quota exceeded"].iter().any(|words| text.contains(words))
+}
+
+/// Returns whether the reason in `ConsensusError::Stopped` says only that the core has ended. That
+/// released variant can get no further field.
+pub(crate) fn is_shut_down(reason: &str) -> bool {
+    reason == SHUT_DOWN
+}
+
+/// Returns whether the reason in the field `stopped` of a status is openraft's sentence for a
+/// normal stop.
+pub(crate) fn is_normal_stop(reason: &str) -> bool {
+    reason == Fatal::<TypeConfig>::Stopped.to_string()
 }
 
 /// Returns whether the store has rejected a command with this `sentence`. The log and the replies

@@ -8,6 +8,7 @@ pub use crate::plan::RELEASE;
 pub use crate::plan::copy_links::{CopyLinks, is_unsafe_link};
 pub use crate::released_text::MIXED;
 pub use crate::released_text::OWN_COPY;
+pub use crate::released_text::{is_mixed_warning, is_sender_warning};
 pub use crate::sender::session::retry::Retry;
 
 pub mod rules {

@@ -12,6 +12,17 @@ pub const MIXED: &str = "changed while it was read, so its copy can mix versions
 /// The warning about a destination inside the source, behind its name.
 pub const OWN_COPY: &str = "is the destination, and is left out of its own copy";
 
+/// Returns whether the message of an entry is the warning [`MIXED`].
+pub fn is_mixed_warning(message: &str) -> bool {
+    message == MIXED
+}
+
+/// Returns whether the message of an entry is one of the sender's warnings. The formats give them
+/// the code of an attribute that was not set.
+pub fn is_sender_warning(message: &str) -> bool {
+    message == MIXED || message == OWN_COPY
+}
+
 /// Returns whether a large file has failed because a healthy disk refuses it. The sender of a
 /// directory passes that back with the code of an I/O error.
 pub(crate) fn is_refused_by_disk(message: &str) -> bool {

@@ -136,18 +136,6 @@ pub enum ConnectError {
     EndpointClosed,
 }
 
-impl ConnectError {
-    /// The reason of [`NotTrusted`](Self::NotTrusted) if the peer has closed the connection with
-    /// the code for a revocation.
-    pub(crate) const REVOKED: &str = "the certificate of this node is revoked";
-}
-
-/// Returns whether the peer says that this side is revoked. The peer proves nothing. Programs
-/// expect `NotTrusted` for that, and a released variant can get no further field.
-pub fn claims_revocation(error: &ConnectError) -> bool {
-    matches!(error, ConnectError::NotTrusted { reason, .. } if reason == ConnectError::REVOKED)
-}
-
 /// Lets functions take any type that converts to an address, with or without parsing.
 impl From<Infallible> for ConnectError {
     fn from(never: Infallible) -> Self {

@@ -4,10 +4,10 @@
 #[cfg(feature = "fuzzing")]
 pub use crate::bulk::fuzzing;
 pub use crate::bulk::{BulkRoute, MemoryLink};
-pub use crate::error::claims_revocation;
 pub use crate::join::{join_over, join_with_ticket_over};
 pub use crate::monitor::Traffic;
 pub use crate::monitor::bulk::{BulkTotals, BulkTraffic};
+pub use crate::released_text::claims_revocation;
 pub use crate::socket::descriptors::DescriptorPermit;
 pub use crate::socket::pipe;
 pub use crate::socket::tcp::HEAD_START;

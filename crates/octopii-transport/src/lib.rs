@@ -35,6 +35,7 @@ mod limits;
 mod monitor;
 mod options;
 mod pool;
+mod released_text;
 mod socket;
 
 pub use address::{Address, NotAnAddress};

@@ -42,30 +42,48 @@ const TEXTS: &[(&str, &str)] = &[
 /// Returns `None` for binary data of an unknown format. The description never quotes the content,
 /// which can be secret.
 pub fn describe_content(head: &[u8]) -> Option<&'static str> {
+    match classify_content(head) {
+        ContentKind::Known(description) => Some(description),
+        ContentKind::PlainText => Some("plain text"),
+        ContentKind::Binary => None,
+    }
+}
+
+/// What the first bytes of a file show.
+#[derive(Debug, Clone, Copy)]
+pub enum ContentKind {
+    /// Recognized content, with its description.
+    Known(&'static str),
+    /// UTF-8 of an unknown format.
+    PlainText,
+    /// Binary data of an unknown format.
+    Binary,
+}
+
+/// Like [`describe_content`], for a caller that acts on the result.
+pub fn classify_content(head: &[u8]) -> ContentKind {
     let head = &head[..head.len().min(16 << 10)];
     if let Some((_, description)) = FORMATS.iter().find(|(magic, _)| head.starts_with(magic)) {
-        return Some(description);
+        return ContentKind::Known(description);
     }
     if head.get(257..262) == Some(b"ustar") {
-        return Some("a tar archive");
+        return ContentKind::Known("a tar archive");
     }
     if head.iter().all(|byte| *byte == 0) {
-        return Some(if head.is_empty() { "empty" } else { "filled with zeroes" });
+        return ContentKind::Known(if head.is_empty() { "empty" } else { "filled with zeroes" });
     }
     if head.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()) {
-        return None;
+        return ContentKind::Binary;
     }
     // The head can end within a character.
     if str::from_utf8(head).is_err_and(|e| e.error_len().is_some()) {
-        return Some("text in another encoding than UTF-8");
+        return ContentKind::Known("text in another encoding than UTF-8");
     }
     let text = String::from_utf8_lossy(head);
-    Some(
-        TEXTS
-            .iter()
-            .find(|(part, _)| text.contains(part))
-            .map_or("plain text", |(_, description)| description),
-    )
+    match TEXTS.iter().find(|(part, _)| text.contains(part)) {
+        Some((_, description)) => ContentKind::Known(description),
+        None => ContentKind::PlainText,
+    }
 }
 
 /// Reads a whole text file, pipe or device. Fails like [`read_file`](crate::read_file) and

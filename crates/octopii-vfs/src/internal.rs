@@ -1,5 +1,6 @@
 //! Items for the other crates of Octopii. They are no part of the API, and can change with every
 //! version.
 
+pub use crate::content::{ContentKind, classify_content};
 pub use crate::copy::copy_content;
 pub use crate::real::clone_content;

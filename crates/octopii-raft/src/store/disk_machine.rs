@@ -11,10 +11,12 @@ use crate::protocol::types::StoredMembership;
 use crate::state_machine::kind::{self, MachineKind};
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::state::{StateView, StateWriter};
-use crate::store::{Entries, HOW_TO_REPAIR, damaged};
+use crate::store::{Entries, HOW_TO_REPAIR};
 
 /// Error of the default [`DiskStateMachine::import`].
-pub(crate) const NO_IMPORT: &str = "it belongs to a state machine in memory";
+#[derive(Debug, thiserror::Error)]
+#[error("it belongs to a state machine in memory")]
+pub(crate) struct NoImport;
 
 /// A state machine with its state in a sorted map on disk. The state can be far larger than the
 /// memory.
@@ -101,7 +103,7 @@ pub trait DiskStateMachine: Send + Sync + 'static {
     /// method with an empty snapshot.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let _ = snapshot;
-        Err(damaged(NO_IMPORT))
+        Err(io::Error::new(io::ErrorKind::InvalidData, NoImport))
     }
 }
 

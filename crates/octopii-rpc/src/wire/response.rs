@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{EXTRAS, ITEM, OK};
-use crate::released_text::DRAINING;
+use crate::released_text::is_draining;
 use crate::{Advice, Code, Status};
 
 const MAX_MESSAGE: usize = 4 << 10;
@@ -104,7 +104,7 @@ impl Response {
         Some(match (advice, number) {
             (Advice::After(_), _) => status,
             (Advice::WhenFree, _) | (_, DECLINED) => status.declined(),
-            (Advice::Elsewhere, UNSAID) if status.message == DRAINING => status.hearsay(),
+            (Advice::Elsewhere, UNSAID) if is_draining(&status.message) => status.hearsay(),
             _ => status,
         })
     }

@@ -17,6 +17,7 @@ use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
 use crate::identity::peer_certificate::{PeerCertificate, Side};
 use crate::identity::tls;
+use crate::released_text;
 use crate::socket::canonical;
 use crate::socket::tcp::HEAD_START;
 use crate::socket::temporary_port::TemporaryPort;
@@ -332,7 +333,7 @@ fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
         quinn::ConnectionError::TransportError(e) => Some(u64::from(e.code)),
         quinn::ConnectionError::ConnectionClosed(close) => Some(u64::from(close.error_code)),
         quinn::ConnectionError::ApplicationClosed(close) if close.error_code == REVOKED.into() => {
-            return ConnectError::NotTrusted { addr, reason: ConnectError::REVOKED.to_owned() };
+            return ConnectError::NotTrusted { addr, reason: released_text::REVOKED.to_owned() };
         }
         _ => None,
     };

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::Path;
 
+use octopii_vfs::internal::{ContentKind, classify_content};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -80,12 +81,13 @@ pub(super) fn combine(
         |(span, message): (Range<usize>, String)| invalid(origin, describe(text, span, &message));
     let file = DeTable::parse(text).map_err(|e| {
         // The message must not quote a token or a key.
-        match octopii_vfs::describe_content(text.as_bytes()).filter(|found| *found != "plain text")
-        {
-            Some(found) => {
+        match classify_content(text.as_bytes()) {
+            ContentKind::Known(found) => {
                 invalid(origin, format!("it is not a configuration, and seems to be {found}"))
             }
-            None => in_file((e.span().unwrap_or_default(), e.message().to_owned())),
+            ContentKind::PlainText | ContentKind::Binary => {
+                in_file((e.span().unwrap_or_default(), e.message().to_owned()))
+            }
         }
     })?;
     let mut draft = Draft::default();

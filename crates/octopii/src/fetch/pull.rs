@@ -9,7 +9,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::internal::{MIXED, OWN_COPY};
+use octopii_transfer::internal::{MIXED, is_mixed_warning, is_sender_warning};
 use octopii_transfer::{
     Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan,
     TreeReport,
@@ -239,7 +239,7 @@ impl Summary {
     }
 
     pub(super) fn is_mixed(&self) -> bool {
-        self.failures.iter().any(|(.., message)| message == MIXED)
+        self.failures.iter().any(|(.., message)| is_mixed_warning(message))
     }
 
     /// Returns whether further warnings can have been cut off. Omitted links come last.
@@ -279,7 +279,7 @@ impl Summary {
                 listed.iter_mut().find(|own| own.error.reason == error.reason && own.path == path)
             {
                 own.error = error;
-            } else if [MIXED, OWN_COPY].contains(&&*error.message) {
+            } else if is_sender_warning(&error.message) {
                 listed.push(FailedEntry { path, error });
             } else if unlisted > 0 && listed.len() < TreeReport::MAX_LISTED {
                 unlisted -= 1;

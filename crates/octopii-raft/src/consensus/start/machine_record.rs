@@ -21,7 +21,7 @@ use crate::apply::state::SharedMachine;
 use crate::consensus::request::leader_operations::LeaderOperations;
 use crate::error::StartError;
 use crate::state_machine::kind::{self, MachineKind, is_convertible};
-use crate::store::disk_machine::{DiskStateMachine, NO_IMPORT};
+use crate::store::disk_machine::{DiskStateMachine, NoImport};
 
 const FILE: &str = "machine";
 
@@ -39,10 +39,17 @@ pub(super) fn check(
     on_disk: Option<&dyn DiskStateMachine>,
 ) -> Result<(), StartError> {
     let Some(stored) = read(vfs, dir)?.filter(|stored| *stored != own) else { return Ok(()) };
-    let import = || catch_panic(|| on_disk?.import(&mut io::empty()).err()).ok()?;
-    let is_converted =
-        is_convertible(stored, own) && import().is_none_or(|e| e.to_string() != NO_IMPORT);
+    let is_converted = is_convertible(stored, own) && !on_disk.is_some_and(lacks_import);
     if is_converted { Ok(()) } else { Err(StartError::OtherMachine { stored, own }) }
+}
+
+/// Returns whether a state machine has only the default `import`. An implementation can fail or
+/// panic on the empty snapshot too, but not with that error.
+fn lacks_import(machine: &dyn DiskStateMachine) -> bool {
+    let Ok(Some(error)) = catch_panic(|| machine.import(&mut io::empty()).err()) else {
+        return false;
+    };
+    error.get_ref().is_some_and(|cause| cause.is::<NoImport>())
 }
 
 /// Replaces the record by the kind of this program, and returns whether there is one now. Writes a
