@@ -97,7 +97,9 @@ impl Tokens {
         } else {
             self.look_up(secret).await?
         };
-        if token.expires <= SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()) {
+
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+        if token.expires <= now {
             return Err(ApiError::unauthenticated(
                 "the token has expired: `octopii http-token create` makes a new one",
             ));
@@ -115,17 +117,16 @@ impl Tokens {
     }
 
     async fn look_up(&self, secret: &str) -> Result<Arc<HttpToken>, ApiError> {
-        let late = |_| {
-            ApiError::of(
-                Code::Unavailable,
-                "this node does not know the token, and reaches no quorum: try another node",
-            )
+        let Ok(found) = timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await else {
+            let message =
+                "this node does not know the token, and reaches no quorum: try another node";
+            return Err(ApiError::of(Code::Unavailable, message));
         };
-        let found =
-            timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await.map_err(late)??;
-        let token = Arc::new(
-            found.ok_or_else(|| ApiError::unauthenticated("the token is unknown or revoked"))?,
-        );
+        let Some(token) = found? else {
+            return Err(ApiError::unauthenticated("the token is unknown or revoked"));
+        };
+        let token = Arc::new(token);
+
         let mut recent = self.recent.lock();
         if recent.len() >= MAX_RECENT {
             recent.clear();
@@ -146,6 +147,7 @@ pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
         read => read,
     };
     let secret = secret.map_err(|e| failed(e.to_string()))?;
+
     let secret = secret.trim();
     if secret.len() < 32 || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
         let reason =

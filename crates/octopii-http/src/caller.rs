@@ -43,46 +43,25 @@ impl FromRequestParts<Arc<App>> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
-        let value = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let secret = match value.and_then(|value| value.split_once(' ')) {
-            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => {
-                secret.trim().to_owned()
-            }
-            _ => {
-                return Err(ApiError::unauthenticated(
-                    "add the header `Authorization: Bearer TOKEN`",
-                ));
-            }
-        };
+        let secret = bearer_secret(parts)?;
         let path = parts.uri.path();
         let is_command =
             path == "/v1/txn" || (parts.method == Method::PUT && path.starts_with("/v1/kv/"));
         let token = app.tokens.find(&secret, is_command).await?;
+
         let remote: &Remote = parts
             .extensions
             .get()
             .ok_or_else(|| ApiError::of(Code::Internal, "the request has no connection"))?;
         remote.trust(&app.connections)?;
-        let is_conditional = parts.headers.contains_key(header::IF_MATCH)
-            || (parts.headers.contains_key(header::IF_NONE_MATCH) && !parts.method.is_safe());
-        let is_in_version = path.starts_with("/v1/releases/") && path.matches('/').count() > 3;
-        if is_conditional
-            && !is_in_version
-            && !CONDITIONAL.iter().any(|route| path.starts_with(route))
-        {
-            return Err(ApiError::condition_failed(
-                "only keys and files have an ETag: remove If-Match and If-None-Match",
-            ));
-        }
-        let idempotency_key =
-            parts.headers.get("idempotency-key").map(|key| key.as_bytes().to_vec());
-        if idempotency_key.as_ref().is_some_and(|key| !(1..=255).contains(&key.len())) {
-            return Err(ApiError::invalid("an Idempotency-Key has 1 to 255 characters"));
-        }
+
+        check_conditions(parts)?;
+        let idempotency_key = idempotency_key(parts)?;
         // The token of a file belongs to no cluster.
         if !app.tokens.is_of_file(&token) {
             crate::revision::check(app, &parts.headers).await?;
         }
+
         Ok(Self {
             app: Arc::clone(app),
             rights: token.rights(),
@@ -92,6 +71,41 @@ impl FromRequestParts<Arc<App>> for Caller {
             idempotency_key,
         })
     }
+}
+
+fn bearer_secret(parts: &Parts) -> Result<String, ApiError> {
+    if let Some(value) = parts.headers.get(header::AUTHORIZATION)
+        && let Ok(text) = value.to_str()
+        && let Some((scheme, secret)) = text.split_once(' ')
+        && scheme.eq_ignore_ascii_case("bearer")
+    {
+        return Ok(secret.trim().to_owned());
+    }
+    Err(ApiError::unauthenticated("add the header `Authorization: Bearer TOKEN`"))
+}
+
+/// Refuses a request with a condition that its route would ignore.
+fn check_conditions(parts: &Parts) -> Result<(), ApiError> {
+    let is_conditional = parts.headers.contains_key(header::IF_MATCH)
+        || (parts.headers.contains_key(header::IF_NONE_MATCH) && !parts.method.is_safe());
+
+    let path = parts.uri.path();
+    let is_in_version = path.starts_with("/v1/releases/") && path.matches('/').count() > 3;
+    let has_etag = is_in_version || CONDITIONAL.iter().any(|route| path.starts_with(route));
+    if is_conditional && !has_etag {
+        return Err(ApiError::condition_failed(
+            "only keys and files have an ETag: remove If-Match and If-None-Match",
+        ));
+    }
+    Ok(())
+}
+
+fn idempotency_key(parts: &Parts) -> Result<Option<Vec<u8>>, ApiError> {
+    let Some(key) = parts.headers.get("idempotency-key") else { return Ok(None) };
+    if !(1..=255).contains(&key.len()) {
+        return Err(ApiError::invalid("an Idempotency-Key has 1 to 255 characters"));
+    }
+    Ok(Some(key.as_bytes().to_vec()))
 }
 
 impl Caller {
@@ -177,12 +191,17 @@ impl Caller {
     }
 
     fn require(&self, right: Right) -> Result<(), ApiError> {
-        self.rights.check(right).map_err(|_| match self.token.is_read_only && right != Right::FetchFiles {
-            true => ApiError::denied("this token can only read"),
-            false => ApiError::denied(
-                "this token is limited to key prefixes or releases, so it can use neither methods nor files",
-            ),
-        })
+        if self.rights.check(right).is_ok() {
+            return Ok(());
+        }
+
+        if self.token.is_read_only && right != Right::FetchFiles {
+            return Err(ApiError::denied("this token can only read"));
+        }
+        Err(ApiError::denied(
+            "this token is limited to key prefixes or releases, so it can use neither methods nor \
+             files",
+        ))
     }
 
     fn check_keys(&self, keys: &[KeyRange]) -> Result<(), ApiError> {
@@ -191,8 +210,10 @@ impl Caller {
                 "the store needs a token of a cluster, from `octopii http-token create`",
             ));
         }
-        if keys.iter().any(|keys| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_err())
-        {
+
+        let is_permitted =
+            |keys: &KeyRange| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_ok();
+        if !keys.iter().all(is_permitted) {
             return Err(ApiError::denied(
                 "the request names keys outside the prefixes of this token: /v1/token lists them",
             ));

@@ -26,6 +26,7 @@ pub(super) fn check<B>(
     {
         return Ok(());
     }
+
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let host = host.ok_or_else(|| ApiError::invalid("the request needs a valid header Host"))?;
     if !is_own(host.host(), hosts, tls) {
@@ -33,6 +34,7 @@ pub(super) fn check<B>(
             "the header Host names another server: if this name is right, add it to http.hosts";
         return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
     }
+
     // A browser sends Origin for the script of the page, and a proxy can replace Host. The script
     // is no secret.
     if let Some(origin) = headers.get(header::ORIGIN)
@@ -40,16 +42,19 @@ pub(super) fn check<B>(
     {
         // A proxy can end TLS, so the scheme can differ from that of this server.
         let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-        if authority.is_none_or(|(_, authority)| host != *authority) {
+        let is_same_origin = authority.is_some_and(|(_, authority)| host == *authority);
+        if !is_same_origin {
             let message = "pages of another origin cannot use this server";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "foreign_origin", message));
         }
     }
+
     if path.split('/').any(|segment| segment == "..") {
         return Err(ApiError::invalid(
             "a path cannot contain `..`: in a key, write its slashes as %2F",
         ));
     }
+
     // `curl -C N -T FILE` sends only the rest of the file. A handler would store it as the whole
     // content.
     if request.method() == Method::PUT && headers.contains_key(header::CONTENT_RANGE) {

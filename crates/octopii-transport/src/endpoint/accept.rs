@@ -66,14 +66,17 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
             incoming.ignore();
             continue;
         }
-        let proven = carrier
-            .as_ref()
-            .map(|it| it.remote)
-            .or(incoming.remote_address_validated().then_some(from));
+
+        let proven = match &carrier {
+            Some(carrier) => Some(carrier.remote),
+            None if incoming.remote_address_validated() => Some(from),
+            None => None,
+        };
         if is_join_request(&incoming) {
             accept_join_request(&shared, incoming, proven, carrier);
             continue;
         }
+
         if proven.is_none() && incoming.may_retry() && handshakes.is_quarter_full() {
             // Under load, a peer must prove its address before it gets a handshake. An error means
             // that it already has.
@@ -138,6 +141,7 @@ fn accept_join_request(
         let _ = incoming.retry();
         return;
     }
+
     let remote = canonical(proven.unwrap_or(incoming.remote_address()));
     let Some(permit) = server.permit(remote) else {
         shared.monitor.hit("joins");
@@ -162,9 +166,10 @@ async fn accept_connection(
 ) {
     let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
     let identity = Arc::clone(&shared.credentials().identity);
-    let accepted = match shared.has_tunnel(incoming.remote_address()) {
-        true => incoming.accept_with(Arc::clone(&shared.credentials().in_tunnel)),
-        false => incoming.accept(),
+    let accepted = if shared.has_tunnel(incoming.remote_address()) {
+        incoming.accept_with(Arc::clone(&shared.credentials().in_tunnel))
+    } else {
+        incoming.accept()
     };
     let connecting = match accepted {
         Ok(connecting) => connecting,
@@ -176,23 +181,19 @@ async fn accept_connection(
         Err(_) => return tracing::debug!(%remote, "handshake timed out"),
     };
     drop(handshake);
+
+    let chain = tls::peer_chain(&quic);
+    let certificate = match PeerCertificate::new(chain, Side::Dialling, Arc::clone(&identity)) {
+        Ok(found) if found.peer().cluster == shared.cluster => found,
+        Ok(_) | Err(_) => {
+            let reason = b"the certificate does not identify a node of this cluster";
+            return quic.close(REFUSED.into(), reason);
+        }
+    };
+    let limits = &shared.options.limits;
     let connection =
-        match PeerCertificate::new(tls::peer_chain(&quic), Side::Dialling, Arc::clone(&identity)) {
-            Ok(found) if found.peer().cluster == shared.cluster => Connection::new(
-                quic.clone(),
-                found,
-                false,
-                &shared.options.limits,
-                identity,
-                shared.bulk.clone(),
-            ),
-            Ok(_) | Err(_) => {
-                return quic.close(
-                    REFUSED.into(),
-                    b"the certificate does not identify a node of this cluster",
-                );
-            }
-        };
+        Connection::new(quic.clone(), certificate, false, limits, identity, shared.bulk.clone());
+
     let Ok(_held) = connections.try_acquire() else {
         shared.monitor.hit("connections");
         let reason = b"too many connections: raise limits.connections there";
@@ -214,6 +215,7 @@ async fn accept_connection(
             return quic.close(TOO_MANY_CONNECTIONS.into(), reason);
         }
     }
+
     let welcoming = timeout(shared.options.limits.handshake_timeout, welcome(&quic, &shared));
     let own = match welcoming.await.unwrap_or(Err(quinn::ConnectionError::TimedOut)) {
         Ok(own) => own,

@@ -63,16 +63,18 @@ impl Connections {
             return Err(PeerRejection::Revoked);
         }
         inner.refused.remove(&connection.peer().node_id);
+
         let same = |other: &&Connection| other.peer().node_id == connection.peer().node_id;
         let others = inner.live.values().filter(same).count();
         let fleet = if connection.rights().names_releases() { FLEET } else { 1 };
         if others >= self.per_peer.saturating_mul(fleet) {
             return Err(PeerRejection::TooMany);
         }
+
         // A connection over the other path is about to end.
-        if inner.live.values().filter(same).filter(|it| it.is_tcp() == connection.is_tcp()).count()
-            < FULL_WINDOWS
-        {
+        let on_same_path =
+            inner.live.values().filter(same).filter(|it| it.is_tcp() == connection.is_tcp());
+        if on_same_path.count() < FULL_WINDOWS {
             connection.set_receive_window(self.window);
         }
         inner.live.insert(connection.quic().stable_id(), connection.clone());

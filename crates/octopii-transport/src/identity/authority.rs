@@ -140,11 +140,9 @@ impl ClusterAuthority {
         public_key: &[u8; 32],
     ) -> Result<IssuedCertificate, IdentityError> {
         let issuer = Issuer::new(authority_params(self.cluster), &self.key);
-        let name = node_name(
-            node_id,
-            if rights.is_limited() { LIMITED } else { role.name() },
-            self.cluster,
-        );
+        let role_name = if rights.is_limited() { LIMITED } else { role.name() };
+        let name = node_name(node_id, role_name, self.cluster);
+
         let mut params =
             CertificateParams::new([cluster_name(self.cluster), name.clone()]).map_err(signing)?;
         params.distinguished_name.push(DnType::CommonName, format!("node-{node_id}"));
@@ -159,6 +157,7 @@ impl ClusterAuthority {
         if rights.is_limited() {
             limit(&mut params, role, rights)?;
         }
+
         let certificate =
             params.signed_by(&PublicKey(*public_key), &issuer).map_err(signing)?.der().clone();
         let roots = self.roots();
@@ -301,8 +300,10 @@ fn limit(
     rights.check_issuable(role)?;
     let uri = format!("{RIGHTS}{rights}").try_into().map_err(signing)?;
     params.subject_alt_names.push(rcgen::SanType::URI(uri));
-    if let Some(end) =
-        rights.expires().filter(|end| *end < params.not_after.unix_timestamp().unsigned_abs())
+
+    let usual_end = params.not_after.unix_timestamp().unsigned_abs();
+    if let Some(end) = rights.expires()
+        && end < usual_end
     {
         params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(end);
     }

@@ -148,7 +148,8 @@ impl Identity {
         certified: IssuedCertificate,
     ) -> Result<Self, IdentityError> {
         let next = key.with(certified, |root| self.roots.iter().any(|own| own == root))?;
-        if (next.peer.node_id, next.peer.cluster) != (self.peer.node_id, self.peer.cluster) {
+
+        if next.peer.node_id != self.peer.node_id || next.peer.cluster != self.peer.cluster {
             return Err(IdentityError::AnotherNode {
                 found: next.peer.node_id,
                 expected: self.peer.node_id,

@@ -50,19 +50,20 @@ impl Identity {
 
 /// Returns the first and the last second in which a certificate is valid, counted from 1970.
 pub(super) fn validity_of(certificate: &CertificateDer<'_>) -> RangeInclusive<u64> {
+    nearest_valid_second(certificate, 0)..=nearest_valid_second(certificate, u64::MAX)
+}
+
+/// Returns the second that is nearest to `seconds`, among those in which the certificate is valid.
+fn nearest_valid_second(certificate: &CertificateDer<'_>, seconds: u64) -> u64 {
+    let Ok(own) = EndEntityCert::try_from(certificate) else { return seconds };
+    let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+
     // webpki reveals the dates only in its errors.
-    let limit = |seconds| {
-        let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-        let usage = KeyUsage::client_auth();
-        match EndEntityCert::try_from(certificate)
-            .and_then(|own| own.verify_for_usage(&[], &[], &[], time, usage, None, None).map(drop))
-        {
-            Err(Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
-            Err(Error::CertExpired { not_after, .. }) => not_after.as_secs(),
-            _ => seconds,
-        }
-    };
-    limit(0)..=limit(u64::MAX)
+    match own.verify_for_usage(&[], &[], &[], time, KeyUsage::client_auth(), None, None) {
+        Err(Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+        Err(Error::CertExpired { not_after, .. }) => not_after.as_secs(),
+        _ => seconds,
+    }
 }
 
 /// Checks that a chain, which is not empty, leads to one of `roots` now.

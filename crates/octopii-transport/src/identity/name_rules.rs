@@ -77,15 +77,17 @@ impl NameRules {
         let parsed = webpki::EndEntityCert::try_from(certificate)
             .map_err(|_| IdentityError::Malformed { input: "a certificate" })?;
         let uris = parsed.valid_uri_names().map(|uri| (uri.to_owned(), true));
+
         let mut found = None;
         for (name, is_uri) in dns.chain(uris) {
             for pattern in self.patterns.iter().filter(|pattern| pattern.is_uri == is_uri) {
                 let Some((node_id, role)) = pattern.matches(&name) else { continue };
                 let peer = PeerIdentity { node_id, cluster: self.cluster, role };
                 // The names identify two different nodes or roles.
-                if *found.get_or_insert(peer) != peer {
+                if found.is_some_and(|earlier| earlier != peer) {
                     return Err(IdentityError::InvalidNodeName);
                 }
+                found = Some(peer);
             }
         }
         found.ok_or(IdentityError::InvalidNodeName)
@@ -97,6 +99,7 @@ impl Pattern {
         let wrong =
             |reason| IdentityError::Pattern { pattern: text.chars().take(200).collect(), reason };
         let is_uri = text.contains("://");
+
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some(at) = rest.find(['{', '}']) {
@@ -122,15 +125,16 @@ impl Pattern {
         if !rest.is_empty() {
             parts.push(Part::Text(rest.to_owned()));
         }
+
         if !parts.contains(&Part::Id) {
             return Err(wrong("{id} is missing"));
         }
         // A pattern that is only `{id}` would match names that have nothing to do with this
         // cluster.
-        if parts.len() < 2
-            || text.len() > 1024
-            || (!is_uri && text.chars().any(|c| c.is_ascii_uppercase()))
-        {
+        let has_text = parts.len() >= 2;
+        // DNS names are compared in lower case.
+        let can_match = is_uri || !text.chars().any(|c| c.is_ascii_uppercase());
+        if !has_text || !can_match || text.len() > 1024 {
             return Err(wrong(
                 "a pattern needs text beside its placeholders, in lower case and with at most 1,024 characters",
             ));
@@ -143,17 +147,20 @@ impl Pattern {
         let mut id = None;
         let mut role = self.role;
         for part in &self.parts {
-            // A placeholder ends at the first character that it cannot contain.
-            let len = |is_in: fn(u8) -> bool| rest.bytes().take_while(|b| is_in(*b)).count();
             rest = match part {
                 Part::Text(text) => rest.strip_prefix(text.as_str())?,
                 Part::Id => {
-                    let (digits, after) = rest.split_at(len(|b| b.is_ascii_digit()));
-                    id = Some(digits.parse::<u64>().ok().filter(|id| id.to_string() == digits)?);
+                    let (digits, after) = split_run(rest, u8::is_ascii_digit);
+                    let number: u64 = digits.parse().ok()?;
+                    // With leading zeroes, a node would have several names.
+                    if number.to_string() != digits {
+                        return None;
+                    }
+                    id = Some(number);
                     after
                 }
                 Part::Role => {
-                    let (word, after) = rest.split_at(len(|b| b.is_ascii_lowercase()));
+                    let (word, after) = split_run(rest, u8::is_ascii_lowercase);
                     role = word.parse().ok()?;
                     after
                 }
@@ -164,6 +171,11 @@ impl Pattern {
         }
         Some((id?, role))
     }
+}
+
+/// Splits `text` at the first character that a placeholder cannot contain.
+fn split_run(text: &str, can_contain: fn(&u8) -> bool) -> (&str, &str) {
+    text.split_at(text.bytes().take_while(can_contain).count())
 }
 
 #[cfg(test)]

@@ -96,6 +96,7 @@ impl PeerCertificate {
         if !is_trusted || self.rights.has_expired() {
             return Err(if self.has_ended() { Withdrawal::Expired } else { Withdrawal::Untrusted });
         }
+
         self.accepted_by = Arc::clone(own);
         self.valid_until = next_end(&self.chain);
         Ok(())
@@ -115,6 +116,7 @@ impl PeerCertificate {
         let chain = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
         let mut next = Self::new(chain, self.side, Arc::clone(own)).ok()?;
         next.verify(own).ok()?;
+
         let is_same_holder =
             next.peer == self.peer && next.rights.without_end() == self.rights.without_end();
         let is_signed = next.has_signed(&statement(self.side, binding), signature);
@@ -148,6 +150,7 @@ pub(crate) fn proof(
     let signer = key.choose_scheme(&provider.signature_verification_algorithms.supported_schemes());
     let signer = signer.ok_or_else(|| failed(&"TLS 1.3 does not support the type of its key"))?;
     let signature = signer.sign(&statement(side, binding)).map_err(|e| failed(&e))?;
+
     let chain = identity.chain();
     let mut proof = Vec::new();
     for part in std::iter::once(&signature[..]).chain(chain.iter().map(|der| &der[..])) {

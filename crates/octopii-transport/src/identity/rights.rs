@@ -151,10 +151,8 @@ impl Rights {
             .as_ref()
             .is_some_and(|it| covers(&it.followed, name) || covers(&it.published, name));
         let is_implied = self.has_all_keys() && (!follows || self.check(Right::Write).is_ok());
-        self.require(
-            is_named || is_implied,
-            if follows { "following this release" } else { "reading this release" },
-        )
+        let request = if follows { "following this release" } else { "reading this release" };
+        self.require(is_named || is_implied, request)
     }
 
     /// Returns whether these rights name the release for changes.
@@ -186,14 +184,14 @@ impl Rights {
         let has_all_keys = self.has_all_keys();
         let writes = !limits.is_read_only;
         let has_files = has_all_keys || limits.allows_files;
+        let has_keys = has_all_keys || !limits.prefixes.is_empty();
+        // A handler can use every key.
+        let has_calls = (has_all_keys && writes) || limits.allows_calls;
+
         match right {
             Right::Connect => Ok(()),
-            Right::Write => {
-                self.require(writes && (has_all_keys || !limits.prefixes.is_empty()), "writes")
-            }
-            Right::Call => {
-                self.require(has_all_keys && writes || limits.allows_calls, "calls or messages")
-            }
+            Right::Write => self.require(has_keys && writes, "writes"),
+            Right::Call => self.require(has_calls, "calls or messages"),
             Right::SendFiles => self.require(has_files && writes, "sending files"),
             Right::FetchFiles => self.require(has_files, "fetching files"),
             Right::Unlimited => self.require(false, "this request"),
@@ -203,13 +201,8 @@ impl Rights {
     /// Fails unless one prefix covers all keys from `start` to the exclusive `end`. `None` extends
     /// the range to the last key.
     pub fn check_keys(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Denied> {
-        let covers = |prefix: &Vec<u8>| {
-            let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
-            let limit = last.map(|at| prefix[..at].iter().copied().chain([prefix[at] + 1]));
-            start.starts_with(prefix)
-                && limit.is_none_or(|limit| end.is_some_and(|end| end.iter().copied().le(limit)))
-        };
-        self.require(self.has_all_keys() || self.prefixes().iter().any(covers), "these keys")
+        let is_covered = self.prefixes().iter().any(|prefix| covers_range(prefix, start, end));
+        self.require(self.has_all_keys() || is_covered, "these keys")
     }
 
     /// Fails unless a new certificate with this role can have these rights.
@@ -248,13 +241,7 @@ impl Rights {
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(limits) = &self.0 else { return Ok(()) };
-        let escape = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/._-:".contains(byte) {
-            true => char::from(*byte).to_string(),
-            false => format!("%{byte:02X}"),
-        };
-        let word = |key: &str, value: &[u8]| {
-            format!("{key}={}", value.iter().map(escape).collect::<String>())
-        };
+        let word = |key: &str, value: &[u8]| format!("{key}={}", escape(value));
         let mut words: Vec<_> =
             limits.prefixes.iter().map(|prefix| word("prefix", prefix)).collect();
         words.extend(limits.followed.iter().map(|name| word("follow", name.as_bytes())));
@@ -276,29 +263,62 @@ impl FromStr for Rights {
         if text.len() > Self::MAX_TEXT {
             return Err(IdentityError::Rights("exceed 1,024 bytes: use fewer or shorter prefixes"));
         }
-        let add = |rights: Self, word: &str| match word.split_once('=').ok_or(word) {
-            Ok(("prefix", prefix)) => Some(rights.with_prefix(unescape(prefix)?)),
-            Ok(("follow", name)) => {
-                Some(rights.with_follow(String::from_utf8(unescape(name)?).ok()?))
-            }
-            Ok(("publish", name)) => {
-                Some(rights.with_publish(String::from_utf8(unescape(name)?).ok()?))
-            }
-            Ok(("expires", end)) => Some(rights.until(end.parse().ok()?)),
-            Ok(("lifetime", seconds)) => Some(rights.with_lifetime(seconds.parse().ok()?)),
-            Err("read-only") => Some(rights.read_only()),
-            Err("calls") => Some(rights.with_calls()),
-            Err("files") => Some(rights.with_files()),
+
+        match text.split_terminator(',').try_fold(Self::default(), add_word) {
+            Some(rights) if rights.to_string() == text => Ok(rights),
+            _ => Err(IdentityError::Rights("are unknown to this version: upgrade Octopii")),
+        }
+    }
+}
+
+/// Adds one word of the text form. Returns `None` if it is unknown or invalid.
+fn add_word(rights: Rights, word: &str) -> Option<Rights> {
+    let Some((key, value)) = word.split_once('=') else {
+        return match word {
+            "read-only" => Some(rights.read_only()),
+            "calls" => Some(rights.with_calls()),
+            "files" => Some(rights.with_files()),
             _ => None,
         };
-        let rights = text.split_terminator(',').try_fold(Self::default(), add);
-        let exact = rights.filter(|rights| rights.to_string() == text);
-        exact.ok_or(IdentityError::Rights("are unknown to this version: upgrade Octopii"))
+    };
+
+    let name = || String::from_utf8(unescape(value)?).ok();
+    match key {
+        "prefix" => Some(rights.with_prefix(unescape(value)?)),
+        "follow" => Some(rights.with_follow(name()?)),
+        "publish" => Some(rights.with_publish(name()?)),
+        "expires" => Some(rights.until(value.parse().ok()?)),
+        "lifetime" => Some(rights.with_lifetime(value.parse().ok()?)),
+        _ => None,
     }
+}
+
+/// Returns whether all keys from `start` to the exclusive `end` begin with `prefix`.
+fn covers_range(prefix: &[u8], start: &[u8], end: Option<&[u8]>) -> bool {
+    if !start.starts_with(prefix) {
+        return false;
+    }
+
+    // No key sorts behind those of a prefix that has only bytes 0xff.
+    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return true };
+    let first_key_behind = prefix[..last].iter().copied().chain([prefix[last] + 1]);
+    end.is_some_and(|end| end.iter().copied().le(first_key_behind))
 }
 
 fn covers(names: &[String], name: &str) -> bool {
     names.iter().any(|own| own == name || own == "*")
+}
+
+fn escape(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for byte in bytes {
+        if byte.is_ascii_alphanumeric() || b"/._-:".contains(byte) {
+            text.push(char::from(*byte));
+        } else {
+            text += &format!("%{byte:02X}");
+        }
+    }
+    text
 }
 
 fn unescape(text: &str) -> Option<Vec<u8>> {

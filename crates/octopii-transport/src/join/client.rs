@@ -138,6 +138,7 @@ async fn join_on(
     let mut last = JoinError::Unreachable("no address".to_owned());
     let authority = AuthorityPin(token.authority().0.to_vec());
     let invitation = Invitation { secret: token.secret.clone(), authority, transport };
+
     // The second round repeats requests with a lost response.
     let tries = token.addresses().iter().chain(token.addresses());
     let total = token.addresses().len() * 2;
@@ -147,23 +148,29 @@ async fn join_on(
         let turn = Instant::now() + left / u32::try_from(total - i).unwrap_or(u32::MAX);
         let round = i / token.addresses().len();
         let request = || request_from_host(executor, &invitation, &key, address, round);
-        last = match find_issuer(request, address, turn).await {
-            Ok(certified) => {
-                // Any member can answer here, so the new certificate must also come from the pinned
-                // authority.
-                let identity = key
-                    .into_identity(certified, &token.authority())
-                    .map_err(|_| JoinError::UnexpectedCertificate)?;
-                if identity.cluster() != token.cluster() || identity.role() != token.role() {
-                    return Err(JoinError::UnexpectedCertificate);
-                }
-                return Ok(identity);
-            }
+        match find_issuer(request, address, turn).await {
+            Ok(certified) => return check_issued(token, key, certified),
             Err(e @ (JoinError::NotTrusted(_) | JoinError::Refused(_))) => return Err(e),
-            Err(e) => e,
-        };
+            Err(e) => last = e,
+        }
     }
     Err(last)
+}
+
+/// Any member can answer a request, so the new certificate must also come from the pinned
+/// authority.
+fn check_issued(
+    token: &JoinToken,
+    key: NodeKey,
+    certified: IssuedCertificate,
+) -> Result<Identity, JoinError> {
+    let identity = key
+        .into_identity(certified, &token.authority())
+        .map_err(|_| JoinError::UnexpectedCertificate)?;
+    if identity.cluster() != token.cluster() || identity.role() != token.role() {
+        return Err(JoinError::UnexpectedCertificate);
+    }
+    Ok(identity)
 }
 
 /// Repeats a request that a node without the authority has refused, or that gets no answer, until
@@ -176,16 +183,26 @@ async fn find_issuer<F: Future<Output = Result<IssuedCertificate, JoinError>>>(
 ) -> Result<IssuedCertificate, JoinError> {
     let mut last = JoinError::Unreachable(address.to_owned());
     let mut requests = FuturesUnordered::new();
-    let mut tries = 0..BALANCED_TRIES;
-    let mut dead_ends = 0..DEAD_ENDS;
+    let mut tries = 0;
+    let mut dead_ends = 0;
     while Instant::now() < end {
-        requests.extend(tries.next().map(|_| request()));
-        match timeout_at(end.min(Instant::now() + ASK_AGAIN), requests.next()).await {
+        if tries < BALANCED_TRIES {
+            tries += 1;
+            requests.push(request());
+        }
+
+        let ask_again = end.min(Instant::now() + ASK_AGAIN);
+        match timeout_at(ask_again, requests.next()).await {
             Ok(Some(Err(closed @ JoinError::Closed(_)))) => last = closed,
             // A balancer can have led this request to a dead node, and another one to the issuing
             // node.
-            Ok(Some(Err(JoinError::Unreachable(_))))
-                if dead_ends.next().is_some() || matches!(last, JoinError::Closed(_)) => {}
+            Ok(Some(Err(unreachable @ JoinError::Unreachable(_)))) => {
+                dead_ends += 1;
+                let has_answer = matches!(last, JoinError::Closed(_));
+                if dead_ends > DEAD_ENDS && !has_answer {
+                    return Err(unreachable);
+                }
+            }
             Ok(Some(answer)) => return answer,
             Ok(None) => break,
             Err(_) => {}
@@ -231,43 +248,55 @@ pub(super) async fn request_certificate(
 ) -> Result<IssuedCertificate, JoinError> {
     let unreachable = || JoinError::Unreachable(address.to_owned());
     let local: SocketAddr = if to.is_ipv6() { ([0u16; 8], 0).into() } else { ([0u8; 4], 0).into() };
-    let ask = |endpoint: io::Result<quinn::Endpoint>, to| async move {
-        let endpoint = endpoint.map_err(|_| unreachable())?;
-        let connecting = endpoint
-            .connect_with(client_config(invitation.authority.clone())?, to, SERVER_NAME)
-            .map_err(|_| unreachable())?;
-        let connection = connecting.await.map_err(|e| connect_error(address, &e))?;
-        let answer = exchange(&invitation.secret, key, &connection, address).await;
-        connection.close(0u32.into(), b"");
-        endpoint.close(0u32.into(), b"");
-        // Gives the close time to reach the issuing node. If it is lost, that node waits for its
-        // idle timeout.
-        let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
-        answer
-    };
+
     let config = quinn::EndpointConfig::default;
     let runtime = || Arc::new(executor.clone());
     let udp = async {
         let socket = std::net::UdpSocket::bind(local);
-        ask(socket.and_then(|socket| quinn::Endpoint::new(config(), None, socket, runtime())), to)
-            .await
+        let endpoint =
+            socket.and_then(|socket| quinn::Endpoint::new(config(), None, socket, runtime()));
+        request_through(endpoint, invitation, key, to, address).await
     };
     let tcp = || async {
         let stream = Stream::dial(local, to).await.map_err(|_| unreachable())?;
         let pipe = Arc::new(Pipe::default());
         let moving = stream.carry(&pipe, |_| true);
         let socket = Arc::new(Adapted(Arc::<Pipe>::clone(&pipe)));
+        let endpoint = quinn::Endpoint::new_with_abstract_socket(config(), None, socket, runtime());
         tokio::select! {
-            answer = ask(quinn::Endpoint::new_with_abstract_socket(config(), None, socket, runtime()), Pipe::PEER) => answer,
+            answer = request_through(endpoint, invitation, key, Pipe::PEER, address) => answer,
             // The answer can be on its way through QUIC.
             () = moving.then(|_| sleep(LINGER)) => Err(unreachable()),
         }
     };
+
     // Both requests can arrive. They have the same key, and so get the same certificate.
-    Box::pin(
-        invitation.transport.race(HEAD_START, udp, tcp, |e| matches!(e, JoinError::Unreachable(_))),
-    )
-    .await
+    let is_unreachable = |e: &JoinError| matches!(e, JoinError::Unreachable(_));
+    Box::pin(invitation.transport.race(HEAD_START, udp, tcp, is_unreachable)).await
+}
+
+/// Makes one request through a new `endpoint`, and closes the endpoint.
+async fn request_through(
+    endpoint: io::Result<quinn::Endpoint>,
+    invitation: &Invitation,
+    key: &NodeKey,
+    to: SocketAddr,
+    address: &str,
+) -> Result<IssuedCertificate, JoinError> {
+    let unreachable = || JoinError::Unreachable(address.to_owned());
+    let endpoint = endpoint.map_err(|_| unreachable())?;
+    let config = client_config(invitation.authority.clone())?;
+    let connecting = endpoint.connect_with(config, to, SERVER_NAME).map_err(|_| unreachable())?;
+    let connection = connecting.await.map_err(|e| connect_error(address, &e))?;
+
+    let answer = exchange(&invitation.secret, key, &connection, address).await;
+
+    connection.close(0u32.into(), b"");
+    endpoint.close(0u32.into(), b"");
+    // Gives the close time to reach the issuing node. If it is lost, that node waits for its idle
+    // timeout.
+    let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
+    answer
 }
 
 async fn exchange(
@@ -285,11 +314,13 @@ async fn exchange(
     let signature = key
         .sign(&statement(&binding, &secret.verifier(), &key.public()))
         .map_err(JoinError::Identity)?;
+
     let (send, recv) = connection.open_bi().await.map_err(|e| lost(stream::lost(&e)))?;
     let mut send = SendStream::new(send);
     let mut recv = RecvStream::new(recv);
     send.write_frame(&request(secret, &key.public(), &signature, &binding)).await.map_err(lost)?;
     send.finish().map_err(lost)?;
+
     let frame = recv.read_frame(MAX_RESPONSE).await.map_err(lost)?.unwrap_or_default();
     match read_response(&frame) {
         Some(outcome) => outcome.map_err(JoinError::Refused),
@@ -325,15 +356,14 @@ fn client_config(authority: AuthorityPin) -> Result<quinn::ClientConfig, JoinErr
 }
 
 fn connect_error(address: &str, e: &quinn::ConnectionError) -> JoinError {
+    let is_tls_alert = |code| (0x100..0x200).contains(&u64::from(code));
     match e {
-        quinn::ConnectionError::TransportError(found)
-            if (0x100..0x200).contains(&u64::from(found.code)) =>
-        {
+        quinn::ConnectionError::TransportError(found) if is_tls_alert(found.code) => {
             JoinError::NotTrusted(address.to_owned())
         }
         quinn::ConnectionError::ConnectionClosed(close)
             if close.error_code == quinn_proto::TransportErrorCode::CONNECTION_REFUSED
-                || (0x100..0x200).contains(&u64::from(close.error_code)) =>
+                || is_tls_alert(close.error_code) =>
         {
             JoinError::Closed(address.to_owned())
         }
@@ -360,10 +390,12 @@ impl tls::CheckChain for PinnedAuthority {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), tls::provider())
                 .build()
                 .map_err(|_| CertificateError::UnknownIssuer)?;
+
         let cluster = named_cluster(pinned).map_err(|_| CertificateError::UnknownIssuer)?;
         let name = ServerName::try_from(cluster_name(cluster))
             .map_err(|_| CertificateError::UnknownIssuer)?;
         let verified = verifier.verify_server_cert(end_entity, &[], &name, &[], now)?;
+
         // Clients and operators have certificates of this authority too, but do not issue any.
         match peer_identity(end_entity) {
             Ok(peer) if peer.role == PeerRole::Member => Ok(verified),

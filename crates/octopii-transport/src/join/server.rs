@@ -82,6 +82,9 @@ impl JoinServer {
         tls.send_tls13_tickets = 0;
         let crypto =
             QuicServerConfig::try_from(tls).map_err(|e| IdentityError::Unusable(e.to_string()))?;
+
+        let idle_timeout =
+            timeout.try_into().unwrap_or(quinn::IdleTimeout::from(VarInt::from_u32(5_000)));
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(1u32.into())
@@ -92,9 +95,8 @@ impl JoinServer {
             .send_window(64 << 10)
             .initial_mtu(mtu.min(1200))
             .mtu_discovery_config(None)
-            .max_idle_timeout(Some(
-                timeout.try_into().unwrap_or(quinn::IdleTimeout::from(VarInt::from_u32(5_000))),
-            ));
+            .max_idle_timeout(Some(idle_timeout));
+
         let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         config.transport_config(Arc::new(transport));
         Ok(Arc::new(config))
@@ -119,6 +121,7 @@ impl JoinServer {
             Ok(connecting) => connecting,
             Err(e) => return tracing::debug!(%remote, "cannot accept a join request: {e}"),
         };
+
         let mut open = None;
         let conversation = async {
             let connection = connecting.await.map_err(|e| e.to_string())?;
@@ -131,6 +134,7 @@ impl JoinServer {
             Ok(Err(reason)) => tracing::debug!(%remote, "a join request failed: {reason}"),
             Err(_) => tracing::debug!(%remote, "a join request timed out"),
         }
+
         if let Some(connection) = open {
             connection.close(0u32.into(), b"");
         }
@@ -147,6 +151,7 @@ impl JoinServer {
         let mut send = SendStream::new(send);
         let mut recv = RecvStream::new(recv);
         let frame = recv.read_frame(REQUEST).await.map_err(|e| e.to_string())?.unwrap_or_default();
+
         let binding = binding(connection).ok_or("no keying material")?;
         let outcome = match read_request(&frame, &binding) {
             Some(request) => {
@@ -157,6 +162,7 @@ impl JoinServer {
             }
             None => Err(JoinRefusal::Unknown),
         };
+
         send.write_frame(&response(&outcome)).await.map_err(|e| e.to_string())?;
         send.finish().map_err(|e| e.to_string())?;
         // The joining node closes the connection after it has read the response. An earlier close

@@ -58,14 +58,11 @@ async fn request_from_all(
         requests.spawn(async move {
             let address = to.to_string();
             let request = request_certificate(&executor, &invitation, &key, to, &address);
-            (
-                to,
-                timeout(limit, request)
-                    .await
-                    .unwrap_or(Err(JoinError::Unreachable(address.clone()))),
-            )
+            let answer = timeout(limit, request).await;
+            (to, answer.unwrap_or(Err(JoinError::Unreachable(address))))
         });
     }
+
     let mut error = None;
     while let Some(answer) = requests.join_next().await {
         match answer {
@@ -79,13 +76,19 @@ async fn request_from_all(
             }
             // Only the issuer can refuse, because it has the pinned authority.
             Ok((_, Err(refused @ JoinError::Refused(_)))) => return Err(refused),
-            Ok((_, Err(found))) => match error {
-                Some(JoinError::NotTrusted(_)) => {}
-                Some(_) if matches!(found, JoinError::Unreachable(_)) => {}
-                _ => error = Some(found),
-            },
+            Ok((_, Err(found))) => {
+                if error.as_ref().is_none_or(|earlier| says_more(&found, earlier)) {
+                    error = Some(found);
+                }
+            }
             Err(_) => return Err(JoinError::ShuttingDown),
         }
     }
     Err(error.unwrap_or(JoinError::ShuttingDown))
+}
+
+/// Returns whether the error from one address tells the user more than the `earlier` one from
+/// another.
+fn says_more(found: &JoinError, earlier: &JoinError) -> bool {
+    !matches!(earlier, JoinError::NotTrusted(_)) && !matches!(found, JoinError::Unreachable(_))
 }

@@ -62,6 +62,7 @@ impl HttpTokenRequest {
         if self.prefixes.iter().any(Vec::is_empty) {
             tracing::warn!(target: "octopii::advice", "a prefix is empty, so the token {:?} can use all keys", self.name);
         }
+
         let secret = format!("{PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()));
         let mut token = HttpToken::default();
         token.hash = Digest::of(secret.as_bytes()).0;
@@ -69,6 +70,7 @@ impl HttpTokenRequest {
         token.prefixes.clone_from(&self.prefixes);
         token.is_operator = self.is_operator;
         token.is_read_only = self.is_read_only;
+
         // A program may build a prefix from the input of others, which must not become a right to
         // read releases.
         if token.releases().next().is_some() {
@@ -82,8 +84,10 @@ impl HttpTokenRequest {
             }
             token.add_release(name);
         }
+
         // An earlier node takes a release for a prefix, and would permit writes there.
-        token.is_read_only |= self.prefixes.is_empty() && !self.releases.is_empty();
+        let names_only_releases = self.prefixes.is_empty() && !self.releases.is_empty();
+        token.is_read_only |= names_only_releases;
         token.expires = now().saturating_add(self.ttl.as_secs());
         Ok((secret, token))
     }

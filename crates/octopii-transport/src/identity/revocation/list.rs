@@ -139,11 +139,13 @@ impl RevocationList {
 
     /// Returns the nodes that other authorities have revoked, but `signer` has not.
     pub(crate) fn not_signed_by(&self, signer: &Signer) -> Vec<RevocationSubject> {
-        let not_signed_by =
-            |(subject, by): &(&RevocationSubject, &BTreeMap<Signer, Revocation>)| {
-                matches!(subject, RevocationSubject::Node(_)) && !by.contains_key(signer)
-            };
-        self.entries.iter().filter(not_signed_by).map(|(subject, _)| *subject).collect()
+        let mut nodes = Vec::new();
+        for (subject, by_signer) in &self.entries {
+            if matches!(subject, RevocationSubject::Node(_)) && !by_signer.contains_key(signer) {
+                nodes.push(*subject);
+            }
+        }
+        nodes
     }
 
     pub(crate) fn authorities(&self) -> &Authorities {
@@ -162,17 +164,24 @@ impl RevocationList {
 
     /// Decodes a list and returns the revocations that may be new. Does not verify signatures.
     pub(crate) fn unknown(&self, bytes: &[u8]) -> Result<Vec<Revocation>, IdentityError> {
+        let mut entries = parse(bytes)?;
+        entries.retain(|entry| !self.is_known(entry));
+        Ok(entries)
+    }
+
+    fn is_known(&self, entry: &Revocation) -> bool {
+        let Some(by_signer) = self.entries.get(&entry.subject) else { return false };
         // With a single authority, an older revocation of the same subject cannot be new: it is
         // from the same authority, or invalid.
-        let only_one = self.authorities.keys.len() == 1;
-        let is_known = |entry: &Revocation| {
-            self.entries.get(&entry.subject).is_some_and(|known| {
-                known
-                    .values()
-                    .any(|known| known == entry || only_one && known.signed_at >= entry.signed_at)
-            })
-        };
-        Ok(parse(bytes)?.into_iter().filter(|entry| !is_known(entry)).collect())
+        let has_one_authority = self.authorities.keys.len() == 1;
+        by_signer.values().any(|known| {
+            known == entry || (has_one_authority && known.signed_at >= entry.signed_at)
+        })
+    }
+
+    /// Returns the number of revocations. A subject can have one by each authority.
+    fn count(&self) -> usize {
+        self.entries.values().map(BTreeMap::len).sum()
     }
 
     /// Adds verified revocations as long as there is room.
@@ -181,34 +190,40 @@ impl RevocationList {
     /// thus end up with the same list.
     pub(crate) fn add(&mut self, verified: Vec<Verified>) -> Added {
         let mut added = Added::default();
-        let mut count: usize = self.entries.values().map(BTreeMap::len).sum();
+        let mut count = self.count();
         for Verified { revocation, signer } in verified {
             if !self.authorities.trust(&signer) {
                 added.untrusted += 1;
                 continue;
             }
+
             let subject = revocation.subject;
-            let has_room = count < Self::MAX_ENTRIES
-                && (self.entries.len() < Self::MAX || self.entries.contains_key(&subject));
-            match self.entries.get_mut(&subject) {
-                Some(known) => match known.get(&signer) {
-                    Some(known) if known.signed_at >= revocation.signed_at => {}
-                    None if !has_room => added.refused += 1,
-                    earlier => {
-                        count += usize::from(earlier.is_none());
-                        known.insert(signer, revocation);
-                        added.renewed += 1;
-                    }
-                },
-                None if !has_room => added.refused += 1,
+            let by_signer = self.entries.get(&subject);
+            let is_revoked = by_signer.is_some();
+            let has_room =
+                count < Self::MAX_ENTRIES && (is_revoked || self.entries.len() < Self::MAX);
+            match by_signer.and_then(|by_signer| by_signer.get(&signer)) {
+                Some(known) if known.signed_at >= revocation.signed_at => continue,
+                // The later revocation takes the place of the known one, so it needs no room.
+                Some(_) => {}
+                None if has_room => count += 1,
                 None => {
-                    count += 1;
-                    added.new.push(subject);
-                    self.entries.insert(subject, BTreeMap::from([(signer, revocation)]));
+                    added.refused += 1;
+                    continue;
                 }
             }
+
+            self.entries.entry(subject).or_default().insert(signer, revocation);
+            if is_revoked {
+                added.renewed += 1;
+            } else {
+                added.new.push(subject);
+            }
         }
-        self.generation += u64::from(!added.is_nothing());
+
+        if !added.is_nothing() {
+            self.generation += 1;
+        }
         added
     }
 
@@ -216,17 +231,18 @@ impl RevocationList {
     /// subjects that are no longer revoked.
     pub(crate) fn trust(&mut self, authorities: Authorities) -> usize {
         self.authorities = authorities;
-        let count = |entries: &BTreeMap<_, BTreeMap<_, _>>| -> usize {
-            entries.values().map(BTreeMap::len).sum()
-        };
-        let before = self.entries.len();
-        let entries_before = count(&self.entries);
-        self.entries.retain(|_, by| {
-            by.retain(|signer, _| self.authorities.trust(signer));
-            !by.is_empty()
-        });
-        self.generation += u64::from(count(&self.entries) < entries_before);
-        before - self.entries.len()
+        let subjects_before = self.entries.len();
+        let count_before = self.count();
+
+        for by_signer in self.entries.values_mut() {
+            by_signer.retain(|signer, _| self.authorities.trust(signer));
+        }
+        self.entries.retain(|_, by_signer| !by_signer.is_empty());
+
+        if self.count() < count_before {
+            self.generation += 1;
+        }
+        subjects_before - self.entries.len()
     }
 }
 
