@@ -113,13 +113,15 @@ impl Expectation {
     /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
     pub(super) fn compare(&self, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
         let Expected { to, plan, .. } = &*self.expected;
-        let vfs = &self.arrivals.vfs;
+
         let (dir, name) = to.split(plan, |path| self.arrivals.is_directory(path));
         let path = dir.join(name);
-        let Ok(found) = vfs.metadata(&path) else { return Ok((path, false)) };
+        let Ok(found) = self.arrivals.vfs.metadata(&path) else { return Ok((path, false)) };
+
         // An unreadable file would not be kept either.
-        let hashed = || Opened::File(Path::new(".").join(&path)).hash(vfs, &|| true).ok().flatten();
-        let is_equal = found.len == size && hashed() == Some((size, digest));
+        let file = Path::new(".").join(&path);
+        let is_equal =
+            found.len == size && self.arrivals.hash(&file, &|| true) == Some((size, digest));
         match plan.existing() {
             Existing::Skip if !is_equal => {
                 Err(Refusal::new(FailureCode::Skipped, "the name exists"))
@@ -158,12 +160,15 @@ impl Arrivals {
         digest: Option<Digest>,
     ) -> Expectation {
         let id = TransferId::random();
-        let state = watch::Sender::default();
-        let history = Arc::clone(history);
-        let to = to.clone();
-        let plan = plan.clone();
-        let is_corrected = AtomicBool::new(false);
-        let expected = Arc::new(Expected { from, to, plan, history, digest, state, is_corrected });
+        let expected = Arc::new(Expected {
+            from,
+            to: to.clone(),
+            plan: plan.clone(),
+            history: Arc::clone(history),
+            digest,
+            state: watch::Sender::default(),
+            is_corrected: AtomicBool::new(false),
+        });
         self.expected.lock().insert(id, Arc::clone(&expected));
         Expectation { id, expected, arrivals: self.clone() }
     }
@@ -183,14 +188,22 @@ impl Arrivals {
     ) -> Option<u64> {
         let vfs = &self.vfs;
         let path = Path::new(".").join(path);
-        vfs.metadata(&path).ok().filter(|found| found.kind == FileKind::File)?;
-        let (size, _) = Opened::File(path.clone())
-            .hash(vfs, is_wanted)
-            .ok()?
-            .filter(|(_, found)| *found == digest)?;
+        if vfs.metadata(&path).ok()?.kind != FileKind::File {
+            return None;
+        }
+        let (size, found) = self.hash(&path, is_wanted)?;
+        if found != digest {
+            return None;
+        }
+
         vfs.open(&path, OpenMode::Read).and_then(|file| file.sync_all()).ok()?;
         vfs.sync_dir(path.parent()?).ok()?;
         Some(size)
+    }
+
+    /// Returns the size and the SHA-256 of a regular file, if it is readable. Blocks.
+    fn hash(&self, path: &Path, is_wanted: &dyn Fn() -> bool) -> Option<(u64, Digest)> {
+        Opened::File(path.to_owned()).hash(&self.vfs, is_wanted).ok().flatten()
     }
 
     fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Arc<Expected>> {
@@ -199,9 +212,9 @@ impl Arrivals {
 
     /// Starts an attempt. After a successful one, the permission is used up.
     fn begin(&self, id: TransferId, peer: &PeerIdentity) -> Result<Arc<Expected>, Refusal> {
-        self.find(id, peer)
-            .filter(|expected| expected.advance(ArrivalState::Awaited))
-            .ok_or_else(not_requested)
+        let expected = self.find(id, peer).ok_or_else(not_requested)?;
+        let is_open = expected.advance(ArrivalState::Awaited);
+        if is_open { Ok(expected) } else { Err(not_requested()) }
     }
 
     fn set(&self, id: TransferId, peer: &PeerIdentity, state: ArrivalState) {
@@ -229,6 +242,19 @@ impl Expected {
     }
 }
 
+impl Totals {
+    fn count(&mut self, outcome: &EntryOutcome) {
+        match outcome {
+            EntryOutcome::Stored { bytes } => {
+                self.stored += 1;
+                self.stored_bytes += bytes;
+            }
+            EntryOutcome::Removed => self.removed += 1,
+            _ => {}
+        }
+    }
+}
+
 impl Target {
     /// Returns the directory and the name for the content. `is_directory` tells whether the whole
     /// path is a directory for it.
@@ -237,19 +263,19 @@ impl Target {
         plan: &TransferPlan,
         is_directory: impl FnOnce(&Path) -> bool,
     ) -> (PathBuf, OsString) {
-        let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
-        match self.path.file_name() {
-            Some(name)
-                if plan.name().is_none() && !ends_with_slash && !is_directory(&self.path) =>
-            {
-                let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-                (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned())
-            }
-            _ => (
-                self.path.clone(),
-                plan.name().as_deref().map_or_else(|| self.name.clone(), decode_name),
-            ),
+        if let Some(name) = plan.name() {
+            return (self.path.clone(), decode_name(name));
         }
+
+        let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
+        if let Some(name) = self.path.file_name()
+            && !ends_with_slash
+            && !is_directory(&self.path)
+        {
+            let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
+            return (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned());
+        }
+        (self.path.clone(), self.name.clone())
     }
 }
 
@@ -276,14 +302,14 @@ impl ReceivePolicy for Arrivals {
     }
 
     fn compare(&self, offer: &Offer, would_correct: &dyn Fn(&Path) -> bool) {
-        if let Some(Expected { to, plan, is_corrected, .. }) =
-            self.find(offer.id, &offer.peer).as_deref()
-            && to.pipe.is_none()
-            && plan.existing() == Existing::Replace
-        {
-            let (dir, name) = to.split(plan, |path| self.is_directory(path));
-            is_corrected.store(would_correct(&dir.join(name)), Ordering::Relaxed);
+        let Some(expected) = self.find(offer.id, &offer.peer) else { return };
+        let Expected { to, plan, is_corrected, .. } = &*expected;
+        if to.pipe.is_some() || plan.existing() != Existing::Replace {
+            return;
         }
+
+        let (dir, name) = to.split(plan, |path| self.is_directory(path));
+        is_corrected.store(would_correct(&dir.join(name)), Ordering::Relaxed);
     }
 
     fn pipe(&self, offer: &Offer) -> Option<Pipe> {
@@ -304,11 +330,8 @@ impl ReceivePolicy for Arrivals {
             Location::File(path) => path,
             Location::Memory(_) => PathBuf::new(),
         };
-        self.set(
-            offer.id,
-            &offer.peer,
-            ArrivalState::Stored(Arrived { path, digest, bytes, tree: None }),
-        );
+        let arrived = Arrived { path, digest, bytes, tree: None };
+        self.set(offer.id, &offer.peer, ArrivalState::Stored(arrived));
     }
 
     fn failed(&self, offer: &Offer, error: &TransferError) {
@@ -331,16 +354,19 @@ impl TreePolicy for Arrivals {
                 "a directory cannot be written to a pipe: fetch one of its files, or name a destination",
             ));
         }
+
         // An existing directory is the copy of an earlier fetch, which this one continues or
         // updates.
         let (mut dir, mut name) = to.split(plan, |_| false);
         // The peer decides whether it sends a file or a directory. It must not replace files in a
         // directory that was named as the place for a file.
-        let is_place = to.split(plan, |_| true) != (dir.clone(), name.clone());
+        let (file_dir, file_name) = to.split(plan, |_| true);
+        let is_place = file_dir != dir || file_name != name;
         let existing = match plan.existing() {
             Existing::Replace if is_place => Existing::KeepBoth,
             existing => existing,
         };
+
         // A dry run creates no parent. Any other missing directory has the same outcome.
         while offer.dry_run
             && self.vfs.metadata(&dir).is_err()
@@ -349,6 +375,7 @@ impl TreePolicy for Arrivals {
             name = missing.to_owned();
             dir = Path::new(".").join(parent);
         }
+
         let links = plan.links();
         let delete = plan.delete();
         Ok(TreeDestination { existing, links, delete, ..TreeDestination::new(dir, name) })
@@ -379,14 +406,7 @@ impl TreePolicy for Arrivals {
 
     fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
-        match (outcome, expected.history.lock()) {
-            (EntryOutcome::Stored { bytes }, mut totals) => {
-                totals.stored += 1;
-                totals.stored_bytes += bytes;
-            }
-            (EntryOutcome::Removed, mut totals) => totals.removed += 1,
-            _ => {}
-        }
+        expected.history.lock().count(outcome);
         if matches!(outcome, EntryOutcome::Stored { .. }) {
             expected.plan.report_current(offer.remote_addr, path);
         }
@@ -400,31 +420,32 @@ impl TreePolicy for Arrivals {
     }
 
     fn corrected(&self, offer: &TreeOffer, path: &Path) {
-        self.find(offer.id, &offer.peer)
-            .inspect(|expected| expected.plan.report_corrected(offer.remote_addr, path));
+        if let Some(expected) = self.find(offer.id, &offer.peer) {
+            expected.plan.report_corrected(offer.remote_addr, path);
+        }
     }
 
     fn received(&self, received: ReceivedTree) {
         let ReceivedTree { offer, mut path, mut report } = received;
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
         let totals = *expected.history.lock();
+
+        // `accept` has put another directory in the place of a missing parent.
         let (dir, name) = expected.to.split(&expected.plan, |_| false);
         if offer.dry_run && !self.is_directory(&dir) {
             path = dir.join(&name);
             report.name = name.into();
         }
+
         report.retries = totals.interruptions;
         report.stored_before = totals.stored.saturating_sub(report.stored);
         report.stored_bytes_before = totals.stored_bytes.saturating_sub(report.stored_bytes);
         report.removed_before = totals.removed.saturating_sub(report.removed);
+
         let digest = report.manifest;
         let bytes = report.stored_bytes;
-        expected.advance(ArrivalState::Stored(Arrived {
-            path,
-            digest,
-            bytes,
-            tree: Some(Box::new(report)),
-        }));
+        let arrived = Arrived { path, digest, bytes, tree: Some(Box::new(report)) };
+        expected.advance(ArrivalState::Stored(arrived));
     }
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {

@@ -43,14 +43,8 @@ impl Inbox {
         // Some applications never read this queue, so it has a limit. The sender with the most
         // chunks gives way, so that it cannot displace those of another one.
         if received.len() > self.limit {
-            let mut counts = BTreeMap::<NodeId, usize>::new();
-            received
-                .iter()
-                .for_each(|chunk| *counts.entry(chunk.offer.peer.node_id).or_default() += 1);
-            let most = counts.values().max();
-            let oldest =
-                received.iter().position(|chunk| counts.get(&chunk.offer.peer.node_id) == most);
-            received.remove(oldest.expect("some sender has the most chunks"));
+            let oldest = oldest_of_busiest_sender(&received);
+            received.remove(oldest);
             self.displaced.fetch_add(1, Ordering::Relaxed);
         }
         drop(received);
@@ -83,4 +77,17 @@ impl Inbox {
         let at = received.iter().position(|chunk| is_wanted(&chunk.offer))?;
         received.remove(at)
     }
+}
+
+/// Returns the position of the oldest chunk of the sender with the most chunks. `received` is not
+/// empty.
+fn oldest_of_busiest_sender(received: &VecDeque<ReceivedChunk>) -> usize {
+    let mut counts = BTreeMap::<NodeId, usize>::new();
+    for chunk in received {
+        *counts.entry(chunk.offer.peer.node_id).or_default() += 1;
+    }
+
+    let most = counts.values().max();
+    let oldest = received.iter().position(|chunk| counts.get(&chunk.offer.peer.node_id) == most);
+    oldest.expect("some sender has the most chunks")
 }

@@ -494,10 +494,16 @@ fn collect(
     let recorded = &record.versions;
     let mut present = repository.versions()?;
     let stored = repository.load::<Inheritance>(INHERITED)?;
-    let own = stored.clone().filter(|stored| stored.incarnation == incarnation);
-    let is_unknown = |version: &u64| own.as_ref().is_none_or(|own| own.versions.contains(version));
-    let versions =
-        present.iter().copied().filter(|it| is_unknown(it) && !recorded.contains_key(it)).collect();
+
+    // Without a list for the current log, every present version is older than that log.
+    let own = stored.as_ref().filter(|stored| stored.incarnation == incarnation);
+    let mut versions = BTreeSet::new();
+    for version in &present {
+        let is_inherited = own.is_none_or(|own| own.versions.contains(version));
+        if is_inherited && !recorded.contains_key(version) {
+            versions.insert(*version);
+        }
+    }
     let inherited = Inheritance { incarnation, versions };
     if stored.as_ref() != Some(&inherited) {
         repository.store(INHERITED, &inherited)?;
@@ -509,12 +515,14 @@ fn collect(
             );
         }
     }
+
     // A higher number belongs to an upload that has begun after the read.
     let is_garbage = |it: &mut u64| {
         *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it)
     };
     let wanted = lacking(repository, record);
-    if let Err(error) = repository.clear(present.extract_if(.., is_garbage), &wanted) {
+    let garbage = present.extract_if(.., is_garbage);
+    if let Err(error) = repository.clear(garbage, &wanted) {
         tracing::warn!("cannot remove an old version: {}", error.message);
     }
     Ok(present)

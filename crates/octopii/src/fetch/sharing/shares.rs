@@ -36,15 +36,13 @@ pub struct SharedPath {
 impl SharedPath {
     /// Shares `path` with all peers that have a certificate of the cluster.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        let path = path.into();
-        let all_sources = Arc::default();
         Self {
-            path,
+            path: path.into(),
             name: None,
             permits: Arc::new(|_| true),
             allows_archive: false,
             copy_links: CopyLinks::Forbidden,
-            all_sources,
+            all_sources: Arc::default(),
         }
     }
 
@@ -123,13 +121,17 @@ impl Opened {
         let Some(selected) = plan.exclude().selected() else { return Ok(()) };
         let is_directory =
             dir.attributes(below).is_ok_and(|found| found.kind == EntryKind::Directory);
-        let sent = if is_directory { Some(dir.as_sent(below, plan.copy_links())) } else { None };
-        let sent = sent.transpose().map_err(|e| source_status(&e, requested))?;
+        let mut sent = None;
+        if is_directory {
+            let view = dir.as_sent(below, plan.copy_links());
+            sent = Some(view.map_err(|e| source_status(&e, requested))?);
+        }
 
         for (path, _) in selected {
-            let found = sent
-                .as_ref()
-                .map_or_else(|| dir.attributes(&below.join(path)), |sent| sent.attributes(path));
+            let found = match &sent {
+                Some(sent) => sent.attributes(path),
+                None => dir.attributes(&below.join(path)),
+            };
             // The transfer reports a link without content, and sends the rest.
             if let Err(error) = found
                 && BrokenLink::of(&error).is_none()
@@ -156,24 +158,27 @@ impl Opened {
                 (SharedDir::open(vfs, parent).map_err(std::io::Error::other)?, Path::new(name))
             }
         };
-        match dir.attributes(path)? {
-            found if found.kind == EntryKind::File => {
-                Ok(Some((found.len, dir.digest(path, found.len, is_needed)?)))
-            }
-            _ => Ok(None),
+
+        let found = dir.attributes(path)?;
+        if found.kind != EntryKind::File {
+            return Ok(None);
         }
+        let digest = dir.digest(path, found.len, is_needed)?;
+        Ok(Some((found.len, digest)))
     }
 }
 
 impl Share {
     /// Opens the share for a request of the path `below`. Blocks.
     pub(super) fn open(&self, vfs: &Arc<dyn Vfs>, below: PathBuf) -> Result<Opened, SourceError> {
-        let is_file =
-            |path: &PathBuf| vfs.metadata(path).is_ok_and(|found| found.kind == FileKind::File);
-        match vfs.canonicalize(&self.path).ok().filter(is_file) {
-            Some(file) if below.as_os_str().is_empty() => Ok(Opened::File(file)),
-            _ => Ok(Opened::Directory(SharedDir::open(vfs, &self.path)?, below)),
+        if let Ok(real) = vfs.canonicalize(&self.path)
+            && vfs.metadata(&real).is_ok_and(|found| found.kind == FileKind::File)
+            && below.as_os_str().is_empty()
+        {
+            return Ok(Opened::File(real));
         }
+        let dir = SharedDir::open(vfs, &self.path)?;
+        Ok(Opened::Directory(dir, below))
     }
 }
 
@@ -198,12 +203,10 @@ impl Shares {
 
     /// Fails if the path cannot be opened, or if its name is not unique. Blocks.
     fn check(&self, vfs: &Arc<dyn Vfs>, shared: &SharedPath) -> Result<Share, String> {
-        let path = shared.path.clone();
-        let allows_archive = shared.allows_archive;
         let mut share = Share {
             name: String::new(),
-            path,
-            allows_archive,
+            path: shared.path.clone(),
+            allows_archive: shared.allows_archive,
             copy_links: shared.copy_links,
             all_sources: Arc::clone(&shared.all_sources),
         };
@@ -213,6 +216,7 @@ impl Shares {
             }
             e => e.to_string(),
         })?;
+
         if share.path.file_name().is_none() {
             // Such as `.`, whose name is in its canonical form.
             share.path = vfs.canonicalize(&share.path).map_err(|e| e.to_string())?;
@@ -228,6 +232,7 @@ impl Shares {
                 encode_name(name)
             }
         };
+
         match self.0.iter().find(|(other, _)| other.name == share.name) {
             Some((other, _)) => {
                 Err(format!("{} has the same name: share it through a link", other.path.display()))
@@ -249,17 +254,16 @@ impl Shares {
     pub(super) fn find(&self, peer: &PeerIdentity, path: &str) -> Result<(Share, PathBuf), Status> {
         let path = path.trim_matches('/');
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
-        match self.0.iter().find(|(share, _)| share.name == name) {
-            Some((share, shared)) if (shared.permits)(peer) => {
-                Ok((share.clone(), decode_name(rest).into()))
-            }
-            Some(_) => {
-                let message = format!("node {} is not permitted to read {name}", peer.node_id);
-                Err(Status::new(Code::PermissionDenied, message))
-            }
-            None if self.permitted(peer).is_empty() => Err(nothing_shared(peer)),
-            None => Err(missing(path)),
+        let Some((share, shared)) = self.0.iter().find(|(share, _)| share.name == name) else {
+            let has_none = self.permitted(peer).is_empty();
+            return Err(if has_none { nothing_shared(peer) } else { missing(path) });
+        };
+
+        if !(shared.permits)(peer) {
+            let message = format!("node {} is not permitted to read {name}", peer.node_id);
+            return Err(Status::new(Code::PermissionDenied, message));
         }
+        Ok((share.clone(), decode_name(rest).into()))
     }
 }
 

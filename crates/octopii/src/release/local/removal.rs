@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use octopii_raft::internal::releases::Content;
-use octopii_vfs::{Attributes, EntryKind};
+use octopii_vfs::{Attributes, EntryKind, Names};
 
 use super::error::{DiskError, failed};
 use super::repository::{FILES, INCOMING, Repository, VERSIONS, installed, unfinished, unless};
@@ -54,28 +54,44 @@ impl Repository {
         versions: impl Iterator<Item = u64>,
         wanted: &[Content],
     ) -> Result<(), DiskError> {
-        let errors: Vec<_> = versions.filter_map(|version| self.remove(version).err()).collect();
-        errors.into_iter().next().map_or(Ok(()), Err).and(self.tidy(wanted, Abandoned::Old))
+        let mut outcome = Ok(());
+        for version in versions {
+            let removed = self.remove(version);
+            outcome = outcome.and(removed);
+        }
+
+        let tidied = self.tidy(wanted, Abandoned::Old);
+        outcome.and(tidied)
     }
 
     /// Removes a version. A crash leaves it whole, or without its name.
     pub(crate) fn remove(&self, version: u64) -> Result<(), DiskError> {
-        // The rest of an earlier copy of this version can have files of another user.
-        let mut places = (0..).map(|suffix| match suffix {
-            0 => Path::new(INCOMING).join(format!("{REMOVED}{version}")),
-            _ => Path::new(INCOMING).join(format!("{REMOVED}{version}-{suffix}")),
-        });
-        let place = places.find(|place| self.dir.attributes(place).is_err()).unwrap_or_default();
+        let place = self.free_name_for_removal(version);
         self.forget(version);
         let latest = self.latest_time_of(version);
         let remembered = self.remember_time(latest);
+
         self.dir
             .rename(&installed(version), &place, false)
             .and_then(|()| self.dir.sync_dir(Path::new(VERSIONS)))
             .map_err(failed(&self.path.join(installed(version))))?;
         let removed = self.remove_tree(&place);
+
         // A full disk has room for the time only now.
-        removed.and(remembered.or_else(|_| self.remember_time(latest)))
+        let remembered = remembered.or_else(|_| self.remember_time(latest));
+        removed.and(remembered)
+    }
+
+    /// The rest of an earlier copy of this version can have files of another user, so its name can
+    /// be taken.
+    fn free_name_for_removal(&self, version: u64) -> PathBuf {
+        let mut place = Path::new(INCOMING).join(format!("{REMOVED}{version}"));
+        let mut suffix = 0;
+        while self.dir.attributes(&place).is_ok() {
+            suffix += 1;
+            place.set_file_name(format!("{REMOVED}{version}-{suffix}"));
+        }
+        place
     }
 
     /// Removes leftovers. Copies with `wanted` content or a running transfer stay under any clock.
@@ -84,9 +100,13 @@ impl Repository {
         let mut newer_copies = 0;
         for Leftover { place, modified, is_rest } in self.leftovers(wanted)? {
             let is_old = newer_copies >= MAX_PARTIAL || modified < now() as i64 - PARTIAL_TTL;
-            newer_copies += usize::from(!is_rest);
+            if !is_rest {
+                newer_copies += 1;
+            }
+
             if is_rest || is_old || abandoned == Abandoned::All {
-                outcome = outcome.and(self.remove_leftover(&place));
+                let removed = self.remove_leftover(&place);
+                outcome = outcome.and(removed);
             }
         }
         outcome
@@ -97,11 +117,7 @@ impl Repository {
         let mut bytes = 0_u64;
         for Leftover { place, .. } in self.leftovers(wanted)? {
             let measure = |path: &Path, found: &Attributes| {
-                let is_shared = found.kind == EntryKind::File
-                    && self.dir.status(path).is_ok_and(|it| it.links > 1);
-                if !is_shared {
-                    bytes = bytes.saturating_add(found.len.max(1).next_multiple_of(BLOCK));
-                }
+                bytes = bytes.saturating_add(self.freed_by_removing(path, found));
                 Ok(())
             };
             if let Err(error) = self.walk_up(&place, |_, _| Ok(()), measure) {
@@ -111,13 +127,19 @@ impl Repository {
         Ok(bytes)
     }
 
+    fn freed_by_removing(&self, path: &Path, found: &Attributes) -> u64 {
+        let is_shared =
+            found.kind == EntryKind::File && self.dir.status(path).is_ok_and(|it| it.links > 1);
+        if is_shared { 0 } else { found.len.max(1).next_multiple_of(BLOCK) }
+    }
+
     /// Returns the leftovers, the newest first.
     fn leftovers(&self, wanted: &[Content]) -> Result<Vec<Leftover>, DiskError> {
-        let is_wanted = |place: &PathBuf| {
-            wanted
-                .iter()
-                .any(|content| [true, false].map(|kind| unfinished(content, kind)).contains(place))
-        };
+        let mut wanted_places = Vec::new();
+        for content in wanted {
+            wanted_places.extend([unfinished(content, true), unfinished(content, false)]);
+        }
+
         let names =
             self.dir.list(Path::new(INCOMING)).map_err(failed(&self.path.join(INCOMING)))?;
         let mut leftovers = Vec::new();
@@ -125,7 +147,7 @@ impl Repository {
             let place = Path::new(INCOMING).join(&name);
             let is_own = ["upload-", "copy-", REMOVED].iter().any(|own| name.starts_with(own));
             if is_own
-                && !is_wanted(&place)
+                && !wanted_places.contains(&place)
                 && let Ok(found) = self.dir.attributes(&place)
             {
                 let is_rest = name.starts_with(REMOVED);
@@ -148,27 +170,31 @@ impl Repository {
     /// Removes the repository with its file `state` if it has no versions, not even unfinished
     /// ones. Returns whether it has.
     pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, DiskError> {
-        let is_empty =
-            |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
         let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
             return Ok(false);
         };
-        if !(is_empty(VERSIONS) && is_empty(INCOMING)) {
+        if !self.is_empty_dir(VERSIONS) || !self.is_empty_dir(INCOMING) {
             return Ok(false);
         }
-        let remove = || {
-            [INCOMING, VERSIONS]
-                .iter()
-                .try_for_each(|name| self.dir.remove_dir(Path::new(name)))?;
-            for file in [LATEST_TIME].into_iter().chain(state) {
-                unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(file)))?;
-            }
-            unless(
-                io::ErrorKind::DirectoryNotEmpty,
-                self.vfs.open_dir(parent)?.remove_dir(Path::new(name)),
-            )
-        };
-        remove().map(|()| true).map_err(failed(&self.path))
+
+        self.remove_empty(parent, Path::new(name), state).map_err(failed(&self.path))?;
+        Ok(true)
+    }
+
+    fn is_empty_dir(&self, name: &str) -> bool {
+        self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none())
+    }
+
+    fn remove_empty(&self, parent: &Path, name: &Path, state: Option<&str>) -> io::Result<()> {
+        self.dir.remove_dir(Path::new(INCOMING))?;
+        self.dir.remove_dir(Path::new(VERSIONS))?;
+        for file in [LATEST_TIME].into_iter().chain(state) {
+            unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(file)))?;
+        }
+
+        // Files that Octopii has not written keep the directory.
+        let parent = self.vfs.open_dir(parent)?;
+        unless(io::ErrorKind::DirectoryNotEmpty, parent.remove_dir(name))
     }
 
     /// Gives the directory `files` of the repository `hidden` the name `to` beside that repository,
@@ -211,27 +237,38 @@ impl Repository {
                     unless(io::ErrorKind::NotFound, result).map_err(failed(&self.path.join(path)));
             }
         };
-        let mut open = Vec::new();
+
+        let mut open: Vec<WalkedDir> = Vec::new();
         let mut next = Some(top.to_owned());
         loop {
-            match next.map(|path| (self.dir.attributes(&path), path)) {
-                Some((Ok(found), path)) if found.kind == EntryKind::Directory => {
-                    note(&path, enter(&path, &found));
-                    match self.dir.list(&path) {
-                        Ok(names) => open.push((names, path, found)),
-                        Err(error) => note(&path, leave(&path, &found).map_err(|_| error)),
+            if let Some(path) = next {
+                match self.dir.attributes(&path) {
+                    Ok(found) if found.kind == EntryKind::Directory => {
+                        note(&path, enter(&path, &found));
+                        match self.dir.list(&path) {
+                            Ok(names) => open.push(WalkedDir { path, found, names }),
+                            // An unreadable directory can be empty, so its error counts only if
+                            // `leave` fails too.
+                            Err(error) => note(&path, leave(&path, &found).map_err(|_| error)),
+                        }
                     }
+                    Ok(found) => note(&path, leave(&path, &found)),
+                    Err(error) => note(&path, Err(error)),
                 }
-                Some((found, path)) => note(&path, found.and_then(|found| leave(&path, &found))),
-                None => {
-                    if let Some((_, dir, found)) = open.pop() {
-                        note(&dir, leave(&dir, &found));
-                    }
-                }
+            } else if let Some(dir) = open.pop() {
+                note(&dir.path, leave(&dir.path, &dir.found));
             }
-            let Some((names, dir, _)) = open.last_mut() else { break };
-            next = names.next().map(|name| dir.join(name));
+
+            let Some(dir) = open.last_mut() else { break };
+            next = dir.names.next().map(|name| dir.path.join(name));
         }
         outcome
     }
+}
+
+/// A directory that a walk has entered, with its remaining names.
+struct WalkedDir {
+    path: PathBuf,
+    found: Attributes,
+    names: Names,
 }

@@ -383,27 +383,43 @@ impl Site {
         // A switch can have failed before its sync. A power cut would then bring back a link to a
         // removed version.
         self.repository.dir.sync_dir(Path::new("")).map_err(failed(&self.repository.path))?;
+
         let mut history = self.state().history;
         let older = history.len().saturating_sub(KEPT);
         history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
+
         let present = self.repository.versions()?;
-        let mut kept: BTreeSet<_> = retention.needed.iter().copied().collect();
-        kept.extend(self.current().or_else(|| version_in(&self.resolve_link()?)));
-        kept.extend(self.last_good());
-        let recent = history.iter().rev().map(|(version, _)| *version);
-        for version in
-            retention.previous.into_iter().chain(recent).filter(|it| present.contains(it))
-        {
-            if retention.limit.is_none_or(|limit| kept.len() < limit) {
-                kept.insert(version);
-            }
-        }
+        let latest_first = history.iter().rev().map(|(version, _)| *version);
+        let kept = self.versions_to_keep(retention, &present, latest_first);
         let others = present.into_iter().filter(|version| !kept.contains(version));
         let cleared = self.repository.clear(others, &retention.unfinished);
+
         // A full disk has room for the state only now.
         let updated = self.update(|state| state.history = history);
         self.fill_reserve();
         cleared.and(updated)
+    }
+
+    /// Returns the versions that must stay, plus the previous and the `recent` ones as far as the
+    /// limit allows.
+    fn versions_to_keep(
+        &self,
+        retention: &Retention,
+        present: &[u64],
+        recent: impl Iterator<Item = u64>,
+    ) -> BTreeSet<u64> {
+        let mut kept: BTreeSet<_> = retention.needed.iter().copied().collect();
+        let linked = self.current().or_else(|| version_in(&self.resolve_link()?));
+        kept.extend(linked);
+        kept.extend(self.last_good());
+
+        for version in retention.previous.into_iter().chain(recent) {
+            let has_room = retention.limit.is_none_or(|limit| kept.len() < limit);
+            if has_room && present.contains(&version) {
+                kept.insert(version);
+            }
+        }
+        kept
     }
 
     /// Repeats a small `write` that has found the disk full, with the space of the reserve, and
@@ -418,10 +434,9 @@ impl Site {
             written = write();
         }
         if is_full(&written) {
-            let tidied = repository.tidy(&[], Abandoned::All);
-            tidied.unwrap_or_else(|error| {
+            if let Err(error) = repository.tidy(&[], Abandoned::All) {
                 tracing::warn!("cannot remove a leftover: {}", error.message);
-            });
+            }
             written = write();
         }
         written

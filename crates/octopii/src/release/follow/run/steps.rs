@@ -4,6 +4,7 @@ use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 
 use super::Run;
+use crate::release::exchange::transfers::Transfers;
 use crate::release::follow::FollowEvent;
 use crate::release::follow::command::{Command, Ending};
 use crate::release::follow::orders::Orders;
@@ -99,50 +100,36 @@ impl Run<'_> {
         let retention = self.retention(orders);
         self.passed.retain(|version| orders.record.versions.contains_key(version));
         let transfers = self.follow.releases.transfers.clone();
-        let prune = move |site: &Site| {
-            let repository = &site.repository;
-            let pruned = site.prune(&retention);
-            let (wanted, needed) = match arrival {
-                Some(Arrival { content, is_urgent: true }) => (vec![content], whole_size(&content)),
-                Some(Arrival { content, .. }) => (retention.unfinished, whole_size(&content)),
-                None => (
-                    retention.unfinished.clone(),
-                    repository.leftover_bytes(&retention.unfinished)?,
-                ),
-            };
-            let tidied = transfers.make_room(repository, &wanted, needed);
-            let present = repository.versions()?;
-            Ok((pruned.and(tidied).err(), repository.leftover_bytes(&wanted)?, present))
-        };
+        let prune = move |site: &Site| prune_site(site, &transfers, retention, arrival);
         let error = match self.follow.releases.transfers.blocking(&self.site, prune).await {
-            Ok((error, leftovers, present)) => {
+            Ok(Pruned { error, leftover_bytes, present }) => {
                 // A version that comes back has lost what its check has prepared.
                 self.passed.retain(|version| present.contains(version));
-                self.leftovers = leftovers;
+                self.leftovers = leftover_bytes;
                 error
             }
             Err(error) => Some(error),
         };
-        if let Some(error) =
-            error.as_ref().filter(|error| self.pruning_error.as_ref() != Some(error))
+
+        if let Some(error) = &error
+            && self.pruning_error.as_ref() != Some(error)
         {
-            (self.follow.on_event)(FollowEvent::Warning(format!(
-                "cannot remove an old version: {error}"
-            )));
+            let warning = format!("cannot remove an old version: {error}");
+            (self.follow.on_event)(FollowEvent::Warning(warning));
         }
         self.pruning_error = error;
     }
 
     fn retention(&self, orders: &Orders) -> Retention {
         let record = &orders.record;
-        let uploads =
-            record.versions.iter().filter(|(_, it)| !it.is_committed && self.follow.keep.is_none());
-        let mut needed: Vec<_> = uploads.map(|(version, _)| *version).collect();
-        needed.extend(
-            [record.head, record.staged, orders.rolled_out(), self.target(orders)]
-                .into_iter()
-                .flatten(),
-        );
+        let mut needed = Vec::new();
+        if self.follow.keep.is_none() {
+            let uploads = record.versions.iter().filter(|(_, it)| !it.is_committed);
+            needed.extend(uploads.map(|(version, _)| *version));
+        }
+        let named = [record.head, record.staged, orders.rolled_out(), self.target(orders)];
+        needed.extend(named.into_iter().flatten());
+
         let unfinished = needed
             .iter()
             .filter_map(|version| Some(record.versions.get(version)?.content))
@@ -261,4 +248,38 @@ impl Run<'_> {
             outcome = work => Ok(outcome),
         }
     }
+}
+
+/// The state of a site after [`prune_site`].
+struct Pruned {
+    /// The first error of a removal.
+    error: Option<DiskError>,
+    leftover_bytes: u64,
+    present: Vec<u64>,
+}
+
+/// Removes the versions outside the `retention`, and the leftovers if the disk needs their space.
+/// Blocks.
+fn prune_site(
+    site: &Site,
+    transfers: &Transfers,
+    retention: Retention,
+    arrival: Option<Arrival>,
+) -> Result<Pruned, DiskError> {
+    let repository = &site.repository;
+    let pruned = site.prune(&retention);
+
+    let needed = match &arrival {
+        Some(arrival) => whole_size(&arrival.content),
+        None => repository.leftover_bytes(&retention.unfinished)?,
+    };
+    let wanted = match arrival {
+        Some(Arrival { content, is_urgent: true }) => vec![content],
+        _ => retention.unfinished,
+    };
+    let tidied = transfers.make_room(repository, &wanted, needed);
+
+    let present = repository.versions()?;
+    let leftover_bytes = repository.leftover_bytes(&wanted)?;
+    Ok(Pruned { error: pruned.and(tidied).err(), leftover_bytes, present })
 }
