@@ -25,6 +25,7 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Args as ClapArgs, Parser, Subcommand};
 use octopii::{Address, Client, network};
+use octopii_ssh::internal::Transport;
 
 pub(crate) use self::client::{Call, KvCommand};
 pub(crate) use self::cluster::{ClusterCommand, MemberName, TokenCommand};
@@ -34,8 +35,8 @@ pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, WaitArgs};
-pub(crate) use self::ssh::{Remote, SshArgs, Transport, data_port};
-pub(crate) use self::transfer::{Ack, CopyLinkArgs, Recv, Send, TicketArgs, TransferArgs};
+pub(crate) use self::ssh::{Remote, SshArgs};
+pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
 use crate::context::Context;
@@ -156,7 +157,7 @@ impl Command {
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct DialArgs {
     /// What carries the connections; auto uses TCP while UDP does not work [default: auto]
-    #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = Transport::without_ssh())]
+    #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = ssh::transport_among(&["auto", "udp", "tcp"]))]
     pub(crate) transport: Option<Transport>,
 }
 

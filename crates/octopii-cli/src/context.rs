@@ -6,15 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii::identity::Identity;
+use octopii::internal::{temporary_config, transfer_options};
 use octopii::release::Releases;
-use octopii::transfer::{
-    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferOptions,
-    TreeDestination, TreeOffer, TreePolicy, display_path,
-};
+use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
 use octopii::{
-    Address, Client, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
-    OctopiiRuntime, Settings,
+    Address, Client, HttpSettings, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime, Settings,
 };
 use octopii_http::HttpServer;
 use serde_json::{Value, json};
@@ -99,7 +96,8 @@ impl Context {
         own: Identity,
         min_free_space: u64,
     ) -> Result<NodeBuilder, Failure> {
-        let dir = tempfile::tempdir().map_err(no_temporary_directory)?;
+        let dir = tempfile::tempdir()
+            .map_err(|e| Failure::failed(format!("cannot make a temporary directory: {e}")))?;
         let mut config = temporary_config(dir.path(), bind, own);
         config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
@@ -161,63 +159,6 @@ impl Context {
     }
 }
 
-/// Returns the configuration of a node without consensus, whose `dir` ends with the command.
-pub(crate) fn temporary_config(dir: &Path, bind: SocketAddr, own: Identity) -> Config {
-    let mut config = Config {
-        bind,
-        identity: IdentitySource::Identity(own),
-        consensus: false,
-        ..Config::new(dir)
-    };
-    config.transfer = transfer_options();
-    config
-}
-
-/// Removes abandoned partial files, if the node has received at least `expected` transfers and no
-/// other has failed. After a failure or an early stop, the next run may still need a partial file
-/// that this one has not reached.
-pub(crate) async fn sweep_after_success(node: &OctopiiNode, expected: u64) {
-    let service = node.transfer_service();
-    let stats = service.stats();
-    if stats.received.completed >= expected
-        && stats.received.failed == 0
-        && stats.running.is_empty()
-    {
-        service.sweep().await;
-    }
-}
-
 pub(crate) fn releases(client: &Client) -> Releases {
     client.releases_on(RealVfs::shared(), transfer_options())
-}
-
-fn transfer_options() -> TransferOptions {
-    // In the user's state directory, later processes can continue the transfers. Without one, they
-    // start again.
-    let state_dir = octopii::identity::state_dir().ok().map(|dir| dir.join("transfers"));
-    // A command has no log that a full disk could stop.
-    TransferOptions { state_dir, min_free_space: 0, ..TransferOptions::default() }
-}
-
-pub(crate) fn no_temporary_directory(error: std::io::Error) -> Failure {
-    Failure::failed(format!("cannot make a temporary directory: {error}"))
-}
-
-/// A policy that refuses every file or directory with this reason.
-pub(crate) struct Refuse(pub(crate) &'static str);
-
-impl ReceivePolicy for Refuse {
-    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
-        Err(Refusal::rejected(self.0))
-    }
-
-    fn received(&self, _: ReceivedChunk) {}
-}
-
-impl TreePolicy for Refuse {
-    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        Err(Refusal::rejected(self.0))
-    }
-
-    fn received(&self, _: ReceivedTree) {}
 }

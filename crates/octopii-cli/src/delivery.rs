@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use octopii::network::{ConnectError, client_bind_address};
 use octopii::transfer::{Pairing, TransferPlan, TreeReport};
 use octopii::{Address, NodeId, OctopiiNode, TransferError};
+use octopii_ssh::internal::{Hosts, Session, Stop};
 
 use self::printer::{is_host, is_skipped};
 pub(crate) use self::stream::Producer;
@@ -22,8 +23,6 @@ use crate::exit::{Failure, Kind};
 use crate::identity;
 use crate::output::Output;
 use crate::output::progress::TransferBars;
-use crate::process::signals::Stop;
-use crate::ssh::{Hosts, Session};
 use crate::ticket::Meeting;
 
 /// How a command reaches the other side.
@@ -81,7 +80,11 @@ impl Route {
                 Delivery::new(cx.start(builder).await?, peers, output, stop)
             }
             Self::Hosts(hosts) => {
-                let session = Box::pin(Session::open(cx, hosts, &mut stop, &Ok)).await?;
+                let session =
+                    Session::open(&cx.runtime, hosts, output.ssh_events(), &mut stop, &|it| it)
+                        .await?;
+                // The command can return without `finish`.
+                cx.nodes.push(session.node().clone());
                 let delivery = Delivery::new(session.node().clone(), session.peers(), output, stop);
                 Delivery { session: Some(session), ..delivery }
             }
@@ -145,7 +148,7 @@ impl Delivery {
     ) -> Result<T, Failure> {
         let outcome = self.stop.guard_transfer(&self.node, advice, transfer).await;
         bars.clear();
-        outcome
+        Ok(outcome?)
     }
 
     /// Waits for a watch, for which a signal is the regular end.
@@ -158,10 +161,24 @@ impl Delivery {
 
     /// Ends the logins, and returns the result of the command.
     pub(crate) async fn finish(self, outcome: Result<(), Failure>) -> Result<(), Failure> {
-        match self.session {
-            Some(session) => session.finish(outcome).await,
-            None => outcome,
-        }
+        let Some(session) = self.session else { return outcome };
+        let outcome = outcome.map_err(|failure| in_terms_of_host(failure, &session));
+        session.close().await;
+        outcome
+    }
+}
+
+/// Names the only host in a failure, or replaces the failure by the loss of that host.
+fn in_terms_of_host(failure: Failure, session: &Session) -> Failure {
+    if failure.kind == Kind::Stopped {
+        return failure;
+    }
+    if let Some(loss) = session.loss() {
+        return loss.into();
+    }
+    match session.only_host() {
+        Some(host) => failure.naming(&host.to_string()),
+        None => failure,
     }
 }
 

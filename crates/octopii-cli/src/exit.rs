@@ -9,6 +9,7 @@ use std::sync::Arc;
 use octopii::network::ConnectError;
 use octopii::transfer::{FetchError, display_path, display_text};
 use octopii::{Code, Status, TransferError};
+use octopii_ssh::internal::{self as ssh, ListenError, Stopped};
 
 /// Error of a command.
 #[derive(Debug, Clone)]
@@ -156,6 +157,30 @@ impl From<TransferError> for Failure {
             TransferError::Connect(error) => FetchError::Connect(error).into(),
             error => FetchError::Transfer(error).into(),
         }
+    }
+}
+
+impl From<ssh::Error> for Failure {
+    fn from(error: ssh::Error) -> Self {
+        let kind = match error.kind() {
+            ssh::ErrorKind::Unreachable => Kind::Unreachable,
+            ssh::ErrorKind::TimedOut => Kind::Unknown,
+            ssh::ErrorKind::Stopped => Kind::Stopped,
+            ssh::ErrorKind::MissingPath | ssh::ErrorKind::Failed => Kind::Failed,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl From<Stopped> for Failure {
+    fn from(stopped: Stopped) -> Self {
+        Self::new(Kind::Stopped, stopped)
+    }
+}
+
+impl From<ListenError> for Failure {
+    fn from(error: ListenError) -> Self {
+        Self::failed(error)
     }
 }
 

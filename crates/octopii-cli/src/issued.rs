@@ -9,9 +9,9 @@ use std::path::Path;
 
 use octopii::NodeId;
 use octopii::identity::{ClusterId, PeerRole};
+use octopii::internal::create_dir_durable;
 use octopii::vfs::{RealVfs, read_file};
 
-use crate::files::create_dir_durable;
 use crate::output::log::ADVICE;
 
 /// Maximum size of a file in bytes. It has room for a million ids.

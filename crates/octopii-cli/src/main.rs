@@ -12,7 +12,6 @@ mod context;
 mod delivery;
 mod exit;
 mod files;
-mod foreign_links;
 mod identity;
 mod issued;
 mod local_cluster;
@@ -20,13 +19,9 @@ mod members;
 mod output;
 mod plan;
 mod process;
-mod released_text;
 mod revocations;
-mod rsync;
 mod setting_names;
-mod ssh;
 mod ticket;
-mod utf16;
 
 use std::process::ExitCode;
 
@@ -35,8 +30,8 @@ use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command, Get, Send, with_suggestion};
 use crate::command::{
-    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, send, share, token,
-    up, wal,
+    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, remote, rsync, send,
+    share, token, up, wal,
 };
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
@@ -80,7 +75,7 @@ fn main() -> ExitCode {
     if let Some(code) = kv::guard::run_if_requested() {
         return code;
     }
-    let words = rsync::words();
+    let words = octopii_rsync::internal::words();
     let hidden = if words.is_some() { Ok(()) } else { ticket::hide() };
     huge_pages::disable();
     process::raise_open_file_limit();
@@ -187,17 +182,8 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Cluster(args) => Box::pin(cluster::run(cx, args)),
         Command::Token(args) => Box::pin(token::run(cx, args)),
         Command::HttpToken(args) => Box::pin(http_token::run(cx, args)),
-        Command::Remote(args) => Box::pin(async move {
-            let outcome = ssh::remote::run(cx, args, rsync::serve).await;
-            rsync::finish_writes().await;
-            outcome
-        }),
-        Command::Rsync { .. } if output.is_json() => {
-            Box::pin(async { Err(Failure::usage("rsync has no --json: use --out-format")) })
-        }
-        Command::Rsync { words } => {
-            Box::pin(async move { Failure::reported(rsync::run(cx, &words).await) })
-        }
+        Command::Remote(args) => Box::pin(remote::run(cx, args)),
+        Command::Rsync { words } => Box::pin(rsync::run(cx, words)),
         Command::Wal(args) => Box::pin(async move { wal::run(&output, &args) }),
         Command::Completions { shell } => Box::pin(async move {
             manual::print_completions(&output, shell);

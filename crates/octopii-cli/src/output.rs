@@ -1,10 +1,10 @@
 //! Output of the command: text, or JSON with `--json`.
 
-pub(crate) mod advice;
 pub(crate) mod command_line;
 pub(crate) mod log;
 pub(crate) mod progress;
 mod screen;
+pub(crate) mod ssh;
 pub(crate) mod warnings;
 
 use std::ffi::OsStr;
@@ -24,7 +24,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
-pub(crate) use crate::output::command_line::{CommandLine, quoted};
+pub(crate) use crate::output::command_line::CommandLine;
 use crate::output::log::{STDERR, STDOUT};
 
 /// Prints results on standard output. Errors and progress go to standard error.

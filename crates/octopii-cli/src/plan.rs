@@ -21,16 +21,16 @@ use std::path::Path;
 
 use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
+use octopii_ssh::internal::{HostPath, Hosts, Launch, SILENCE, Task, Transport};
 
 pub(crate) use self::patterns::{Entries, MAX_READ};
 pub(crate) use self::pull::{Pull, listing};
 pub(crate) use self::push::{Item, ItemKind, Push, ReleaseOptions};
-use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs, Transport};
+use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::CommandLine;
 use crate::output::log::ADVICE;
-use crate::ssh::{HostPath, Hosts, Launch, SILENCE, Task};
 use crate::ticket::Meeting;
 
 const LISTENS_ON_TCP: &str =

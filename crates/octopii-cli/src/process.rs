@@ -1,8 +1,7 @@
-//! Settings and signals of this process, and the commands of releases.
+//! Settings of this process, and the commands of releases.
 
 pub(crate) mod hook;
 pub(crate) mod huge_pages;
-pub(crate) mod signals;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -8,12 +8,11 @@ use std::sync::Arc;
 
 use octopii::NodeBuilder;
 use octopii::identity::{Identity, Revocation};
-use octopii::internal::{RevocationStore, write_file_durable};
+use octopii::internal::{RevocationStore, create_dir_durable, write_file_durable};
 use octopii::vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 
 use crate::exit::Failure;
-use crate::files::create_dir_durable;
 
 /// An endpoint holds no more revocations.
 const MAX_ENTRIES: usize = 4096;

@@ -13,6 +13,7 @@ use futures_util::FutureExt;
 use octopii::network::Transport;
 use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketError, TicketUse};
 use octopii::vfs::{decode_text, describe_content};
+use octopii_ssh::internal::TICKET_VARIABLE;
 use serde_json::json;
 
 use crate::context::Context;
@@ -20,9 +21,6 @@ use crate::exit::Failure;
 use crate::files::read_limited;
 use crate::output::CommandLine;
 use crate::output::log::STDERR;
-
-/// Environment variable with a ticket.
-pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
 
 /// Moves a ticket from the arguments to the environment, and starts this program again in the same
 /// process.
@@ -45,7 +43,7 @@ pub(crate) fn hide() -> Result<(), Failure> {
     let failed = |e| Failure::failed(format!("cannot start this program again: {e}"));
     let program = std::env::current_exe().map_err(failed)?;
     // Returns only if it fails.
-    Err(failed(Command::new(program).arg0(name).args(args).env(VARIABLE, ticket).exec()))
+    Err(failed(Command::new(program).arg0(name).args(args).env(TICKET_VARIABLE, ticket).exec()))
 }
 
 /// Returns the number of arguments that a ticket at the start of `args` takes. A line break in a
@@ -105,7 +103,7 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
             read_pasted().map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?
         }
         Some(typed) => typed.to_string_lossy().into_owned(),
-        None => match std::env::var(VARIABLE) {
+        None => match std::env::var(TICKET_VARIABLE) {
             Ok(text) if !text.is_empty() => text,
             _ => return Ok(None),
         },

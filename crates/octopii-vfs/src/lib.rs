@@ -26,6 +26,7 @@ mod inode;
 pub mod internal;
 mod layer;
 mod names;
+mod parents;
 mod real;
 #[cfg(feature = "sim")]
 pub mod sim;

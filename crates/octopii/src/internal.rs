@@ -9,6 +9,7 @@ pub use octopii_transfer::internal::{
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
+pub use octopii_vfs::internal::{check_creatable, create_dir_durable};
 pub use octopii_vfs::write_file_durable;
 
 pub use crate::client::deny_if_revoked;
@@ -22,6 +23,7 @@ pub use crate::release::held::{Held, Listed};
 pub use crate::release::local::manifest::parse_manifest;
 pub use crate::release::local::site::MARKER as RELEASE_MARKER;
 pub use crate::service::health::Report;
+pub use crate::temporary::{Refuse, sweep_after_success, temporary_config, transfer_options};
 
 pub mod direct {
     //! Releases without a cluster, for `octopii send --release`.

@@ -106,6 +106,7 @@ mod released_text;
 mod replicated;
 mod runtime;
 mod service;
+mod temporary;
 pub mod testing;
 pub mod transfer;
 

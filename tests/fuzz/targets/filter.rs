@@ -3,18 +3,18 @@
 //! unless the list is cleared. Also reads the path as the flags of `-i` from a host.
 #![no_main]
 
-// The command has no library.
-#[path = "../../../crates/octopii-cli/src/rsync/error.rs"]
+// These parsers need no other part of their crate.
+#[path = "../../../crates/octopii-rsync/src/error.rs"]
 #[expect(dead_code, reason = "the rules have only some of the errors")]
 mod error;
-#[path = "../../../crates/octopii-cli/src/rsync/filter.rs"]
+#[path = "../../../crates/octopii-rsync/src/filter.rs"]
 mod filter;
-#[path = "../../../crates/octopii-cli/src/rsync/flags.rs"]
+#[path = "../../../crates/octopii-rsync/src/flags.rs"]
 #[expect(dead_code, reason = "only the parser is fuzzed")]
 mod flags;
-#[path = "../../../crates/octopii-cli/src/rsync/literals.rs"]
+#[path = "../../../crates/octopii-rsync/src/literals.rs"]
 mod literals;
-#[path = "../../../crates/octopii-cli/src/rsync/pattern.rs"]
+#[path = "../../../crates/octopii-rsync/src/pattern.rs"]
 mod pattern;
 
 use std::ffi::OsStr;

@@ -2,8 +2,8 @@
 //! Decoded frames must encode to the same bytes. No address may give ssh an option.
 #![no_main]
 
-// The command has no library.
-#[path = "../../../crates/octopii-cli/src/ssh/address.rs"]
+// The parser needs no other part of its crate.
+#[path = "../../../crates/octopii-ssh/src/address.rs"]
 #[expect(dead_code, reason = "only the parser is fuzzed")]
 mod address;
 

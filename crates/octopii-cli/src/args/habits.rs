@@ -6,10 +6,10 @@ use std::path::Path;
 
 use clap::{Arg, CommandFactory};
 use octopii::transfer::Ticket;
+use octopii_ssh::internal::paths::quoted;
 
 use super::Args;
 use crate::exit::Failure;
-use crate::output::quoted;
 
 /// What other tools call `send` and `get`.
 const SYNONYMS: [&str; 9] =

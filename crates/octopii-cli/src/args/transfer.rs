@@ -7,9 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use octopii::internal::CopyLinks;
 use octopii::release::Batch;
-use serde::{Deserialize, Serialize};
+use octopii_ssh::internal::CopiedLinks;
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
@@ -203,9 +202,8 @@ pub(crate) struct TransferArgs {
     pub(crate) identity: IdentityArgs,
 }
 
-/// Options that replace symbolic links by their content. The host of a `get` receives them in its
-/// task.
-#[derive(Debug, Clone, Copy, Default, Args, Serialize, Deserialize)]
+/// Options that replace symbolic links by their content.
+#[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct CopyLinkArgs {
     /// Directories: transfer the files and directories that symbolic links lead to, instead of the
     /// links. `get` needs ssh for this
@@ -217,12 +215,8 @@ pub(crate) struct CopyLinkArgs {
 }
 
 impl CopyLinkArgs {
-    pub(crate) fn selected(self) -> CopyLinks {
-        match self {
-            Self { copy_links: true, .. } => CopyLinks::All,
-            Self { copy_unsafe_links: true, .. } => CopyLinks::Unsafe,
-            _ => CopyLinks::Off,
-        }
+    pub(crate) fn links(self) -> CopiedLinks {
+        CopiedLinks { copy_links: self.copy_links, copy_unsafe_links: self.copy_unsafe_links }
     }
 }
 

@@ -10,25 +10,24 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, maybe_done};
 use octopii::TransferError;
+use octopii::internal::{check_creatable, create_dir_durable, sweep_after_success};
 use octopii::transfer::{
     FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name,
     encode_name,
 };
+use octopii_ssh::internal::{Session, Stop};
 use serde_json::json;
 use tokio::io::stdout;
 use tokio::time::timeout;
 
 use self::destination::{Destination, warn_of_number};
 use self::wildcards::{Match, last_name};
-use crate::context::{Context, sweep_after_success};
+use crate::context::Context;
 use crate::delivery::{Delivery, check_entries, printer};
 use crate::exit::{Failure, Kind};
-use crate::files::{check_creatable, create_dir_durable};
 use crate::output::progress::TransferBars;
 use crate::output::{Output, WithName};
 use crate::plan::{Plan, Pull, surprises, together};
-use crate::process::signals::Stop;
-use crate::ssh::Session;
 
 /// Time for a fetch to report its result after its node has shut down.
 const LAST_RESULT: Duration = Duration::from_millis(250);

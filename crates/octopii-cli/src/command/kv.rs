@@ -25,6 +25,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use octopii::kv::KeyRange;
+use octopii_ssh::internal::Stop;
 
 use self::dump::MAX_VALUE;
 use crate::args::{KvCommand, Targeted};
@@ -33,7 +34,6 @@ use crate::exit::{Failure, Kind, forbid};
 use crate::files::read_limited;
 use crate::output::log::ADVICE;
 use crate::output::{Output, display_name};
-use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(), Failure> {
     let client = args.target.client(cx)?;

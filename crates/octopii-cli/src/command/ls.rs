@@ -3,6 +3,8 @@
 use std::pin::pin;
 
 use octopii::transfer::{Exclude, SharedFile, SharedKind, decode_name, display_path};
+use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::paths::WILDCARDS;
 use serde_json::json;
 
 use crate::args::{Ls, with_suggestion};
@@ -10,10 +12,8 @@ use crate::context::Context;
 use crate::delivery::Route;
 use crate::delivery::search::Search;
 use crate::exit::Failure;
-use crate::files::WILDCARDS;
 use crate::output::{Output, WithName, bytes};
 use crate::plan;
-use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     let (route, path) = plan::listing(args).map_err(with_suggestion)?;
@@ -40,7 +40,7 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
         Ok(())
     };
     let outcome = delivery.stop.guard("stopped before the end of the list", pin!(listing)).await;
-    delivery.finish(outcome.flatten()).await
+    delivery.finish(outcome.map_err(Failure::from).flatten()).await
 }
 
 /// Prints what `get` would fetch for a path with wildcards. The names begin at the first part that

@@ -9,6 +9,7 @@ use std::pin::pin;
 use octopii::raft::BootstrapError;
 use octopii::transfer::{InboxPolicy, display_path};
 use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode, Settings};
+use octopii_ssh::internal::{Stop, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
@@ -19,7 +20,6 @@ use crate::context::Context;
 use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
-use crate::process::signals::{Stop, listen};
 use crate::setting_names;
 
 pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use octopii::HttpSettings;
+use octopii::internal::{Refuse, create_dir_durable, sweep_after_success};
 use octopii::transfer::{
     INBOX, InboxPolicy, Pairing, PairingError, ReceivePolicy, TicketUse, TreeInbox, TreePolicy,
     display_path,
 };
+use octopii_ssh::internal::Stop;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -21,13 +23,11 @@ use self::arrival::Arrival;
 use self::progress::{ReceiveBars, Watched};
 use self::stdout::Stdout;
 use crate::args::Recv;
-use crate::context::{Context, Refuse, sweep_after_success};
+use crate::context::Context;
 use crate::exit::{Failure, Kind, forbid};
-use crate::files::create_dir_durable;
 use crate::identity::check_bind;
 use crate::output::{CommandLine, counted};
 use crate::plan;
-use crate::process::signals::Stop;
 use crate::ticket::{self, Meeting};
 
 /// Address for local nodes.

@@ -8,6 +8,8 @@ use std::pin::pin;
 use octopii::release::{Follow, FollowEvent, Put, Releases, SwitchOptions};
 use octopii::transfer::{TransferPlan, display_path};
 use octopii::{Client, Code, Status};
+use octopii_ssh::internal::paths::warn_of_foreign_links;
+use octopii_ssh::internal::{Stop, listen};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
@@ -15,13 +17,11 @@ use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, SwitchArgs, Targete
 use crate::context::{self, Context};
 use crate::exit::{Failure, Kind, one_line};
 use crate::identity;
-use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
 use crate::output::progress::Bars;
 use crate::output::{Output, WithName, bytes, counted};
 use crate::plan::excluded_inside;
 use crate::process::hook::Hook;
-use crate::process::signals::{Stop, listen};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Result<(), Failure> {
     let client = args.target.client(cx)?;

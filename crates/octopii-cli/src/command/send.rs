@@ -9,6 +9,7 @@ mod watch;
 
 use futures_util::FutureExt;
 use octopii::transfer::display_path;
+use octopii_ssh::internal::Stop;
 use serde_json::json;
 
 use self::item::ItemResult;
@@ -18,7 +19,6 @@ use crate::delivery::{Delivery, Route};
 use crate::exit::{Failure, Kind};
 use crate::output::{Output, WithName, counted};
 use crate::plan::{Plan, Push, surprises};
-use crate::process::signals::Stop;
 
 /// Items in a row that reach no peer before the others are given up. Each costs the timeout of a
 /// connection.

@@ -1,16 +1,17 @@
 //! `octopii share`.
 
+use octopii::internal::Refuse;
 use octopii::transfer::{INBOX, SharedPath};
 use octopii::{HttpSettings, NodeBuilder};
+use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::paths::warn_of_foreign_links;
 use serde_json::json;
 
 use crate::args::Share;
-use crate::context::{Context, Refuse};
+use crate::context::Context;
 use crate::exit::Failure;
 use crate::identity::check_bind;
 use crate::output::CommandLine;
-use crate::output::advice::warn_of_foreign_links;
-use crate::process::signals::Stop;
 
 const NO_UPLOADS: &str = "`octopii share` accepts no files: use `octopii recv`";
 

@@ -10,6 +10,8 @@ use octopii::identity::HttpTokenRequest;
 use octopii::raft::KvCommand;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
+use octopii_ssh::internal::Stop;
+use octopii_ssh::internal::paths::quoted;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
@@ -18,8 +20,7 @@ use crate::args::Up;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::local_cluster::{LocalCluster, START_TIMEOUT};
-use crate::output::{CommandLine, Output, WithName, quoted, unix_seconds};
-use crate::process::signals::Stop;
+use crate::output::{CommandLine, Output, WithName, unix_seconds};
 
 pub(crate) async fn run(cx: &mut Context, args: Up) -> Result<(), Failure> {
     let mut stop = Stop::listen()?;

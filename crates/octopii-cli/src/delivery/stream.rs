@@ -12,6 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use octopii_ssh::internal::{Stop, TICKET_VARIABLE};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
@@ -19,8 +20,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::exit::Failure;
 use crate::process::huge_pages;
-use crate::process::signals::Stop;
-use crate::ticket;
 
 /// Time to wait for a signal after the end of the bytes. A terminal or a service manager signals
 /// the processes of a pipeline one after the other, so the writer can end before this process gets
@@ -140,7 +139,7 @@ impl Shell {
         if has_pipefail {
             command.args(["-o", "pipefail"]);
         }
-        command.arg("-c").arg(script).env_remove(ticket::VARIABLE).stdout(Stdio::piped());
+        command.arg("-c").arg(script).env_remove(TICKET_VARIABLE).stdout(Stdio::piped());
         let mut shell = Self(huge_pages::spawn(&mut command)?);
         let output = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         Ok((shell, pipe::Receiver::from_owned_fd(output.into())?))

@@ -1,12 +1,12 @@
 //! Commands that messages suggest. The user can paste them into a shell.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use octopii::transfer::display_text;
+use octopii_ssh::internal::paths::quoted;
 
 /// Options that the user typed: the long name, and the value unless the option is a flag.
 pub(crate) static TYPED: OnceLock<Vec<(String, Option<OsString>)>> = OnceLock::new();
@@ -74,39 +74,12 @@ impl fmt::Display for CommandLine {
     }
 }
 
-/// Quotes one word. Bytes that a terminal must not receive are escaped in `$'…'`.
-pub(crate) fn quoted(word: &OsStr) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "/._-+:,@%".contains(c);
-    match word.to_str().filter(|text| display_text(text) == *text) {
-        Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
-        Some(text) => format!("'{}'", text.replace('\'', r"'\''")),
-        None => {
-            // An octal escape ends after three digits in every shell.
-            let escaped = |&byte: &u8| match byte.is_ascii() && is_plain(byte.into()) {
-                true => char::from(byte).to_string(),
-                false => format!("\\{byte:03o}"),
-            };
-            format!("$'{}'", word.as_bytes().iter().map(escaped).collect::<String>())
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn words_are_quoted_for_a_shell() {
-        for (word, expected) in [
-            (&b"octopii-cluster/node1"[..], "octopii-cluster/node1"),
-            (b"my dir/it's $HOME", r"'my dir/it'\''s $HOME'"),
-            (b"", "''"),
-            (b"[::1]:4700", "'[::1]:4700'"),
-            (b"caf\xe9'\n1", r"$'caf\351\047\0121'"),
-            ("a\u{202e}".as_bytes(), r"$'a\342\200\256'"),
-        ] {
-            assert_eq!(quoted(OsStr::from_bytes(word)), expected);
-        }
+    fn a_path_is_quoted_and_is_no_option() {
         assert_eq!(
             CommandLine::new("recv").path(Path::new("-a b")).to_string(),
             "octopii recv ./'-a b'"

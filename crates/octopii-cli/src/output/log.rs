@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use octopii::transfer::display_text;
+use octopii_ssh::internal::WARNING;
+pub(crate) use octopii_ssh::internal::paths::ADVICE;
 use parking_lot::{Condvar, Mutex};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
@@ -33,12 +35,6 @@ pub(crate) const TRANSFER_FILTER: &str =
 
 /// The filter with `-q`, and of the demo.
 pub(crate) const QUIET_FILTER: &str = "error,openraft=off,octopii::node=off";
-
-/// Target of the log messages that warn the user of a surprising result. Every layer can use it.
-pub(crate) const ADVICE: &str = "octopii::advice";
-
-/// Start of the line for such a message. The command recognizes the warnings of a host by it.
-pub(crate) const WARNING: &str = "octopii: warning: ";
 
 /// Whether the peers are hosts behind ssh. Their warnings arrive through ssh too, and there with
 /// the name of the login.

@@ -9,10 +9,10 @@ use std::path::{Component, Path, PathBuf};
 use octopii::internal::CopyLinks;
 use octopii::transfer::{Depth, display_path};
 use octopii::vfs::describe_content;
+use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
 
 use super::patterns::read_input;
 use crate::exit::Failure;
-use crate::utf16::{SAVE_AS_UTF8, is_utf16};
 
 /// Maximum size of a list in bytes.
 const MAX_LIST: usize = 64 << 20;

@@ -19,14 +19,14 @@ use std::path::{Component, Path, PathBuf};
 
 use futures_util::FutureExt;
 use octopii::transfer::{Exclude, display_path};
+use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
+use octopii_ssh::internal::paths::warn_of_foreign_links;
 
 pub(crate) use self::anchor::{Entries, MAX_READ};
 use crate::args::PatternArg;
 use crate::exit::Failure;
 use crate::files::read_limited;
-use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
-use crate::utf16::{SAVE_AS_UTF8, is_utf16};
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;

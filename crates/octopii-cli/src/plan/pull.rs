@@ -8,6 +8,8 @@ use octopii::Address;
 use octopii::transfer::{
     Depth, Digest, Exclude, Existing, Ticket, TransferPlan, decode_name, display_path, encode_name,
 };
+use octopii_ssh::internal::paths::{WILDCARDS, warn_of_foreign_links};
+use octopii_ssh::internal::{HostPath, Task};
 
 use super::patterns::{Entries, Patterns};
 use super::surprises::has_time_of_day;
@@ -19,12 +21,9 @@ use super::{
 use crate::args::{Get, Ls};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
-use crate::files::WILDCARDS;
 use crate::identity::fetcher_id;
 use crate::output::CommandLine;
-use crate::output::advice::warn_of_foreign_links;
 use crate::output::log::ADVICE;
-use crate::ssh::{HostPath, Task};
 
 /// Maximum size of the further paths of one login. In JSON, they are four times as large, and must
 /// fit into a frame.
@@ -110,7 +109,7 @@ impl Plan<Pull> {
             let mut name = name.clone();
             let (route, path, existing) = match source {
                 Source::Peers(peers, path) => {
-                    forbid(flags.copied.selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
+                    forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
                     let content = args
                         .sha256
                         .map(|digest| digest.to_string())
@@ -131,7 +130,7 @@ impl Plan<Pull> {
                     }
                     patterns.warn_of_whole_path(&host.path, requested.unwrap_or_default().as_ref());
                     let requested = requested.map(encode_name);
-                    let task = Task::Share { archive: flags.archive, copied: flags.copied };
+                    let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
                     let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
                     (Route::Hosts(hosts), requested, Existing::Replace)
                 }

@@ -12,6 +12,8 @@ use octopii::transfer::{
     AckLevel, Exclude, TicketUse, TransferPlan, check_file_name, decode_name, display_path,
     encode_name,
 };
+use octopii_ssh::internal::paths::{warn_of_followed_links, warn_of_foreign_links};
+use octopii_ssh::internal::{HostPath, Hosts, TICKET_VARIABLE, Task};
 use serde_json::json;
 
 use super::patterns::Patterns;
@@ -23,11 +25,9 @@ use super::{
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
 use crate::exit::{Failure, forbid};
-use crate::output::advice::{warn_of_followed_links, warn_of_foreign_links};
 use crate::output::log::ADVICE;
 use crate::output::{CommandLine, Output, WithName};
 use crate::process::hook::Hook;
-use crate::ssh::{HostPath, Hosts, Task};
 use crate::ticket;
 
 /// The sources of a plan. Its route names the destinations.
@@ -76,7 +76,7 @@ impl Plan<Push> {
         let uses_ticket = receivers == 0 && !args.to_all;
         let ticket = paths.pop_if(|last| uses_ticket && last.as_os_str() == "-");
         forbid(paths.is_empty(), "name the files to send first")?;
-        let has_ticket = std::env::var_os(ticket::VARIABLE).is_some();
+        let has_ticket = std::env::var_os(TICKET_VARIABLE).is_some();
         forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
         forbid(
             args.to_all && receivers > 0,
@@ -220,7 +220,7 @@ impl Plan<Push> {
 fn send_options(args: &Send) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
     options.set_name(args.name.clone()).set_force(args.force);
-    options.set_copy_links(args.transfer.copied.selected());
+    options.set_copy_links(args.transfer.copied.links().selected());
     options.set_quorum(args.quorum.map(usize::from));
     options.set_source_id(args.source_id.clone());
     // Without an identity file, the command has a new node id each time.

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use octopii::Address;
 use octopii::transfer::{TransferPlan, display_path};
+use octopii_ssh::internal::HostPath;
+use octopii_ssh::internal::paths::warn_of_foreign_links;
 
 use crate::output::Output;
-use crate::output::advice::warn_of_foreign_links;
 use crate::output::command_line::was_typed;
 use crate::output::log::ADVICE;
-use crate::ssh::HostPath;
 
 /// Warns of each of the long `options` that the user has typed. `situation` ends the sentence.
 pub(crate) fn warn_of_idle(options: &[&str], situation: &str) {

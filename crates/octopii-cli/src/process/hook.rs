@@ -26,10 +26,6 @@ const MAX_LINE: u64 = 4096;
 /// has started would otherwise die of SIGPIPE at its next line.
 const RELAY: &str = "command -p cat || command -p cat >/dev/null";
 
-/// Start of a line of output on a host of ssh. The other side hides unmarked lines, such as
-/// banners.
-pub(crate) const REMOTE_OUTPUT: &str = "octopii: output: ";
-
 /// A line of the shell, or none, with its time limit.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Hook(pub(crate) Option<OsString>, pub(crate) Duration);

@@ -10,6 +10,7 @@ use octopii::raft::{Backup, Recovery};
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, Code};
+use octopii_ssh::internal::Stop;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -17,7 +18,6 @@ use crate::context;
 use crate::exit::{Failure, Kind};
 use crate::output::log::{ADVICE, STDERR};
 use crate::output::{CommandLine, Output, bytes, counted};
-use crate::process::signals::Stop;
 
 /// Number of times that a backup to a file can begin again.
 const MAX_RETRIES: usize = 2;

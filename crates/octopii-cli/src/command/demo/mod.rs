@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use octopii::{Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime};
+use octopii_ssh::internal::Stop;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -18,7 +19,6 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::local_cluster::{LocalCluster, free_addresses};
 use crate::output::Output;
-use crate::process::signals::Stop;
 
 /// The three nodes of the demo. The first runs in this process on its own runtime. The others run
 /// in separate processes, so that the demo can kill one of them.

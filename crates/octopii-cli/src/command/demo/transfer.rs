@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii::rpc::{ECHO, RpcClient};
+use octopii_ssh::internal::measure;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use super::{DemoCluster, claim_failed};
 use crate::args::Sabotage;
 use crate::exit::Failure;
-use crate::files::measure;
 use crate::output::progress::TransferBars;
 use crate::output::{WithName, bytes};
 

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use octopii::TransferError;
 use octopii::transfer::{FetchError, TransferPlan, decode_name, display_path};
+use octopii_ssh::internal::paths::quoted;
 
 use crate::output::log::ADVICE;
-use crate::output::quoted;
 
 /// The place of one source, as it was before the fetch.
 pub(super) struct Destination<'a> {

@@ -111,5 +111,5 @@ pub(super) async fn warn_of_readings(
         }
         found
     };
-    delivery.stop.guard(STOPPED, pin!(pull.warn_of_readings(path, list))).await
+    Ok(delivery.stop.guard(STOPPED, pin!(pull.warn_of_readings(path, list))).await?)
 }

@@ -11,6 +11,7 @@ use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
 use octopii::Client;
+use octopii_ssh::internal::Stop;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,7 +22,6 @@ use super::descendants::Descendants;
 use super::guard::{self, Order, Report};
 use crate::exit::Failure;
 use crate::process::huge_pages;
-use crate::process::signals::Stop;
 
 /// Waits for the claim, and runs `command` under it. Messages call the claim `noun`.
 pub(super) async fn run(

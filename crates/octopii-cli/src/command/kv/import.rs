@@ -10,12 +10,12 @@ use std::pin::pin;
 
 use octopii::kv::KeyRange;
 use octopii::{Client, Code, Kv};
+use octopii_ssh::internal::Stop;
 use serde_json::json;
 
 use super::dump;
 use crate::exit::{Failure, Kind, forbid};
 use crate::output::{Output, counted, display_name};
-use crate::process::signals::Stop;
 
 /// Most keys in a transaction. Other writes wait while the store applies it.
 const BATCH_KEYS: u64 = 1024;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use octopii::internal::deny_if_revoked;
 use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
 use octopii::{Code, Kv, Status};
+use octopii_ssh::internal::{Stop, listen};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::SignalKind;
 use tokio::time::{sleep, timeout};
@@ -16,7 +17,6 @@ use super::print;
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::process::huge_pages;
-use crate::process::signals::{Stop, listen};
 
 /// Pause after a failure. For a command, it doubles up to [`MAX_PAUSE`].
 pub(super) const PAUSE: Duration = Duration::from_secs(1);

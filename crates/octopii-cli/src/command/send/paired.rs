@@ -6,6 +6,7 @@ use std::pin::pin;
 use futures_util::FutureExt;
 use octopii::Peer;
 use octopii::transfer::Pairing;
+use octopii_ssh::internal::Stop;
 
 use super::conclude;
 use super::item::{self, ItemResult};
@@ -13,7 +14,6 @@ use crate::delivery::{Delivery, Producer};
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::plan::{Item, ItemKind, Plan, Push};
-use crate::process::signals::Stop;
 use crate::ticket;
 
 /// Sends all items to the other side. With `serves_many`, waits for further machines until the user
@@ -46,7 +46,7 @@ pub(super) async fn send(
         let results = match stop.guard_transfer(pairing.node(), advice, sending).await {
             Ok(results) => results.map_err(ticket::failure)?,
             Err(_) if serves_many => return Ok(()),
-            Err(stopped) => return Err(stopped),
+            Err(stopped) => return Err(stopped.into()),
         };
         let results: Vec<_> =
             results.into_iter().map(|result| result.unwrap_or_else(|failed| failed)).collect();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use octopii::Status;
 use octopii::internal::direct::{History, Sender, WayBack};
+use octopii_ssh::internal::Stop;
 use serde_json::json;
 
 use crate::delivery::Delivery;
@@ -16,7 +17,6 @@ use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
 use crate::output::{Output, bytes, counted};
 use crate::plan::{Item, ReleaseOptions};
-use crate::process::signals::Stop;
 
 const NOT_SWITCHED: &str = "stopped; no host has switched, and the same command continues";
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete it";

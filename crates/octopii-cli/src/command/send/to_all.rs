@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use octopii::raft::Member;
 use octopii::{Address, Client};
+use octopii_ssh::internal::Stop;
 
 use crate::context::Context;
 use crate::delivery::{Delivery, Route};
 use crate::exit::Failure;
 use crate::members::ClusterStatus;
 use crate::plan::{Plan, Push};
-use crate::process::signals::Stop;
 
 /// Time limit for asking nodes for the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);

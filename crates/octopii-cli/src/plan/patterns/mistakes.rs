@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::output::advice::and_more;
+use octopii_ssh::internal::paths::and_more;
+
 use crate::output::log::ADVICE;
 
 /// Warns once of each kind of mistake. Each pattern comes after its place on the command line or in

@@ -1,0 +1,40 @@
+//! `octopii rsync`. The crate `octopii-rsync` parses its words, and forms its output.
+
+use std::ffi::OsString;
+
+use octopii_rsync::internal::{self as rsync, Ending, Streams};
+
+use crate::args::help;
+use crate::context::Context;
+use crate::exit::{Failure, forbid};
+use crate::output::log::{LAST_WAIT, STDERR};
+use crate::output::{write, write_error};
+
+pub(crate) async fn run(cx: &Context, words: Vec<OsString>) -> Result<(), Failure> {
+    forbid(cx.output.is_json(), "rsync has no --json: use --out-format")?;
+
+    let text = match rsync::run(&cx.runtime, &words, &OwnStreams, cx.output.ssh_events()).await {
+        Ending::Code(code) => return Failure::reported(code),
+        Ending::Help => help::of_own_parser("rsync", &rsync::usage()),
+        Ending::Version => rsync::version(env!("OCTOPII_VERSION")),
+    };
+    write(text.as_bytes());
+    Ok(())
+}
+
+struct OwnStreams;
+
+impl Streams for OwnStreams {
+    fn write_stdout(&self, bytes: &[u8]) {
+        write(bytes);
+    }
+
+    fn write_stderr(&self, bytes: &[u8]) {
+        STDERR.push(bytes);
+        STDERR.drain(LAST_WAIT);
+    }
+
+    fn stdout_error(&self) -> Option<String> {
+        write_error().map(|failure| failure.to_string())
+    }
+}

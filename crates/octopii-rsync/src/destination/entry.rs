@@ -1,0 +1,110 @@
+//! An entry of the source, in the terms of rsync.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use octopii::internal::rules::{
+    Content, EntryFailure, EntryPlace, Inode, Listed, Metadata, Node, SetMetadata,
+};
+use octopii::transfer::FailureReason;
+use octopii_vfs::{DirHandle, SpecialFile, Status};
+
+use crate::flags::Class;
+
+/// A listed entry, and what has its name at the destination. The sender chooses all but that.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Entry<'a> {
+    /// Position in the manifest. The destination itself has 0.
+    pub(super) number: u64,
+    pub(super) path: &'a Path,
+    pub(super) class: Class,
+    /// Length of a regular file.
+    pub(super) len: u64,
+    /// Target of a symbolic link.
+    pub(super) target: &'a [u8],
+    pub(super) special: Option<SpecialFile>,
+    pub(super) inode: &'a Inode,
+    /// Whatever the destination has under the name.
+    pub(super) occupant: Option<Status>,
+}
+
+/// What the rules need from the running transfer: a [`EntryPlace`], or a stand-in in tests.
+pub(super) trait Lookup {
+    fn base(&self) -> &DirHandle;
+    fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool;
+    fn metadata(&self, source: &Inode, setter: Arc<dyn SetMetadata>) -> Metadata;
+}
+
+impl<'a> Entry<'a> {
+    /// Returns the entry without its occupant.
+    pub(super) fn new(listed: &'a Listed) -> Result<Self, EntryFailure> {
+        let undescribed =
+            || EntryFailure::new(FailureReason::UnsupportedType, "the sender has not described it");
+        let inode = listed.inode.as_ref().ok_or_else(undescribed)?;
+        let plain = |class| Self {
+            number: listed.number,
+            path: &listed.path,
+            class,
+            len: 0,
+            target: &[],
+            special: None,
+            inode,
+            occupant: None,
+        };
+        match &listed.content {
+            Content::File { size, .. } => Ok(Self { len: *size, ..plain(Class::File) }),
+            Content::Directory { .. } => Ok(plain(Class::Directory)),
+            Content::Link { target, .. } => Ok(Self { target, ..plain(Class::Link) }),
+            Content::Special(kind @ (SpecialFile::Pipe | SpecialFile::Socket)) => {
+                Ok(Self { special: Some(*kind), ..plain(Class::Special) })
+            }
+            Content::Special(kind) => Ok(Self { special: Some(*kind), ..plain(Class::Device) }),
+            _ => Err(undescribed()),
+        }
+    }
+
+    pub(super) fn is_root(&self) -> bool {
+        self.number == 0
+    }
+
+    pub(super) fn is_directory(&self) -> bool {
+        self.class == Class::Directory
+    }
+
+    /// Returns the occupant if it has the same class. rsync compares an entry with no other.
+    pub(super) fn occupant_of_its_class(&self) -> Option<Status> {
+        self.occupant.filter(|found| Class::of(found) == self.class)
+    }
+
+    pub(super) fn replaces_directory(&self) -> bool {
+        !self.is_directory()
+            && self.occupant.is_some_and(|found| Class::of(&found) == Class::Directory)
+    }
+
+    /// Returns the size that rsync prints and counts.
+    pub(super) fn size(&self) -> u64 {
+        self.len + self.target.len() as u64
+    }
+
+    /// Returns the link or the special file, which needs no content from the sender.
+    pub(super) fn node(&self) -> Option<Node> {
+        match self.class {
+            Class::Link => Some(Node::Link(self.target.to_owned())),
+            _ => self.special.map(Node::Special),
+        }
+    }
+}
+
+impl Lookup for EntryPlace<'_> {
+    fn base(&self) -> &DirHandle {
+        EntryPlace::base(self)
+    }
+
+    fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool {
+        EntryPlace::has_digest(self, dir, path)
+    }
+
+    fn metadata(&self, source: &Inode, setter: Arc<dyn SetMetadata>) -> Metadata {
+        EntryPlace::metadata(self, source, setter)
+    }
+}

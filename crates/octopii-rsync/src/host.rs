@@ -1,0 +1,221 @@
+//! The end on the host. The command asks it for its events until the last one.
+//! `docs/formats/ssh.md` describes that.
+//!
+//! A slow reader of the output thus slows the transfer down, instead of filling a queue.
+//!
+//! A host keeps nothing between logins. After a loss, the next remote side gets the same job, and
+//! finds the complete files unchanged.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use octopii::rpc::{Bincode, Codec, Context, Router};
+use octopii::{NodeBuilder, OctopiiNode};
+use octopii_ssh::internal::LOGIN_HOME;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::change::Change;
+use super::ends::{Event, Events, Receiver, Sender};
+use super::error::{Error, ExitCode};
+use super::keep::running_writes::WRITES;
+use super::options::Options;
+
+/// Returns the next events for a growing number, and the same ones again for the same number.
+pub(super) const EVENTS: &str = "rsync.events";
+
+/// Tells a receiving host that the transfer has ended.
+pub(super) const END: &str = "rsync.end";
+
+/// Time for which a call waits for the first event.
+pub(super) const WAIT: Duration = Duration::from_millis(500);
+
+/// Maximum number of events that wait for the command, and of the bytes of names in one answer.
+const MAX_EVENTS: usize = 8192;
+const MAX_NAMES: usize = 1 << 20;
+
+/// What the command asks of the host.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Job {
+    pub(super) words: Vec<OsString>,
+    pub(super) lists: BTreeMap<OsString, Vec<u8>>,
+    /// The paths, without their hosts.
+    pub(super) sources: Vec<OsString>,
+    pub(super) destination: OsString,
+    pub(super) is_pull: bool,
+    /// In a pull, the [`Receiver::file_name`] of the command.
+    pub(super) file_name: Option<OsString>,
+}
+
+/// The answer to a job, with the [`Receiver::file_name`] of the host.
+pub(super) type Answer = Result<Option<OsString>, Error>;
+
+/// The events that wait, and the latest answer with its number.
+type Queue = Mutex<(mpsc::Receiver<Event>, Option<u64>, Vec<Event>)>;
+
+/// Gives the node of a host its job, and returns the `Answer` in JSON. `node` is set before the
+/// first call.
+pub fn serve(
+    job: &[u8],
+    builder: NodeBuilder,
+    node: Arc<OnceLock<OctopiiNode>>,
+) -> (NodeBuilder, String) {
+    let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
+    let events: Events = Arc::new(move |event: Event| {
+        queued.send(event.into_released()).unwrap_or_else(
+            |_| tracing::debug!(target: "octopii::rsync::host", "the command takes no more events"),
+        );
+    });
+    let (builder, sender, answer): (_, _, Answer) = match open(job, &events) {
+        Ok((sender, None)) => (builder, Some(sender), Ok(None)),
+        Ok((_, Some(receiver))) => (receiver.install(builder), None, Ok(receiver.file_name)),
+        Err(refusal) => (builder, None, Err(refusal)),
+    };
+    let sender = Mutex::new(sender);
+    let queue = Arc::new(Mutex::new((waiting, None, Vec::new())));
+    let mut router = Router::new();
+    let own = Arc::clone(&node);
+    let ending = Arc::clone(&events);
+    router.register(END, move |_: Context, (): ()| end(own.wait().clone(), Arc::clone(&ending), 0));
+    router.register(EVENTS, move |context: Context, number: u64| {
+        let node = node.wait().clone();
+        let queue = Arc::clone(&queue);
+        let events = Arc::clone(&events);
+        if let Some((sender, own)) = sender.lock().take().map(|sender| (sender, node.clone())) {
+            node.executor().handle().spawn(async move {
+                let sent = sender.run(&own, context.remote_addr).await;
+                end(own, events, sent).await
+            });
+        }
+        async move { Ok(node.executor().blocking(move || take(&queue, number)).await) }
+    });
+    (builder.router(router), serde_json::json!(answer).to_string())
+}
+
+/// Lets the running writes of `--inplace` on a host finish, also if the command has gone.
+pub fn finish_writes() -> BoxFuture<'static, ()> {
+    Box::pin(WRITES.finish())
+}
+
+fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error> {
+    let unknown = |e| {
+        Error::new(
+            ExitCode::UNSUPPORTED,
+            format!("the job is unknown here ({e}): run the same Octopii on both sides"),
+        )
+    };
+    let Job { words, lists, mut sources, destination, is_pull, file_name } =
+        Bincode::decode(job).map_err(unknown)?;
+    let paths = sources.iter().chain([&destination]).cloned().collect();
+    let mut options = Options {
+        paths,
+        lists: Arc::new(Mutex::new(lists)),
+        is_remote: true,
+        ..Options::parse(&words)?
+    };
+    for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir).filter(|_| !is_pull) {
+        *dir = expand_home(dir)?;
+    }
+    let options = Arc::new(options);
+    let mut receiver = None;
+    if is_pull {
+        sources = sources.iter().map(|path| expand(path)).collect::<Result<Vec<_>, _>>()?.concat();
+    } else {
+        let [path] = &expand(&destination)?[..] else {
+            return Err(Error::new(
+                ExitCode::SELECTION,
+                format!("{} matches several destinations: name one", destination.display()),
+            ));
+        };
+        receiver = Some(Receiver::new(&options, &sources, path.as_ref(), events)?);
+    }
+    // After a loss, the command logs in again, and the next remote side continues.
+    Ok((
+        Sender { options, sources, file_name, events: Arc::clone(events), local: None, retries: 0 },
+        receiver,
+    ))
+}
+
+async fn end(node: OctopiiNode, events: Events, sent: u64) -> Result<(), octopii::Status> {
+    node.executor().blocking(move || events(Event::End(sent))).await;
+    Ok(())
+}
+
+/// Blocks.
+fn take(queue: &Queue, number: u64) -> Vec<Event> {
+    let (waiting, latest, answer) = &mut *queue.lock();
+    if latest.replace(number) != Some(number) {
+        *answer = Vec::new();
+        let mut names = 0;
+        for event in
+            waiting.recv_timeout(WAIT).into_iter().chain(waiting.try_iter()).take(MAX_EVENTS)
+        {
+            names += match &event {
+                Event::Change(Change::Item(item)) => item.path.len() + item.link.len(),
+                Event::Change(
+                    Change::Notice(text) | Change::Warning(text) | Change::Error(text),
+                )
+                | Event::Failed(_, text) => text.len(),
+                _ => 0,
+            };
+            answer.push(event);
+            if names > MAX_NAMES {
+                break;
+            }
+        }
+    }
+    answer.clone()
+}
+
+/// Expands a leading `~` or `~USER` in the value of an option.
+fn expand_home(typed: &OsStr) -> Result<OsString, Error> {
+    let mut names = Path::new(typed).iter();
+    let Some(first) = names.next().filter(|first| first.as_bytes().starts_with(b"~")) else {
+        return Ok(typed.to_owned());
+    };
+    let home = expand(first)?.pop().unwrap_or_else(|| first.to_owned());
+    Ok(Path::new(&home).join(names).into())
+}
+
+/// Lets the shell expand wildcards and a leading `~`, as it does for rsync. All other characters
+/// are quoted.
+fn expand(typed: &OsStr) -> Result<Vec<OsString>, Error> {
+    let is_wild = |byte: &u8| b"*?[]".contains(byte);
+    if !typed.as_bytes().starts_with(b"~") && !typed.as_bytes().iter().any(is_wild) {
+        return Ok(vec![typed.to_owned()]);
+    }
+    let mut line = b"printf '%s\\0' ".to_vec();
+    let mut bytes = typed.as_bytes().iter().peekable();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\n' => line.extend(b"'\n'"),
+            b'\\' => line.extend([b'\\', *bytes.next_if(|next| is_wild(next)).unwrap_or(byte)]),
+            _ if is_wild(byte)
+                || byte.is_ascii_alphanumeric()
+                || b"~/._-!".contains(byte)
+                || !byte.is_ascii() =>
+            {
+                line.push(*byte);
+            }
+            _ => line.extend([b'\\', *byte]),
+        }
+    }
+    let mut shell = Command::new("/bin/sh");
+    shell
+        .arg("-c")
+        .arg(OsString::from_vec(line))
+        .envs(std::env::var_os(LOGIN_HOME).map(|home| ("HOME", home)));
+    let failed = |why: String| {
+        Error::new(ExitCode::SELECTION, format!("cannot expand {}: {why}", typed.display()))
+    };
+    let output = shell.stdin(Stdio::null()).output().map_err(|e| failed(e.to_string()))?;
+    let paths = output.stdout.strip_suffix(b"\0").filter(|_| output.status.success());
+    let paths = paths.ok_or_else(|| failed(String::from_utf8_lossy(&output.stderr).into()))?;
+    Ok(paths.split(|byte| *byte == 0).map(|path| OsStr::from_bytes(path).to_owned()).collect())
+}

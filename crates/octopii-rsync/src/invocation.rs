@@ -1,0 +1,142 @@
+//! One call of `octopii rsync`, from its words to its exit code.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use octopii::OctopiiRuntime;
+use octopii::transfer::display_path;
+use octopii_ssh::internal::{self as ssh, Stop};
+use parking_lot::Mutex;
+
+use super::error::{Error, ExitCode};
+use super::keep::in_place::mixed;
+use super::keep::running_writes::WRITES;
+use super::options::Options;
+use super::output::Printer;
+use super::output::messages::{Messages, Streams};
+use super::paths::Paths;
+use super::run::Run;
+
+const USAGE: &str = "\
+Copy files as rsync does, verified and durable
+
+Usage: octopii rsync [OPTION]... SOURCE... [[USER@]HOST:]DESTINATION
+       octopii rsync [OPTION]... [USER@]HOST:SOURCE... [DESTINATION]
+
+Paths, options and exit codes are those of `man rsync`. A link named rsync to this program does the same. \
+An option that is not listed here is refused with exit code 4.
+";
+
+/// How a call has ended.
+#[derive(Debug, Clone, Copy)]
+pub enum Ending {
+    /// Everything is printed, and this is rsync's exit code.
+    Code(u8),
+    /// The words ask for the [`usage`].
+    Help,
+    /// The words ask for the [`version`].
+    Version,
+}
+
+/// Returns the text for `--help`, before its lines are wrapped.
+pub fn usage() -> String {
+    format!("{USAGE}{}", super::options::listing())
+}
+
+/// Returns the text for `--version`, which names the version of `octopii` too.
+///
+/// Tools read the version, the protocol and the capabilities of rsync from this text. An empty line
+/// must end the capabilities.
+pub fn version(octopii: &str) -> String {
+    format!(
+        "rsync  version 3.2.7  protocol version 31\n\
+         Capabilities:\n    64-bit files, symlinks, symtimes, hardlinks, IPv6, ACLs, xattrs, inplace, no batchfiles\n\n\
+         This is Octopii {octopii}, which takes the command lines of that rsync, and speaks its own protocol.\n"
+    )
+}
+
+/// Returns the arguments if this process is `octopii rsync`, or was started through a link named
+/// `rsync`.
+pub fn words() -> Option<Vec<OsString>> {
+    let mut words = std::env::args_os();
+    let is_link = Path::new(&words.next()?).file_name() == Some("rsync".as_ref());
+    (is_link || words.next()? == "rsync").then(|| words.collect())
+}
+
+/// Does what the arguments ask for, and prints to `streams`. `ssh_events` gets the news of a login.
+pub fn run<'a>(
+    runtime: &'a OctopiiRuntime,
+    words: &'a [OsString],
+    streams: &'static dyn Streams,
+    ssh_events: ssh::Events,
+) -> LocalBoxFuture<'a, Ending> {
+    Box::pin(async move {
+        let mut run = Run::new(runtime, ssh_events);
+        let ending = try_run(&mut run, words, streams).await.unwrap_or_else(|error| {
+            // The error can be that the log cannot be opened.
+            let mut messages = Messages::open(&Options::of_log(words), streams)
+                .unwrap_or_else(|_| Messages::without_log(streams));
+            messages.fail(error.code, &error.message);
+            Ending::Code(messages.finish())
+        });
+        run.close().await;
+        ending
+    })
+}
+
+async fn try_run(
+    run: &mut Run<'_>,
+    words: &[OsString],
+    streams: &'static dyn Streams,
+) -> Result<Ending, Error> {
+    let options = Arc::new(Options::parse(words)?);
+    if options.help {
+        return Ok(Ending::Help);
+    }
+    if options.version {
+        return Ok(Ending::Version);
+    }
+
+    let paths = Paths::new(&options)?;
+    let printer = Arc::new(Mutex::new(Printer::new(&options, &paths, streams)?));
+    let shared = Arc::clone(&printer);
+    let events = Arc::new(move |event| shared.lock().print(event));
+    let host_writes_in_place =
+        options.inplace && !options.dry_run && paths.host.is_some() && !paths.is_pull;
+    let outcome = run.copy(options, paths, events).await;
+    finish_own_writes(&printer).await;
+
+    let mut printer = printer.lock();
+    if host_writes_in_place
+        && outcome.as_ref().is_err_and(|error| error.code == ExitCode::INTERRUPTED)
+    {
+        printer.warn("if the host is writing into a file, that is a mix of two versions until the host has finished it");
+    }
+    outcome.unwrap_or_else(|Error { code, message: why }| printer.fail(code, &why));
+    Ok(Ending::Code(printer.finish()))
+}
+
+/// Lets the running writes of `--inplace` finish. If a further signal ends the wait, names their
+/// files.
+async fn finish_own_writes(printer: &Mutex<Printer>) {
+    let running = WRITES.close();
+    if running.is_empty() {
+        return;
+    }
+    // Without a listener, the wait is still right.
+    let mut stop = Stop::listen().unwrap_or_else(|_| Stop::never());
+    for path in running.iter().map(|path| display_path(path)) {
+        printer.lock().warn(&format!(
+            "finishing the write into {path}; another signal leaves a mix of two versions"
+        ));
+    }
+
+    if stop.guard("", pin!(WRITES.finish())).await.is_err() {
+        for path in WRITES.close() {
+            printer.lock().fail(ExitCode::INTERRUPTED, &mixed(&path));
+        }
+    }
+}

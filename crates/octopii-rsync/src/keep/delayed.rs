@@ -1,0 +1,136 @@
+//! `--delay-updates`: new versions wait under hidden names until all of them have arrived.
+
+use std::borrow::Cow;
+use std::ffi::OsString;
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use octopii::transfer::{Digest, display_path};
+use octopii_vfs::{self as vfs, DirHandle, VfsDir};
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+
+use super::{HIDDEN, is_hidden};
+
+/// A destination in which a waiting version already stands for its name, so that it can get further
+/// names.
+#[derive(Debug)]
+pub(super) struct Delayed {
+    dir: DirHandle,
+    /// Start of the hidden names of all runs on this machine, and of those of this attempt.
+    family: String,
+    own: String,
+    /// The paths of the waiting versions, each with a NUL at its end. A file keeps the memory
+    /// small.
+    list: Mutex<Option<File>>,
+}
+
+impl Delayed {
+    pub(super) fn new(dir: DirHandle) -> Self {
+        let host = Digest::of(rustix::system::uname().nodename().to_bytes()).to_string();
+        let family = format!("{HIDDEN}delayed-{}-", &host[..8]);
+        let own = format!("{family}{}-{:x}-", std::process::id(), RandomState::new().hash_one(0));
+        Self { dir, family, own, list: Mutex::default() }
+    }
+
+    fn hidden(&self, path: &Path) -> PathBuf {
+        let name = Digest::of(path.file_name().unwrap_or_default().as_bytes()).to_string();
+        path.with_file_name(format!("{}{}", self.own, &name[..32]))
+    }
+
+    /// Removes what a killed run has left in `dir`.
+    pub(super) fn sweep(&self, dir: &Path) {
+        let process = |name: &OsString| {
+            Pid::from_raw(
+                name.to_str()?
+                    .strip_prefix(&self.family)?
+                    .split('-')
+                    .next()?
+                    .parse::<i32>()
+                    .ok()?
+                    .max(0),
+            )
+        };
+        let is_left = |name: &OsString| {
+            process(name).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH))
+        };
+        for name in self.dir.list(dir).unwrap_or_default().filter(is_left) {
+            if let Err(e) = self.dir.remove_file(&dir.join(name)) {
+                tracing::debug!(target: "octopii::rsync::keep::delayed", "cannot remove a hidden file of an earlier run: {e}");
+            }
+        }
+    }
+
+    /// Renames each waiting version, or removes it once the transfer `is_stopped`. Returns the
+    /// first error. Durable when this returns.
+    pub(super) fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
+        let Some(mut list) = self.list.lock().take() else { return Ok(()) };
+        let syncs_each = !self.dir.is_file_system_sync_reliable();
+        let mut outcome = Ok(());
+        list.rewind()?;
+        for path in BufReader::new(list).split(0) {
+            let path = PathBuf::from(OsString::from_vec(path?));
+            let parent = path.parent().unwrap_or(&path);
+            // The directory has its final mode and time already.
+            let done = self.dir.attributes(parent).and_then(|before| {
+                if before.mode & 0o300 != 0o300 {
+                    self.dir.set_attributes(parent, before.mode | 0o300, None)?;
+                }
+                let at = self.hidden(&path);
+                let done = if is_stopped() {
+                    self.dir.remove_file(&at)
+                } else {
+                    self.dir
+                        .rename(&at, &path, true)
+                        .inspect_err(|_| drop(self.dir.remove_file(&at)))
+                };
+                match self.dir.set_attributes(parent, before.mode, Some(before.modified)) {
+                    // The directory of another user, which the receiver has not changed either.
+                    Err(e) if e.kind() == io::ErrorKind::PermissionDenied => done,
+                    restored => done.and(restored),
+                }
+            });
+            let done =
+                done.and_then(|()| if syncs_each { self.dir.sync_entry(parent) } else { Ok(()) });
+            outcome = outcome
+                .and(done.map_err(|e| io::Error::other(format!("{}: {e}", display_path(&path)))));
+        }
+        outcome.and(if syncs_each { Ok(()) } else { self.dir.sync_file_system() })
+    }
+}
+
+impl vfs::DirLayer for Delayed {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.dir
+    }
+
+    fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
+        let may_wait = self.list.lock().is_some() && path.file_name().is_some() && !is_hidden(path);
+        let waiting =
+            may_wait.then(|| self.hidden(path)).filter(|at| self.dir.attributes(at).is_ok());
+        (&*self.dir, waiting.map_or(path.into(), Cow::Owned))
+    }
+
+    fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {
+        self.dir.create_hard_link(path, &self.locate(existing).1)
+    }
+
+    fn rename(&self, from: &Path, to: &Path, _: bool) -> io::Result<()> {
+        // The receiver reports this for the one entry. Later, it would fail the whole transfer.
+        if self.dir.attributes(to).is_ok_and(|found| found.kind == vfs::EntryKind::Directory) {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+        let mut list = self.list.lock();
+        let list = match &mut *list {
+            Some(list) => list,
+            none => none.insert(tempfile::tempfile()?),
+        };
+        self.dir.rename(from, &self.hidden(to), true)?;
+        let listed = list.write_all(&[to.as_os_str().as_bytes(), &[0]].concat());
+        listed.inspect_err(|_| drop(self.dir.remove_file(&self.hidden(to))))
+    }
+}

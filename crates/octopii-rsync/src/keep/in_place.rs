@@ -1,0 +1,266 @@
+//! `--inplace`: a new version arrives and is verified as always. In place of its rename, it is
+//! written into the old file.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii::internal::rules::{Inode, Overlay, SetMetadata};
+use octopii::transfer::display_path;
+use octopii_vfs::Timestamp;
+use octopii_vfs::{self as vfs, DirHandle, FileHandle, OpenMode, VfsDir, VfsFile, VfsInode};
+use parking_lot::Mutex;
+use rustix::io::Errno;
+
+use super::backups::Backups;
+use super::changed_pieces::{ChangedPieces, Key, PIECE};
+use super::running_writes::WRITES;
+use super::sparse::write_with_holes;
+use crate::change::{Change, Report};
+
+#[derive(Debug)]
+pub(crate) struct InPlace {
+    dir: DirHandle,
+    backups: Option<Arc<Backups>>,
+    is_sparse: bool,
+    report: Reporter,
+    expected: Mutex<Expected>,
+}
+
+/// Tells the user about a file that a failed write has left mixed.
+pub(super) struct Reporter(pub(super) Report);
+
+impl std::fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Reporter")
+    }
+}
+
+/// Returns the message for a file whose write has begun, but not finished.
+pub(crate) fn mixed(path: &Path) -> String {
+    format!("{} is a mix of two versions: repeat the command to repair it", display_path(path))
+}
+
+/// The updates of the entries without an outcome.
+#[derive(Debug, Default)]
+struct Expected {
+    by_path: BTreeMap<PathBuf, Arc<Rewrite>>,
+    paths: BTreeMap<u64, PathBuf>,
+}
+
+/// One file that keeps its inode.
+#[derive(Debug)]
+pub(crate) struct Rewrite {
+    dir: DirHandle,
+    path: PathBuf,
+    key: Key,
+    setter: Arc<dyn SetMetadata>,
+    /// The metadata of the version that has arrived.
+    source: Mutex<Option<Inode>>,
+}
+
+impl InPlace {
+    pub(super) fn new(
+        dir: DirHandle,
+        backups: Option<Arc<Backups>>,
+        is_sparse: bool,
+        report: Reporter,
+    ) -> Self {
+        Self { dir, backups, is_sparse, report, expected: Mutex::default() }
+    }
+
+    /// Lets the file at `path` keep its inode. The result must take the place of `setter` in the
+    /// request.
+    pub(crate) fn expect(
+        &self,
+        entry: u64,
+        path: &Path,
+        setter: Arc<dyn SetMetadata>,
+    ) -> Arc<Rewrite> {
+        let rewrite = Arc::new(Rewrite {
+            dir: Arc::clone(&self.dir),
+            path: path.to_owned(),
+            key: RandomState::new().hash_one(entry).to_le_bytes(),
+            setter,
+            source: Mutex::default(),
+        });
+        let mut expected = self.expected.lock();
+        expected.paths.insert(entry, path.to_owned());
+        expected.by_path.insert(path.to_owned(), Arc::clone(&rewrite));
+        rewrite
+    }
+
+    pub(crate) fn settle(&self, entry: u64) {
+        let mut expected = self.expected.lock();
+        if let Some(path) = expected.paths.remove(&entry) {
+            expected.by_path.remove(&path);
+        }
+    }
+
+    fn write(&self, hidden: &Path, rewrite: &Rewrite) -> io::Result<()> {
+        let source = rewrite.source.lock().take().ok_or(io::ErrorKind::InvalidData)?;
+        let arrived = self.dir.open(hidden, OpenMode::ReadWrite)?;
+        let old = self.open_writable(&rewrite.path)?;
+        let pieces = ChangedPieces::open(&arrived, &old, rewrite.key)?;
+        if let Some(pieces) = &pieces
+            && !pieces.fits()?
+        {
+            // Another program has written to the file.
+            return Err(Errno::BUSY.into());
+        }
+        if let Some(backups) = &self.backups {
+            backups.copy_before_write(&rewrite.path)?;
+        }
+
+        let running = WRITES.begin(&rewrite.path)?;
+        let new: &dyn VfsFile = pieces.as_ref().map_or(&*arrived, |pieces| pieces);
+        self.overwrite(new, pieces.as_ref(), &*old, &rewrite.path)?;
+        drop(running);
+
+        // The time tells the next run that the file is complete.
+        rewrite.setter.set(old.inode(), &source);
+        // The file can be mounted from another file system, which no sync of the receiver covers.
+        old.sync_all()?;
+        self.dir.remove_file(hidden)
+    }
+
+    /// Gives `old` the content of `new`. Durable when this returns.
+    fn overwrite(
+        &self,
+        new: &dyn VfsFile,
+        pieces: Option<&ChangedPieces>,
+        old: &dyn VfsFile,
+        path: &Path,
+    ) -> io::Result<()> {
+        let before = old.version()?;
+        let len = new.len()?;
+
+        // The new end comes first, so that a full disk leaves the old version whole.
+        if len > before.len
+            && let Err(e) = self.append(new, old, before.len..len)
+        {
+            old.set_len(before.len)?;
+            old.inode()?.set_modified(Timestamp::from_nanos(before.modified_ns))?;
+            return Err(e);
+        }
+
+        let written = self.copy_differences(new, pieces, old, 0..len.min(before.len));
+        let written = written.and_then(|()| old.set_len(len)).and_then(|()| old.sync_data());
+        if written.is_err() {
+            (self.report.0)(Change::Error(mixed(path)));
+        }
+        written
+    }
+
+    /// The owner of a read-only file can replace it without the option, so that must work here too.
+    fn open_writable(&self, path: &Path) -> io::Result<FileHandle> {
+        match self.dir.open(path, OpenMode::ReadWrite) {
+            Err(denied) if denied.kind() == io::ErrorKind::PermissionDenied => {
+                let inode = self.dir.open_inode(path)?;
+                let mode = inode.status()?.attributes.mode;
+                inode.set_mode(mode | 0o600).map_err(|_| denied)?;
+                let opened = self.dir.open(path, OpenMode::ReadWrite);
+                inode.set_mode(mode).and(opened)
+            }
+            opened => opened,
+        }
+    }
+
+    /// Writes only what differs, so that the snapshots of a file system keep sharing the rest.
+    fn copy_differences(
+        &self,
+        new: &dyn VfsFile,
+        pieces: Option<&ChangedPieces>,
+        old: &dyn VfsFile,
+        range: Range<u64>,
+    ) -> io::Result<()> {
+        let mut wanted = vec![0; PIECE];
+        let mut found = vec![0; PIECE];
+        for offset in range.clone().step_by(PIECE) {
+            if let Some(pieces) = pieces
+                && pieces.is_kept(offset)?
+            {
+                continue;
+            }
+            let len = (range.end - offset).min(PIECE as u64) as usize;
+            new.read_exact_at(&mut wanted[..len], offset)?;
+            if old.read_exact_at(&mut found[..len], offset).is_ok() && found[..len] == wanted[..len]
+            {
+                continue;
+            }
+            match self.write_piece(old, &wanted[..len], offset) {
+                // A write needs space in a hole, and on a file system that overwrites no block.
+                Err(e) if e.kind() == io::ErrorKind::StorageFull => {
+                    new.punch_hole(0, offset + len as u64)?;
+                    self.write_piece(old, &wanted[..len], offset)?;
+                }
+                written => written?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes in order, because `--append-verify` takes a file with the full length for complete.
+    fn append(&self, new: &dyn VfsFile, old: &dyn VfsFile, range: Range<u64>) -> io::Result<()> {
+        // The new end of a sparse image must not take its full size.
+        let has_holes = old.allocated_bytes()? < range.start;
+        let mut buffer = vec![0; PIECE];
+        for offset in range.clone().step_by(PIECE) {
+            let piece = &mut buffer[..(range.end - offset).min(PIECE as u64) as usize];
+            new.read_exact_at(piece, offset)?;
+            if has_holes {
+                write_with_holes(old, piece, offset)?;
+            } else {
+                self.write_piece(old, piece, offset)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_piece(&self, old: &dyn VfsFile, piece: &[u8], offset: u64) -> io::Result<()> {
+        if self.is_sparse {
+            write_with_holes(old, piece, offset)
+        } else {
+            old.write_all_at(piece, offset)
+        }
+    }
+}
+
+impl vfs::DirLayer for InPlace {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.dir
+    }
+
+    fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
+        let rewrite = self.expected.lock().by_path.get(to).cloned();
+        match rewrite {
+            Some(rewrite) => self.write(from, &rewrite),
+            None => self.dir.rename(from, to, replace),
+        }
+    }
+}
+
+impl Overlay for Rewrite {
+    fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    fn cover(&self, hidden: FileHandle) -> io::Result<FileHandle> {
+        // An unreadable file gets a whole hidden copy.
+        let old = self.dir.open(&self.path, OpenMode::Read).ok();
+        Ok(Arc::new(ChangedPieces::begin(hidden, old, self.key)?))
+    }
+}
+
+impl SetMetadata for Rewrite {
+    fn set(&self, _hidden: io::Result<Box<dyn VfsInode>>, source: &Inode) {
+        *self.source.lock() = Some(source.clone());
+    }
+
+    fn prepare_directory(&self, target: io::Result<Box<dyn VfsInode>>, source: &Inode) {
+        self.setter.prepare_directory(target, source);
+    }
+}

@@ -1,0 +1,38 @@
+//! `octopii rsync`: rsync's command line, on Octopii's transfers.
+//!
+//! A run is one transfer of one directory. The sender reads through a view that shows rsync's file
+//! list, and the receiver follows the rules in `destination`. Both ends parse the same options,
+//! and the command prints their events.
+//!
+//! **This crate has no API.** It is a part of the `octopii` command, and any version can change any
+//! of its items.
+//!
+//! Its log messages have targets below `octopii::rsync`, because users name these in `OCTOPII_LOG`.
+
+#![expect(clippy::disallowed_methods, reason = "the files that the user names are never simulated")]
+
+mod change;
+mod chmod;
+mod destination;
+mod ends;
+mod error;
+mod filter;
+mod flags;
+mod host;
+#[doc(hidden)]
+pub mod internal;
+mod invocation;
+mod keep;
+mod links;
+mod lists;
+mod literals;
+mod names;
+mod options;
+mod output;
+mod paths;
+mod pattern;
+mod released_text;
+mod run;
+mod scope;
+mod source;
+mod utf16;

@@ -1,0 +1,377 @@
+//! A run, as the command sees it: a local copy, a push or a pull.
+//!
+//! A local copy is a node that sends to itself, through a tunnel in memory. Its content takes a
+//! bulk connection in memory, or is cloned (`octopii-transfer/src/directory/receiver/clones.rs`).
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use octopii::rpc::{Bincode, Codec};
+use octopii::{Code, NodeBuilder, OctopiiRuntime};
+use octopii_ssh::internal::{
+    self as ssh, ErrorKind, Hosts, Session, Stop, Stopped, Task, TemporaryNode, Transport,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+
+use super::change::Change;
+use super::destination;
+use super::ends::{Event, Events, LONGEST_WAIT, RETRIES, Receiver, Sender};
+use super::error::{Error, ExitCode};
+use super::host::{Answer, END, EVENTS, Job, WAIT};
+use super::keep::running_writes::WRITES;
+use super::options::Options;
+use super::paths::{self, Paths};
+use super::scope::Scope;
+
+/// Length of an outage that a run without `--timeout` survives, if it cannot log in again. TCP
+/// gives up at about this time.
+const LONGEST_OUTAGE: Duration = Duration::from_secs(15 * 60);
+
+/// Time by which a connection outlasts `--timeout`, so that the run ends with the exit code for a
+/// timeout.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+
+/// A longer `--timeout` waits no longer, because the settings of a node end at a year.
+const MAX_TIMEOUT: Duration = Duration::from_secs(364 * 24 * 3600);
+
+const STOPPED: &str = "stopped; repeat the command to continue";
+
+/// Number of answers of the host after which earlier losses no longer count.
+const STABLE_CALLS: u64 = 120;
+
+/// Shortest time limit for a call without `--timeout`, and the pause after one that has failed.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// Owns what a run needs until its last write has ended. End it with [`close`](Self::close).
+pub(super) struct Run<'a> {
+    runtime: &'a OctopiiRuntime,
+    ssh_events: ssh::Events,
+    /// The node of a local copy.
+    local: Option<TemporaryNode>,
+    /// Holds the destination of `--list-only`.
+    scratch: Option<TempDir>,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn new(runtime: &'a OctopiiRuntime, ssh_events: ssh::Events) -> Self {
+        Self { runtime, ssh_events, local: None, scratch: None }
+    }
+
+    /// Fails if the run as a whole cannot begin or go on. All other failures are events.
+    pub(super) async fn copy(
+        &mut self,
+        options: Arc<Options>,
+        paths: Paths,
+        events: Events,
+    ) -> Result<(), Error> {
+        let Paths { sources, mut destination, host, is_pull } = paths;
+        // This reads the lists, and finds wrong rules and values before a login.
+        Scope::new(&options, &sources, None)?;
+        destination::check(&options)?;
+        if options.list_only {
+            let dir = ssh::private_dir().map_err(|e| {
+                Error::new(ExitCode::PROTOCOL, format!("cannot make a temporary directory: {e}"))
+            })?;
+            destination = dir.path().join("list/").into();
+            self.scratch = Some(dir);
+        }
+
+        let mut receiver = None;
+        if is_pull || host.is_none() {
+            receiver = Some(Receiver::new(&options, &sources, destination.as_ref(), &events)?);
+        }
+        let receiver = receiver.as_ref();
+        let prepare = |builder: NodeBuilder| match receiver {
+            Some(receiver) => receiver.install(builder),
+            None => builder,
+        };
+
+        let signal = Stop::listen().and_then(Stop::or_hangup).map_err(ssh::Error::from)?;
+        // A file can be past the last check of its transfer, and still wait for its backup.
+        let mut stop = Stop(Box::pin(signal.0.map(|()| drop(WRITES.close()))));
+
+        let mut sender = Sender {
+            options: Arc::clone(&options),
+            sources,
+            file_name: receiver.and_then(|receiver| receiver.file_name.clone()),
+            events: Arc::clone(&events),
+            local: None,
+            retries: if may_continue(&options, is_pull) { RETRIES } else { 0 },
+        };
+        let Some(host) = host else {
+            sender.local = receiver.map(|receiver| Arc::clone(&receiver.local_source));
+            let (local, own) = ssh::start_alone(self.runtime, LONGEST_WAIT, &prepare).await?;
+            let node = self.local.insert(local).node();
+            let sent = stop.guard_transfer(node, STOPPED, pin!(sender.run(node, own))).await?;
+            events(Event::End(sent));
+            return Ok(());
+        };
+
+        let hosts = plan_login(host, &sender, destination, is_pull)?;
+        let ssh_events = Arc::clone(&self.ssh_events);
+        let session = Session::open(self.runtime, &hosts, ssh_events, &mut stop, &prepare).await?;
+        let outcome = match copy_with_host(&session, &hosts, sender, receiver, &mut stop).await {
+            Err(error) if error.code != ExitCode::INTERRUPTED => {
+                Err(session.loss().map_or(error, Error::from))
+            }
+            outcome => outcome,
+        };
+        session.close().await;
+        outcome
+    }
+
+    pub(super) async fn close(self) {
+        if let Some(local) = self.local {
+            local.close().await;
+        }
+        drop(self.scratch);
+    }
+}
+
+/// Returns the login to `host`, with the job for its end of the run.
+fn plan_login(
+    host: ssh::HostPath,
+    sender: &Sender,
+    destination: OsString,
+    is_pull: bool,
+) -> Result<Hosts, Error> {
+    let options = &sender.options;
+    let mut words = options.words.clone();
+    // `--list-only` and the checks of the options depend on the number of paths.
+    words.extend(options.paths.iter().take(2).map(|_| ".".into()));
+    let job = Job {
+        words,
+        lists: options.lists.lock().clone(),
+        sources: sender.sources.clone(),
+        destination,
+        is_pull,
+        file_name: sender.file_name.clone(),
+    };
+
+    Ok(Hosts {
+        paths: vec![host],
+        task: Task::Rsync,
+        file: None,
+        more: Vec::new(),
+        job: Bincode::encode(&job).map_err(|e| Error::new(ExitCode::USAGE, e.to_string()))?,
+        launch: paths::launch(options)?,
+        program: paths::login_program(options),
+        may_upload: true,
+        time_limit: options.time_limit(),
+        silence: silence(options, is_pull),
+        items: 1,
+        transport: transport()?,
+        data_port: data_port()?,
+        retries: sender.retries,
+    })
+}
+
+/// Runs a push, or a pull into the `receiver`, unless the host has refused its job.
+async fn copy_with_host(
+    session: &Session,
+    hosts: &Hosts,
+    sender: Sender,
+    receiver: Option<&Receiver>,
+    stop: &mut Stop,
+) -> Result<(), Error> {
+    let events = Arc::clone(&sender.events);
+    let answer: Answer = serde_json::from_str(&session.shared()[0]).map_err(|e| {
+        Error::new(ExitCode::PROTOCOL, format!("the answer of the host is unknown: {e}"))
+    })?;
+    let file_name = match answer {
+        Ok(file_name) => file_name,
+        Err(Error { code, message }) => {
+            events(Event::Failed(code, format!("{}: {message}", hosts.paths[0].login())));
+            return Ok(());
+        }
+    };
+
+    let host = Host {
+        session,
+        addr: session.addr(),
+        retries: hosts.retries,
+        limit: hosts.time_limit,
+        silence: hosts.silence,
+    };
+    let sender = receiver.is_none().then_some(Sender { file_name, ..sender });
+    let mut running = Box::pin(host.run(sender, receiver, &events));
+    stop.guard_transfer(session.node(), STOPPED, running.as_mut()).await?
+}
+
+/// Only the variable selects the transport, because the options are those of rsync.
+fn transport() -> Result<Transport, Error> {
+    let Some(word) = std::env::var_os("OCTOPII_TRANSPORT") else { return Ok(Transport::Auto) };
+    let unknown =
+        |advice| Error::new(ExitCode::USAGE, format!("OCTOPII_TRANSPORT is {word:?}: {advice}"));
+    word.to_string_lossy().parse().map_err(unknown)
+}
+
+fn data_port() -> Result<u16, Error> {
+    let word = std::env::var_os("OCTOPII_DATA_PORT").unwrap_or_default();
+    let wrong = |reason| Error::new(ExitCode::USAGE, format!("{word:?} is no port: {reason}"));
+    ssh::parse_data_port(&word.to_string_lossy()).map_err(wrong)
+}
+
+/// Returns whether a new remote side, which knows nothing of the lost one, can safely do the job
+/// again.
+fn may_continue(options: &Options, is_pull: bool) -> bool {
+    // The moved sources would be missing from the list, and `--delete` would remove their copies.
+    let forgets_sources = is_pull && options.remove_source_files;
+    let forgets_removals = !is_pull && options.delete && options.max_delete.is_some();
+    // A file that is sent again would replace its own backup.
+    !(forgets_sources || forgets_removals || options.backup || options.timeout > 0)
+}
+
+/// Returns the time without data after which both sides give their connection up.
+fn silence(options: &Options, is_pull: bool) -> Duration {
+    match options.time_limit() {
+        Some(limit) => limit.min(MAX_TIMEOUT) + TIMEOUT_MARGIN,
+        // Another login also finds a host that has restarted, or follows a laptop into another
+        // network.
+        None if may_continue(options, is_pull) => ssh::SILENCE,
+        None => LONGEST_OUTAGE,
+    }
+}
+
+impl From<ssh::Error> for Error {
+    fn from(error: ssh::Error) -> Self {
+        let code = match error.kind() {
+            ErrorKind::Stopped => ExitCode::INTERRUPTED,
+            ErrorKind::Unreachable => ExitCode::UNREACHABLE,
+            ErrorKind::TimedOut => ExitCode::TIMEOUT,
+            ErrorKind::MissingPath | ErrorKind::Failed => ExitCode::PROTOCOL,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+impl From<Stopped> for Error {
+    fn from(stopped: Stopped) -> Self {
+        Self::new(ExitCode::INTERRUPTED, stopped.to_string())
+    }
+}
+
+fn lost(why: &str) -> Error {
+    Error::new(ExitCode::PROTOCOL, format!("lost the host: {why}; repeat the command to continue"))
+}
+
+struct Host<'a> {
+    session: &'a Session,
+    addr: SocketAddr,
+    retries: u32,
+    limit: Option<Duration>,
+    silence: Duration,
+}
+
+impl Host<'_> {
+    /// Passes the events of the host on. In a push, sends meanwhile.
+    async fn run(
+        &self,
+        sender: Option<Sender>,
+        receiver: Option<&Receiver>,
+        events: &Events,
+    ) -> Result<(), Error> {
+        let pushing = async {
+            let Some(sender) = sender else { return Ok(None) };
+            let sent = sender.run(self.session.node(), self.addr).await;
+            self.call::<_, ()>(END, &(), &mut 0).await.map(|()| Some(sent))
+        };
+        let mut pushing = pin!(pushing);
+        let ended = tokio::try_join!(&mut pushing, self.listen(receiver, events));
+        if ended.is_err() {
+            // Dropping the transfer first would cancel it, and the receiver would remove its
+            // partial file.
+            self.session.node().abort_transfers();
+        }
+        let (pushed, pulled) = ended?;
+        events(Event::End(pushed.unwrap_or(pulled)));
+        Ok(())
+    }
+
+    /// Returns the number in the last event. A pull has a `receiver`.
+    async fn listen(&self, receiver: Option<&Receiver>, events: &Events) -> Result<u64, Error> {
+        let mut number = 0u64;
+        let mut failures = 0;
+        let mut was_lost = false;
+        let mut lacks_events = false;
+        let mut has_failed = false;
+        loop {
+            let before = failures;
+            let answer = self.call::<_, Vec<Event>>(EVENTS, &number, &mut failures).await?;
+            if failures > before && receiver.is_none() {
+                was_lost = true;
+                lacks_events = true;
+            }
+            for event in answer.into_iter().map(Event::restored) {
+                match &event {
+                    // The lost host has ended the transfer, and may have had errors to report.
+                    Event::End(_) if lacks_events => {
+                        return Err(lost("its last messages are missing"));
+                    }
+                    Event::End(sent) => {
+                        let defect =
+                            receiver.filter(|_| !has_failed).and_then(|it| it.defect.lock().take());
+                        defect.into_iter().for_each(|Error { code, message: why }| {
+                            events(Event::Failed(code, why));
+                        });
+                        return Ok(*sent);
+                    }
+                    Event::Failed(..) | Event::Change(Change::Error(_)) => has_failed = true,
+                    Event::Change(Change::Notice(_) | Change::Warning(_)) => {}
+                    Event::Change(_) if receiver.is_some() => {
+                        return Err(lost("it reports on the destination"));
+                    }
+                    // The lost attempt has left this time.
+                    Event::Change(Change::Item(item))
+                        if was_lost && item.flags.is_only_time_of_directory() =>
+                    {
+                        continue;
+                    }
+                    Event::Change(Change::Totals(_)) => lacks_events = false,
+                    _ => {}
+                }
+                events(event);
+            }
+            number += 1;
+            if number.is_multiple_of(STABLE_CALLS) {
+                failures = 0;
+            }
+        }
+    }
+
+    /// Calls the host, and again after another login. `failures` counts the recent losses.
+    async fn call<Req: Serialize + Sync, Resp: DeserializeOwned>(
+        &self,
+        method: &str,
+        request: &Req,
+        failures: &mut u32,
+    ) -> Result<Resp, Error> {
+        let peer = self.session.node().peer(self.addr);
+        let limit =
+            self.limit.map_or(CALL_TIMEOUT.max(self.silence + TIMEOUT_MARGIN), |it| it + WAIT);
+        loop {
+            let status = match peer.call(method, request, limit).await {
+                Ok(answer) => return Ok(answer),
+                Err(status) => status,
+            };
+            if status.code == Code::DeadlineExceeded && self.limit.is_some() {
+                return Err(Error::new(
+                    ExitCode::TIMEOUT,
+                    "the host has not answered within the --timeout",
+                ));
+            }
+            tokio::time::sleep(PAUSE).await;
+            *failures += 1;
+            if *failures > self.retries || !self.session.is_restored(self.session.addr()).await {
+                return Err(lost(&status.message));
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Messages on an ssh connection, beside the datagrams of its pipe.
+
+use std::io;
+use std::time::Duration;
+
+use octopii::internal::pipe::{self, Frames, Kind, Pipe};
+use sha2::{Digest, Sha256};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+use super::message::{Message, Request};
+
+/// Maximum size of a job, in bytes.
+const MAX_JOB: usize = 256 << 20;
+
+/// Both directions of an ssh connection.
+pub(super) struct Channel<R, W> {
+    frames: Frames<R>,
+    writer: W,
+}
+
+/// Queues a message behind the datagrams.
+pub(super) fn queue(pipe: &Pipe, message: &Message) -> io::Result<()> {
+    pipe.push(Kind::Message, &serde_json::to_vec(message)?)
+}
+
+/// Queues at least `len` bytes that the other side discards, as far as the queue has room.
+pub(super) fn pad(pipe: &Pipe, len: u32) -> io::Result<()> {
+    // ssh can compress, but finds no repetition at a distance above 32 KiB.
+    let noise: Vec<_> = (0..1100u16).flat_map(|n| Sha256::digest(n.to_le_bytes())).collect();
+    (0..len).step_by(noise.len()).try_for_each(|_| pipe.push(Kind::Padding, &noise))
+}
+
+impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
+    pub(super) fn new(reader: R, writer: W) -> Self {
+        Self { frames: Frames::new(reader), writer }
+    }
+
+    /// Returns a future that moves the frames of `pipe`, until the other side closes the channel or
+    /// sends nothing for `silence`.
+    pub(super) fn carry(
+        self,
+        pipe: &Pipe,
+        silence: Duration,
+        mut on_message: impl FnMut(Message) -> io::Result<()>,
+    ) -> impl Future<Output = io::Result<()>> {
+        pipe.connect(self.frames, self.writer, silence, move |kind, body| match kind {
+            Kind::Message => on_message(serde_json::from_slice(body)?),
+            Kind::Datagram | Kind::Padding => Ok(()),
+            Kind::Job => Err(unexpected()),
+        })
+    }
+
+    pub(super) async fn send(&mut self, message: &Message) -> io::Result<()> {
+        let mut encoded = Vec::new();
+        if let Message::Start(request) = message {
+            request
+                .job
+                .chunks(u16::MAX.into())
+                .try_for_each(|it| pipe::encode(Kind::Job, it, &mut encoded))?;
+        }
+        pipe::encode(Kind::Message, &serde_json::to_vec(message)?, &mut encoded)?;
+        self.writer.write_all(&encoded).await
+    }
+
+    /// Receives a message before the first datagram.
+    pub(super) async fn receive(&mut self, limit: Duration) -> io::Result<Message> {
+        let mut job = Vec::new();
+        let body = loop {
+            match self.frames.next(limit).await? {
+                Some((Kind::Job, body)) if !body.is_empty() && job.len() < MAX_JOB => {
+                    job.extend(body);
+                }
+                Some((Kind::Message, body)) => break body,
+                Some(_) => return Err(unexpected()),
+                None => return Err(io::ErrorKind::UnexpectedEof.into()),
+            }
+        };
+        Ok(match serde_json::from_slice(&body)? {
+            Message::Start(request) => Message::Start(Request { job, ..request }),
+            message => message,
+        })
+    }
+}
+
+/// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for
+/// each other.
+#[cfg(target_os = "linux")]
+pub(super) fn enlarge(end: impl std::os::fd::AsFd) {
+    // It can be a socket, or the user can be at the limit for pipes.
+    if let Err(e) = rustix::pipe::fcntl_setpipe_size(end, pipe::BUFFER) {
+        tracing::debug!(target: "octopii::ssh::channel", "a pipe keeps its size: {e}");
+    }
+}
+
+/// Other systems choose the size themselves.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn enlarge(_: impl std::os::fd::AsFd) {}
+
+pub(super) fn unexpected() -> io::Error {
+    io::Error::other("the other side has sent an unexpected message")
+}

@@ -1,0 +1,62 @@
+//! Why a session or its remote side has failed.
+
+use std::fmt;
+
+use octopii::transfer::display_text;
+
+use super::signals::{ListenError, Stopped};
+
+/// A failure, with one line of text for the user.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+}
+
+/// The causes that a caller can tell apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The login has failed, or the selected transport does not reach the host.
+    Unreachable,
+    /// The host has not answered within the user's time limit.
+    TimedOut,
+    /// The path does not exist on the host.
+    MissingPath,
+    /// A signal has stopped the command.
+    Stopped,
+    /// Any other cause.
+    Failed,
+}
+
+impl Error {
+    /// Escapes control characters, which can come from a host.
+    pub(crate) fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
+        Self { kind, message: display_text(message.to_string()) }
+    }
+
+    pub(crate) fn failed(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Failed, message)
+    }
+
+    pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Unreachable, message)
+    }
+
+    /// Returns the cause.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+}
+
+impl From<Stopped> for Error {
+    fn from(stopped: Stopped) -> Self {
+        Self::new(ErrorKind::Stopped, stopped)
+    }
+}
+
+impl From<ListenError> for Error {
+    fn from(error: ListenError) -> Self {
+        Self::failed(error)
+    }
+}

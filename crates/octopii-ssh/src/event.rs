@@ -1,0 +1,49 @@
+//! What a session tells its caller while it runs.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::address::HostPath;
+use super::binary::Measured;
+use super::error::Error;
+
+/// Gets the events of a session, in the task where they happen.
+pub type Events = Arc<dyn Fn(Event<'_>) + Send + Sync>;
+
+/// News of one host. A `login` is `[user@]host`. Lines of text are safe for a terminal.
+#[derive(Debug, Clone, Copy)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Event<'a> {
+    /// ssh has started. From now on, the warnings of a host arrive through it, as log messages.
+    LoggingIn,
+    /// ssh has printed this line during a slow login. It may ask the user to do something.
+    Prompt(&'a str),
+    /// The host has no suitable Octopii, so the upload of `binary` begins.
+    Uploading { login: &'a str, binary: Measured },
+    /// The data of the host takes this route from now on.
+    Routed { host: &'a HostPath, route: Route },
+    /// The host is ready. The node knows it under `addr` for the whole session.
+    Ready { host: &'a HostPath, addr: SocketAddr },
+    /// One of several hosts has not become ready. The others go on.
+    Failed { host: &'a HostPath, error: &'a Error },
+    /// The ssh connection was lost, and another login begins.
+    Lost { host: &'a HostPath, error: &'a Error },
+    /// The user's command on the host has printed a line. Unless `line` is empty, it begins with a
+    /// space.
+    Output { login: &'a str, line: &'a str },
+}
+
+/// The way of the data between the command and a host.
+#[derive(Debug, Clone, Copy)]
+pub enum Route {
+    /// Over UDP, to this address.
+    Udp(SocketAddr),
+    /// Over TCP, to this address.
+    Tcp(SocketAddr),
+    /// Through ssh from the start.
+    Ssh,
+    /// Through ssh, because UDP no longer gets through.
+    SshAfterLoss,
+    /// Through ssh, because UDP is throttled.
+    SshAfterThrottle,
+}

@@ -1,0 +1,37 @@
+//! Transfers to and from hosts that ssh reaches.
+//!
+//! The command logs in to each host and starts `octopii remote` there, after an upload if
+//! necessary. It gives that *remote side* a certificate and one task. Both sides then run an
+//! ordinary node. Their datagrams travel over UDP, or in frames on the ssh connection.
+//!
+//! The host listens and the command dials, because laptops are behind NAT. Hosts can relay to each
+//! other, but not send or read.
+//!
+//! **This crate has no API.** It is a part of the `octopii` command, and any version can change any
+//! of its items.
+//!
+//! It prints nothing: a session reports typed events, and fails with typed errors. Its log messages
+//! have targets below `octopii::ssh`, because users name these in `OCTOPII_LOG`.
+
+#![expect(clippy::disallowed_methods, reason = "real processes and hosts are never simulated")]
+
+mod address;
+mod binary;
+mod bootstrap;
+mod channel;
+mod error;
+mod event;
+mod host;
+#[doc(hidden)]
+pub mod internal;
+mod login;
+mod message;
+mod node;
+mod paths;
+mod process;
+mod released_text;
+mod remote;
+mod session;
+mod signals;
+mod throttle;
+mod transport;

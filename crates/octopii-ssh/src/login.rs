@@ -1,0 +1,355 @@
+//! Logs in to a host, and starts the remote side there.
+
+use std::ffi::OsString;
+use std::io;
+use std::time::Duration;
+
+use octopii::network::Executor;
+use tokio::io::BufReader;
+use tokio::process::{ChildStdin, ChildStdout};
+use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio::time::timeout;
+
+use super::address::{HostPath, names_file};
+use super::binary::{Measured, measure, open_own_binary, own_system};
+use super::bootstrap::{self, Dialogue, Launch, Step};
+use super::channel::{Channel, unexpected};
+use super::error::{Error, ErrorKind};
+use super::event::{Event, Events};
+use super::message::{Message, Request, Started, Task};
+use super::process::{Ending, Process, Program};
+use super::released_text::is_missing_path;
+use super::transport::Transport;
+
+/// Maximum number of logins in progress. By default, the sshd of a jump host refuses more than ten.
+const MAX_LOGINS: usize = 8;
+
+/// Number of places that the script tries for an upload.
+const MAX_UPLOADS: usize = 5;
+
+/// Time limit for a login with its questions, and for the last part of an upload.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Time limit for each other answer of a host.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time after which a terminal shows the messages of a login. They may ask the user to do
+/// something.
+const SHOW_MESSAGES: Duration = Duration::from_secs(2);
+
+const NO_FULL_PATH: &str =
+    "Octopii 0.1.1 takes no full path of a file: name its directory, or update the host";
+
+/// The hosts of a command, and what it needs from them.
+#[derive(Clone)]
+pub struct Hosts {
+    /// The hosts, each with its path.
+    pub paths: Vec<HostPath>,
+    /// What the command may do on each host.
+    pub task: Task,
+    /// Name of the only file to send. A path can then be that of the file itself.
+    pub file: Option<OsString>,
+    /// Further paths that the only host is asked to share.
+    pub more: Vec<OsString>,
+    /// What [`Task::Rsync`] or [`Task::Release`] has to do.
+    pub job: Vec<u8>,
+    /// How each host starts the remote side.
+    pub launch: Launch,
+    /// The command that logs in, as a line of the shell.
+    pub program: OsString,
+    /// Whether a host without a suitable Octopii gets this one.
+    pub may_upload: bool,
+    /// Longest silence of a host during its login, if the user has set one.
+    pub time_limit: Option<Duration>,
+    /// Time without data after which a host is lost.
+    pub silence: Duration,
+    /// Number of files and directories to send. A host that has got them all removes abandoned
+    /// partial files.
+    pub items: u64,
+    /// What carries the data.
+    pub transport: Transport,
+    /// Port on which each host should listen, or 0 for a free one.
+    pub data_port: u16,
+    /// Maximum number of consecutive logins that fail after a lost connection.
+    pub retries: u32,
+}
+
+/// Logs in to the hosts of one command.
+pub(super) struct Logins {
+    pub(super) program: Program,
+    pub(super) transport: Transport,
+    /// The command for the login shell.
+    command: String,
+    /// Whether the user has chosen how that command starts Octopii, as with
+    /// `--rsync-path='sudo rsync'`.
+    has_own_launch: bool,
+    may_upload: bool,
+    time_limit: Option<Duration>,
+    events: Events,
+    executor: Executor,
+    in_progress: Semaphore,
+    /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
+    terminal: Option<Mutex<()>>,
+    binary: OnceCell<Measured>,
+}
+
+/// A running remote side.
+pub(super) struct Login {
+    pub(super) process: Process,
+    pub(super) channel: Channel<BufReader<ChildStdout>, ChildStdin>,
+    pub(super) started: Started,
+}
+
+/// A login that has not reached the script.
+struct FailedLogin {
+    failure: Error,
+    /// `None` unless the program has run and failed.
+    ending: Option<Ending>,
+}
+
+/// Why the dialogue after a login has failed.
+enum Obstacle {
+    Io(io::Error),
+    Upload(io::Error),
+    /// The host has no suitable Octopii, and gets none for this reason.
+    Missing(String),
+}
+
+impl From<io::Error> for Obstacle {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl Logins {
+    pub(super) fn new(hosts: &Hosts, events: Events, executor: Executor) -> Self {
+        let program = Program(hosts.program.clone());
+        let takes_turns = hosts.paths.len() > 1
+            && program.is_openssh()
+            && std::fs::File::open("/dev/tty").is_ok();
+        Self {
+            program,
+            transport: hosts.transport,
+            command: bootstrap::command(&hosts.launch, hosts.task, hosts.transport),
+            has_own_launch: !matches!(hosts.launch, Launch::Script),
+            may_upload: hosts.may_upload,
+            time_limit: hosts.time_limit,
+            events,
+            executor,
+            in_progress: Semaphore::new(MAX_LOGINS),
+            terminal: takes_turns.then(Mutex::default),
+            binary: OnceCell::new(),
+        }
+    }
+
+    /// Starts the remote side on `host` with `request`. Needs one ssh connection, or two if one of
+    /// several hosts asks a question. Version 0.1.1 can need a further one.
+    pub(super) async fn start(&self, host: &HostPath, request: Request) -> Result<Login, Error> {
+        // Version 0.1.1 would create a directory at the full path of a file. It is first asked to
+        // share such a path, which fails if the path is absent.
+        if request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name)) {
+            let sharing = Request { task: Task::plain_share(), ..request.clone() };
+            let login =
+                self.request(host, sharing).await.map_err(|failure| match failure.kind() {
+                    ErrorKind::MissingPath => Error::failed(format!("{failure}; {NO_FULL_PATH}")),
+                    _ => failure,
+                })?;
+            if login.started.more.is_some() {
+                return Ok(login);
+            }
+            drop(login.channel);
+            login.process.end().await;
+        }
+        self.request(host, request).await
+    }
+
+    async fn request(&self, host: &HostPath, request: Request) -> Result<Login, Error> {
+        let login = host.login();
+        let (process, mut dialogue, step) = self.log_in(&login).await?;
+        process.clear_messages();
+        let obstacle = match self.bootstrap(&login, &mut dialogue, step).await {
+            Err(obstacle) => {
+                drop(dialogue);
+                obstacle
+            }
+            Ok(()) => {
+                let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
+                let sent = channel.send(&Message::Start(request)).await;
+                match sent.and(channel.receive(self.answer_timeout()).await) {
+                    Ok(Message::Started(started)) => {
+                        return Ok(Login { process, channel, started });
+                    }
+                    Ok(Message::Failed(reason)) => {
+                        drop(channel);
+                        process.end().await;
+                        let kind = if is_missing_path(&reason) {
+                            ErrorKind::MissingPath
+                        } else {
+                            ErrorKind::Failed
+                        };
+                        return Err(Error::new(kind, format!("{login}: {reason}")));
+                    }
+                    Ok(_) => unexpected().into(),
+                    Err(error) => error.into(),
+                }
+            }
+        };
+        if let Obstacle::Io(error) | Obstacle::Upload(error) = &obstacle {
+            self.check_time(&login, error)?;
+        }
+        let ending = process.end().await;
+        let why = match obstacle {
+            Obstacle::Io(e) => {
+                return Err(Error::failed(format!(
+                    "Octopii did not start on {login}: {}",
+                    ending.reason(&e)
+                )));
+            }
+            Obstacle::Upload(e) => format!("the upload failed ({})", ending.reason(&e)),
+            Obstacle::Missing(why) => why,
+        };
+        Err(Error::failed(format!(
+            "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in ~/.local/bin",
+            env!("CARGO_PKG_VERSION")
+        )))
+    }
+
+    /// Returns when the script has printed its first line.
+    async fn log_in(&self, login: &str) -> Result<(Process, Dialogue, Step), Error> {
+        let _permit = self.in_progress.acquire().await.map_err(Error::failed)?;
+        // Several hosts log in at once, without questions. Those that need an answer then take
+        // turns.
+        let line = std::slice::from_ref(&self.command);
+        let FailedLogin { failure, ending } =
+            match self.attempt(login, line, self.terminal.is_none()).await {
+                Ok(started) => return Ok(started),
+                Err(failed) => failed,
+            };
+        let second = match (ending, &self.terminal) {
+            (Some(ending), Some(terminal)) if ending.needs_answer() => {
+                let _turn = terminal.lock().await;
+                self.attempt(login, line, true).await
+            }
+            (Some(ending), _) if !self.program.is_openssh() && ending.may_lack_shell() => {
+                self.attempt(login, &bootstrap::as_words(&self.command), true).await
+            }
+            _ => return Err(failure),
+        };
+        second.map_err(|second| match second.ending.as_ref().and_then(Ending::code) {
+            Some(bootstrap::JOINED) => failure,
+            _ => second.failure,
+        })
+    }
+
+    async fn attempt(
+        &self,
+        login: &str,
+        words: &[String],
+        may_ask: bool,
+    ) -> Result<(Process, Dialogue, Step), FailedLogin> {
+        let program = self.program.clone();
+        let name = login.to_owned();
+        let persists = self.executor.blocking(move || program.setting(&name, "controlpersist"));
+        let persists =
+            timeout(ANSWER_TIMEOUT, persists).await.ok().flatten().is_some_and(|time| time != "no");
+        let spawned = self.program.spawn(login, words, may_ask, persists, &self.events);
+        let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
+            failure: Error::failed(format!("cannot run ssh: {e}")),
+            ending: None,
+        })?;
+        let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
+        let showing = async {
+            tokio::time::sleep(SHOW_MESSAGES).await;
+            process.show_messages(true);
+            tokio::time::sleep(self.time_limit.unwrap_or(LOGIN_TIMEOUT)).await;
+        };
+        let first = tokio::select! {
+            first = dialogue.next() => first,
+            () = showing => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {LOGIN_TIMEOUT:?}"))),
+        };
+        process.show_messages(false);
+        let error = match first {
+            Ok(step) => return Ok((process, dialogue, step)),
+            Err(error) => error,
+        };
+        self.check_time(login, &error).map_err(|failure| FailedLogin { failure, ending: None })?;
+        drop(dialogue);
+        let ending = process.end().await;
+        let reason = ending.reason(&error);
+        let failure = match ending.code() {
+            // The codes of a shell that cannot run a program.
+            Some(126 | 127) => Error::failed(format!(
+                "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
+            )),
+            // ssh reports its own failures with 255, so the login has worked.
+            Some(1..=254) if self.has_own_launch => Error::unreachable(format!(
+                "cannot start Octopii on {login}: {}; check that --rsync-path works there without a terminal",
+                reason.trim_end_matches('.')
+            )),
+            _ => Error::unreachable(format!(
+                "cannot log in to {login}: {}; check that `{} {login}` works",
+                reason.trim_end_matches('.'),
+                self.program.0.display()
+            )),
+        };
+        Err(FailedLogin { failure, ending: Some(ending) })
+    }
+
+    fn answer_timeout(&self) -> Duration {
+        self.time_limit.map_or(ANSWER_TIMEOUT, |limit| limit + SHOW_MESSAGES)
+    }
+
+    fn check_time(&self, login: &str, error: &io::Error) -> Result<(), Error> {
+        if self.time_limit.is_some() && error.kind() == io::ErrorKind::TimedOut {
+            return Err(Error::new(
+                ErrorKind::TimedOut,
+                format!("{login} has not answered within the --timeout"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Answers the script until the remote side runs.
+    async fn bootstrap(
+        &self,
+        login: &str,
+        dialogue: &mut Dialogue,
+        first: Step,
+    ) -> Result<(), Obstacle> {
+        if first == Step::Ready {
+            return Ok(());
+        }
+        let binary = self
+            .binary
+            .get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?)))
+            .await;
+        let binary =
+            *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
+        dialogue.name(binary).await?;
+        let system = match timeout(self.answer_timeout(), dialogue.next())
+            .await
+            .map_err(io::Error::from)??
+        {
+            Step::Ready => return Ok(()),
+            Step::Absent(system) => system,
+            Step::Which => return Err(unexpected().into()),
+        };
+        if system != own_system() {
+            return Err(Obstacle::Missing(format!("this program does not run on {system}")));
+        }
+        if !self.may_upload {
+            return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
+        }
+        (self.events)(Event::Uploading { login, binary });
+        let uploading = async {
+            for _ in 0..MAX_UPLOADS {
+                dialogue.upload().await?;
+                if timeout(LOGIN_TIMEOUT, dialogue.next()).await?? == Step::Ready {
+                    return Ok(());
+                }
+            }
+            Err(unexpected())
+        };
+        uploading.await.map_err(Obstacle::Upload)
+    }
+}

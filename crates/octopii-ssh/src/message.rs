@@ -1,0 +1,183 @@
+//! Messages between the command and its remote side. `docs/formats/ssh.md` describes them.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use octopii::NodeId;
+use octopii::internal::CopyLinks;
+use serde::{Deserialize, Serialize};
+
+use super::throttle::Sending;
+
+/// Version of everything that both sides must agree on. A host with another one gets an upload.
+pub(super) const PROTOCOL: u32 = 1;
+
+/// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
+pub(super) const RSYNC_PROTOCOL: u32 = 2;
+
+/// The same for a [`Task::Share`] that follows links. An earlier version would ignore that, and
+/// omit their content.
+pub(super) const LINKS_PROTOCOL: u32 = 3;
+
+/// Default time without data after which the remote side ends. The command sends a ping every
+/// second.
+pub const SILENCE: Duration = Duration::from_secs(30);
+
+/// Begins the lines that the host prints before the first frame.
+pub(super) const MARKER: &str = "octopii-ssh";
+
+/// Start of the line for a warning on standard error. The command recognizes the warnings of a host
+/// by it.
+pub const WARNING: &str = "octopii: warning: ";
+
+/// Start of a line of output on a host of ssh. The other side hides unmarked lines, such as
+/// banners.
+pub const REMOTE_OUTPUT: &str = "octopii: output: ";
+
+// No `Debug`: a request contains a private key.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Message {
+    Start(Request),
+    Started(Started),
+    /// The remote side cannot do the task, and ends.
+    Failed(String),
+    Ping(u64),
+    Pong(Pong),
+    /// Asks for this number of bytes of padding. Only a host that reports its [`Sending`] knows
+    /// this message.
+    Pad(u32),
+}
+
+/// First message of the command.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Request {
+    /// Certificate and key of the remote side, in PEM.
+    pub(super) identity: String,
+    /// Node of the command. The other certificates belong to hosts, which can only relay.
+    pub(super) client: NodeId,
+    /// UDP port of an earlier remote side that this one replaces, the port that the user has
+    /// chosen, or 0.
+    pub(super) port: u16,
+    pub(super) path: OsString,
+    pub(super) task: Task,
+    /// Name of the only file that the command sends, and a task that replaces `task`. Version 0.1.1
+    /// ignores both.
+    pub(super) file: Option<(OsString, Task)>,
+    /// Further paths to share. Version 0.1.1 ignores them.
+    #[serde(default)]
+    pub(super) more: Vec<OsString>,
+    /// Whether the remote side also listens on TCP, and relays over it. Version 0.1.1 ignores it.
+    #[serde(default)]
+    pub(super) tcp: bool,
+    /// Whether the remote side takes part in bulk connections. Version 0.1.2 ignores it.
+    #[serde(default)]
+    pub(super) bulk: bool,
+    /// Seconds without data after which the remote side ends. Version 0.1.3 ignores it, and waits
+    /// for 30 s.
+    pub(super) silence: Option<u32>,
+    /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
+    #[serde(default)]
+    pub(super) items: u64,
+    /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has
+    /// frames of its own.
+    #[serde(skip)]
+    pub(super) job: Vec<u8>,
+}
+
+impl Request {
+    pub(super) fn silence(&self) -> Duration {
+        self.silence.map_or(SILENCE, |seconds| Duration::from_secs(seconds.into()))
+    }
+}
+
+/// Permission of a command on a host.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    /// Stores files and directories in the path.
+    Receive {
+        /// Whether the host removes what a source lacks.
+        delete: bool,
+        /// Whether it does so even for an empty source.
+        force: bool,
+        /// Whether it sets owners and other privileged metadata.
+        archive: bool,
+        /// Whether it only reports what it would do.
+        dry_run: bool,
+    },
+    /// Lets the command read the path, and what the `copied` links in it lead to.
+    Share {
+        /// Whether the host also sends owners and other privileged metadata.
+        archive: bool,
+        /// The links that the host follows.
+        #[serde(default)]
+        copied: CopiedLinks,
+    },
+    /// Is one end of `octopii rsync`.
+    Rsync,
+    /// Stores versions in the path, and switches between them. The job is the command after a
+    /// switch.
+    Release,
+}
+
+impl Task {
+    /// Lets the command read the path without owners, and follows no links in it.
+    pub fn plain_share() -> Self {
+        Self::Share { archive: false, copied: CopiedLinks::default() }
+    }
+
+    /// Returns the protocol that a host needs for this task.
+    pub(super) fn protocol(self) -> u32 {
+        match self {
+            Self::Share { copied, .. } if copied.selected().is_on() => LINKS_PROTOCOL,
+            Self::Share { .. } | Self::Receive { .. } => PROTOCOL,
+            Self::Rsync | Self::Release => RSYNC_PROTOCOL,
+        }
+    }
+}
+
+/// The options that replace symbolic links by their content.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct CopiedLinks {
+    /// Follows all links.
+    pub copy_links: bool,
+    /// Follows the links that are absolute or lead out of the directory.
+    pub copy_unsafe_links: bool,
+}
+
+impl CopiedLinks {
+    /// Returns the links that a sender follows.
+    pub fn selected(self) -> CopyLinks {
+        match self {
+            Self { copy_links: true, .. } => CopyLinks::All,
+            Self { copy_unsafe_links: true, .. } => CopyLinks::Unsafe,
+            _ => CopyLinks::Off,
+        }
+    }
+}
+
+/// Answer to a [`Request`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Started {
+    /// UDP address of the remote side.
+    pub(super) addr: SocketAddr,
+    /// Whether the ssh connection has arrived at this IP address. If not, it is a loopback address.
+    pub(super) is_known: bool,
+    /// Path with which the command fetches or lists what is shared, or the answer to a job.
+    pub(super) shared: String,
+    /// The same for as many of the further paths as the host shares, in their order. `None` from
+    /// version 0.1.1.
+    pub(super) more: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Pong {
+    /// Number of the ping.
+    pub(super) number: u64,
+    /// Whether any datagram has reached the remote side over UDP.
+    pub(super) has_received_udp: bool,
+    /// What the remote side sends to the command. `None` from version 0.1.1.
+    pub(super) sending: Option<Sending>,
+}

@@ -1,0 +1,129 @@
+//! The temporary node that each side runs.
+
+use std::fs::Permissions;
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use octopii::identity::Identity;
+use octopii::internal::{Refuse, temporary_config};
+use octopii::network::{Limits, Transport, Tunnels};
+use octopii::transfer::INBOX;
+use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime, Settings};
+use tempfile::TempDir;
+
+use super::error::Error;
+use super::message::SILENCE;
+
+/// Reason for the refusal of everything but the task.
+pub(super) const NOT_REQUESTED: &str = "the command has not asked for this transfer";
+
+/// Time limit for a host to reach another one. Firewalls between hosts are common, and the command
+/// can supply both.
+const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// A running node with its data directory. End it with [`close`](Self::close).
+pub struct TemporaryNode {
+    node: OctopiiNode,
+    _data_dir: Option<TempDir>,
+}
+
+impl TemporaryNode {
+    /// Returns the node.
+    pub fn node(&self) -> &OctopiiNode {
+        &self.node
+    }
+
+    /// Shuts the node down, and then removes its directory.
+    pub fn close(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.node().shutdown().await })
+    }
+}
+
+/// Gives a node its task.
+pub(super) type Permit<'a> = &'a dyn Fn(NodeBuilder) -> Result<NodeBuilder, Error>;
+
+/// How a node reaches the other side.
+#[derive(Clone, Copy)]
+pub(super) struct Network<'a> {
+    pub(super) bind: SocketAddr,
+    /// Whether the node accepts connections.
+    pub(super) listens: bool,
+    pub(super) tunnels: &'a Tunnels,
+    pub(super) is_tcp: bool,
+    /// Time without data after which a connection is lost.
+    pub(super) silence: Duration,
+}
+
+/// Starts a node that refuses all files, unless `permit` gives it a task.
+pub(super) async fn start(
+    runtime: &OctopiiRuntime,
+    identity: Identity,
+    network: Network<'_>,
+    permit: Permit<'_>,
+) -> Result<TemporaryNode, Error> {
+    let Network { bind, listens, tunnels, is_tcp, silence } = network;
+    let dir = private_dir()
+        .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
+    let mut config = temporary_config(dir.path(), bind, identity);
+    config.transfer.offer_timeout = silence;
+    let defaults =
+        Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
+    config.limits = if listens { defaults } else { Limits { handshakes: 0, ..defaults } };
+    // Without a state directory, the data directory holds the state of transfers. Otherwise, it can
+    // go now, and a killed process leaves nothing behind.
+    let needs_dir = config.transfer.state_dir.is_none();
+    let mut settings = Settings::default();
+    // The ssh connection is the only fallback, so no host opens a further port by default.
+    settings.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
+    settings.endpoint.tcp = is_tcp && listens;
+    // A connection must survive until it has moved from UDP into the tunnel.
+    settings.endpoint.idle_timeout = Some(silence);
+    settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
+    let builder =
+        OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone()).defer_sweeps();
+    let builder =
+        builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
+    let node = permit(builder)?.start(runtime).await.map_err(Error::failed)?;
+    Ok(TemporaryNode { node, _data_dir: needs_dir.then_some(dir) })
+}
+
+/// Opens a new connection through a tunnel, within `limit`.
+pub(super) async fn connect(
+    node: &OctopiiNode,
+    addr: SocketAddr,
+    limit: Duration,
+) -> io::Result<()> {
+    let connecting = async {
+        loop {
+            match node.peer(addr).reconnect().await {
+                // The dial can wait behind the data of an older connection.
+                Err(octopii::network::ConnectError::Unreachable(_)) => {}
+                outcome => return outcome.map(drop).map_err(io::Error::other),
+            }
+        }
+    };
+    tokio::time::timeout(limit, connecting).await?
+}
+
+/// Creates a temporary directory for this user alone, in the first place that has room for a few
+/// small files.
+pub fn private_dir() -> io::Result<TempDir> {
+    let create = |base: &Path| -> io::Result<TempDir> {
+        let dir =
+            tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(base)?;
+        tempfile::tempfile_in(&dir)?.write_all(&[0; 32 << 10])?;
+        Ok(dir)
+    };
+    // A starting node syncs several files. In memory, that takes no time, and works beside a full
+    // disk.
+    let others = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()]
+        .into_iter()
+        .chain(std::env::home_dir());
+    // A bare chroot has none of these.
+    let others = others.chain(["/".into()]);
+    others.fold(create("/dev/shm".as_ref()), |created, base| created.or_else(|_| create(&base)))
+}

@@ -1,0 +1,8 @@
+//! Paths as the user has typed them.
+//!
+//! The machine that has a path checks it. That can be a host, so the remote side and the command
+//! share these checks.
+
+pub(crate) mod advice;
+pub(crate) mod foreign_links;
+pub(crate) mod shell;

@@ -1,0 +1,292 @@
+//! The ssh program, and its messages on standard error.
+
+use std::collections::VecDeque;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii::transfer::display_text;
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::channel;
+use super::event::{Event, Events};
+use super::message::{REMOTE_OUTPUT, WARNING};
+use super::paths::advice::ADVICE;
+
+/// Environment variable with a ticket. That is a secret, so ssh does not inherit it.
+pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
+
+/// Turn off the settings for interactive logins, as scp does.
+const OPENSSH_OPTIONS: [&str; 5] =
+    ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
+
+/// Messages of OpenSSH that an answer of the user can avoid. Its exit code is the same for every
+/// error.
+const NEEDS_ANSWER: [&str; 3] =
+    ["Permission denied", "Host key verification failed", "authentication failures"];
+
+/// Messages of programs that have taken a whole line for the name of a program. Not all of them
+/// exit as a shell does.
+const NOT_STARTED: [&str; 3] = ["executable file", "no such file or directory", "name too long"];
+
+/// Maximum number and length of the kept lines of standard error.
+const MAX_LINES: usize = 40;
+const MAX_LINE: u64 = 1024;
+
+/// Number of lines in an error. ssh prints the cause last.
+const LINES_IN_ERROR: usize = 3;
+
+/// Time for ssh to end after its input has ended.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for the last lines after ssh has ended. A shared connection in the background can keep the
+/// pipe open.
+const LAST_LINES: Duration = Duration::from_secs(1);
+
+/// The same after a success. The warnings of the host are in the pipe by then.
+const LAST_WARNINGS: Duration = Duration::from_millis(20);
+
+/// The command that logs in, as a line of the shell.
+#[derive(Debug, Clone)]
+pub(super) struct Program(pub(super) OsString);
+
+/// A running login. Dropping it ends the program, unless the host has ended the session.
+///
+/// It stays in the process group of this command, so that it can ask questions on the terminal.
+pub(super) struct Process {
+    child: Child,
+    /// Another handle of its standard output. `None` once the host has ended the session.
+    output: Option<OwnedFd>,
+    messages: Arc<Mutex<Messages>>,
+    reading: JoinSet<()>,
+    events: Events,
+}
+
+#[derive(Default)]
+struct Messages {
+    lines: VecDeque<String>,
+    are_shown: bool,
+}
+
+/// How a login has ended.
+pub(super) struct Ending {
+    /// `None` if the program has not ended in time.
+    pub(super) status: Option<ExitStatus>,
+    /// Its last messages, on one line.
+    messages: String,
+}
+
+impl Program {
+    /// Returns whether the program has the options of OpenSSH.
+    pub(super) fn is_openssh(&self) -> bool {
+        let line = self.0.to_string_lossy();
+        line.split_whitespace()
+            .next()
+            .is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
+    }
+
+    /// Runs `words` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
+    /// `persists` is whether a connection that it opens for sharing continues in the background.
+    pub(super) fn spawn(
+        &self,
+        login: &str,
+        words: &[String],
+        may_ask: bool,
+        persists: bool,
+        events: &Events,
+    ) -> io::Result<(Process, ChildStdout, ChildStdin)> {
+        let mut command = Command::from(self.command());
+        if self.is_openssh() {
+            command.args(OPENSSH_OPTIONS);
+            if !persists {
+                // Ctrl-C would end the other logins that share the connection. An existing one is
+                // still used.
+                command.arg("-oControlMaster=no");
+            }
+            if !may_ask {
+                // The ssh for a jump host gets only the variables.
+                command
+                    .arg("-oBatchMode=yes")
+                    .env("SSH_ASKPASS_REQUIRE", "force")
+                    .env("SSH_ASKPASS", "false");
+            }
+        }
+        command
+            .arg(login)
+            .args(words)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        };
+        channel::enlarge(&stdin);
+        channel::enlarge(&stdout);
+        let messages = Arc::default();
+        let mut reading = JoinSet::new();
+        reading.spawn(read_messages(
+            stderr,
+            login.to_owned(),
+            Arc::clone(&messages),
+            Arc::clone(events),
+        ));
+        let output = Some(stdout.as_fd().try_clone_to_owned()?);
+        Ok((
+            Process { child, output, messages, reading, events: Arc::clone(events) },
+            stdout,
+            stdin,
+        ))
+    }
+
+    /// Returns a setting that the configuration of OpenSSH has for a host. Connects to nothing.
+    /// Blocks.
+    pub(super) fn setting(&self, login: &str, key: &str) -> Option<String> {
+        if !self.is_openssh() {
+            return None;
+        }
+        let settings =
+            self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
+        String::from_utf8_lossy(&settings)
+            .lines()
+            .find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(' ')?.to_owned()))
+    }
+
+    fn command(&self) -> std::process::Command {
+        let line = [OsStr::new("exec "), &self.0, OsStr::new(" \"$@\"")].join(OsStr::new(""));
+        let mut command = std::process::Command::new("/bin/sh");
+        command.arg("-c").arg(line).arg("sh").env_remove(TICKET_VARIABLE);
+        command
+    }
+}
+
+impl Process {
+    /// Reports the messages so far and all later ones, or stops reporting them.
+    pub(super) fn show_messages(&self, are_shown: bool) {
+        let mut messages = self.messages.lock();
+        messages.are_shown = are_shown;
+        if are_shown {
+            messages.lines.iter().for_each(|line| (self.events)(Event::Prompt(line)));
+        }
+    }
+
+    /// Drops the messages so far, such as a banner. They explain no later error.
+    pub(super) fn clear_messages(&self) {
+        self.messages.lock().lines.clear();
+    }
+
+    /// Waits for the end of the program. The caller has closed its input.
+    pub(super) async fn end(mut self) -> Ending {
+        let draining = async {
+            let mut output =
+                Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
+            tokio::io::copy(&mut output, &mut tokio::io::sink()).await.ok()?;
+            // If ssh stays after the end of its output, it carries the sessions of others.
+            self.output = None;
+            std::future::pending::<Option<()>>().await
+        };
+        let status = tokio::select! {
+            status = timeout(EXIT_TIMEOUT, self.child.wait()) => status.ok().and_then(Result::ok),
+            Some(()) = draining => None,
+        };
+        let patience =
+            if status.is_some_and(|status| !status.success()) { LAST_LINES } else { LAST_WARNINGS };
+        if timeout(patience, self.reading.join_next()).await.is_err() {
+            tracing::debug!(target: "octopii::ssh::process", "another process keeps the standard error of ssh open");
+        }
+        let lines = &self.messages.lock().lines;
+        let last: Vec<_> =
+            lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
+        Ending { status, messages: last.join(" / ") }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // Unlike SIGKILL, this lets ssh restore the terminal during a question.
+        if self.output.is_some()
+            && let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
+            && let Err(e) = kill_process(pid, Signal::TERM)
+        {
+            tracing::debug!(target: "octopii::ssh::process", "cannot end ssh: {e}");
+        }
+    }
+}
+
+impl Ending {
+    /// Returns whether the login could succeed if it may ask the user.
+    pub(super) fn needs_answer(&self) -> bool {
+        NEEDS_ANSWER.iter().any(|words| self.messages.contains(words))
+    }
+
+    pub(super) fn code(&self) -> Option<i32> {
+        self.status?.code()
+    }
+
+    /// Returns whether the program may have failed because it has no shell for the line.
+    pub(super) fn may_lack_shell(&self) -> bool {
+        let messages = self.messages.to_lowercase();
+        matches!(self.code(), Some(126 | 127))
+            || NOT_STARTED.iter().any(|words| messages.contains(words))
+    }
+
+    /// Returns the messages of the program. Without any, returns its exit status or else `error`.
+    pub(super) fn reason(&self, error: &io::Error) -> String {
+        let is_end =
+            matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
+        match self.status {
+            Some(_) if is_end && !self.messages.is_empty() => self.messages.clone(),
+            Some(status) if is_end => format!("ssh has ended ({status})"),
+            _ if self.messages.is_empty() => error.to_string(),
+            _ => format!("{error} ({})", self.messages),
+        }
+    }
+}
+
+async fn read_messages(
+    stderr: ChildStderr,
+    login: String,
+    messages: Arc<Mutex<Messages>>,
+    events: Events,
+) {
+    events(Event::LoggingIn);
+    let mut stderr = BufReader::new(stderr);
+    let mut bytes = Vec::new();
+    while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
+        let line = display_text(String::from_utf8_lossy(&bytes).trim());
+        // The rest of a long line of output keeps its mark.
+        let is_cut = bytes.starts_with(REMOTE_OUTPUT.as_bytes()) && !bytes.ends_with(b"\n");
+        bytes.truncate(if is_cut { REMOTE_OUTPUT.len() } else { 0 });
+        if let Some(warning) = line.strip_prefix(WARNING) {
+            tracing::warn!(target: ADVICE, "{login}: {warning}");
+            continue;
+        }
+        if let Some(output) = line.strip_prefix(REMOTE_OUTPUT.trim_end()) {
+            events(Event::Output { login: &login, line: output });
+            continue;
+        }
+        tracing::info!(target: "octopii::ssh::process", "ssh: {line}");
+        let mut messages = messages.lock();
+        if messages.are_shown {
+            events(Event::Prompt(&line));
+        }
+        if messages.lines.len() == MAX_LINES {
+            messages.lines.pop_front();
+        }
+        let is_noise = line.is_empty() || line.starts_with("Warning: Permanently added");
+        if !is_noise && messages.lines.back() != Some(&line) {
+            messages.lines.push_back(line);
+        }
+    }
+}

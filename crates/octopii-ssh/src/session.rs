@@ -1,0 +1,274 @@
+//! The local node of a command, connected to all its hosts.
+//!
+//! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
+//! standard verifier and older hosts accept them.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, LocalBoxFuture};
+use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::internal::pipe::Pipe;
+use octopii::internal::{BulkRoute, MemoryLink};
+use octopii::network::{Tunnels, client_bind_address};
+use octopii::{Address, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
+use sha2::{Digest, Sha256};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::address::HostPath;
+use super::error::{Error, ErrorKind};
+use super::event::{Event, Events};
+use super::host::{Common, Host, Reached, State};
+use super::login::{Hosts, Logins};
+use super::message::Request;
+use super::node::{self, Network, TemporaryNode};
+use super::signals::Stop;
+use super::transport::Transport;
+
+/// A node with a temporary authority, and the remote sides of its hosts. End it with
+/// [`close`](Self::close).
+pub struct Session {
+    local: TemporaryNode,
+    common: Arc<Common>,
+    /// The hosts that the node has reached.
+    hosts: Vec<(HostPath, Reached, watch::Receiver<State>)>,
+    tasks: JoinSet<()>,
+}
+
+impl Session {
+    /// Logs in to all hosts and connects to them. Fails if none is reached, or when `stop`
+    /// completes. Of several hosts, each failed one is an [`Event::Failed`].
+    ///
+    /// The local node refuses all files, unless `prepare` gives it a policy.
+    pub fn open<'a>(
+        runtime: &'a OctopiiRuntime,
+        hosts: &'a Hosts,
+        events: Events,
+        stop: &'a mut Stop,
+        prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
+    ) -> LocalBoxFuture<'a, Result<Self, Error>> {
+        Box::pin(Self::connect(runtime, hosts, events, stop, prepare))
+    }
+
+    async fn connect(
+        runtime: &OctopiiRuntime,
+        hosts: &Hosts,
+        events: Events,
+        stop: &mut Stop,
+        prepare: &dyn Fn(NodeBuilder) -> NodeBuilder,
+    ) -> Result<Self, Error> {
+        let &Hosts { ref paths, task, retries, silence, items, .. } = hosts;
+        // ssh has verified the host and carries the keys, so a wrong clock on either side need not
+        // stop the command.
+        let authority = ClusterAuthority::generate().map_err(Error::failed)?.ignoring_clocks();
+        let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Error::failed);
+        let client = node_id("client", rustix::system::uname().nodename().to_bytes());
+        let tunnels = Tunnels::default();
+        let tcp = hosts.transport == Transport::Tcp;
+        // A host name selects both address families.
+        let bind =
+            client_bind_address(&["localhost:1".parse::<Address>().map_err(Error::failed)?]);
+        let network = Network { bind, listens: false, tunnels: &tunnels, is_tcp: tcp, silence };
+        let local =
+            node::start(runtime, issue(client)?, network, &|builder| Ok(prepare(builder))).await?;
+        let node = local.node().clone();
+        let bulk = hosts.transport == Transport::Auto;
+        if bulk {
+            node.set_bulk_route(BulkRoute::Listen);
+        }
+        let logins = Logins::new(hosts, Arc::clone(&events), node.executor().clone());
+        let is_closing = watch::Sender::new(false);
+        let common = Arc::new(Common {
+            logins,
+            node,
+            tunnels,
+            owners: Default::default(),
+            events,
+            retries,
+            is_closing,
+        });
+        let mut session = Self { local, common, hosts: Vec::new(), tasks: JoinSet::new() };
+        let mut states = Vec::new();
+        for (index, target) in paths.iter().cloned().enumerate() {
+            // A command can name a host several times, with different directories.
+            let earlier =
+                paths[..index].iter().filter(|other| other.login() == target.login()).count();
+            let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
+            let path = target.path.clone().into();
+            let file = hosts.file.clone().map(|name| (name, task));
+            let identity = issue(node_id)?.to_pem();
+            let more = hosts.more.clone();
+            // Only one remote side on a host can have the port, and a tunnel needs none.
+            let is_first = paths[..index].iter().all(|other| other.host != target.host);
+            let port =
+                if is_first && hosts.transport != Transport::Ssh { hosts.data_port } else { 0 };
+            let silence = Some(silence.as_secs().try_into().unwrap_or(u32::MAX));
+            let job = hosts.job.clone();
+            let request = Request {
+                identity,
+                client,
+                port,
+                path,
+                task,
+                file,
+                more,
+                tcp,
+                bulk,
+                silence,
+                items,
+                job,
+            };
+            let common = Arc::clone(&session.common);
+            let state = watch::Sender::default();
+            states.push((target.clone(), state.subscribe()));
+            let host = Host { common, target, index, node_id, request, state };
+            session.tasks.spawn_on(host.run(), session.common.node.executor().handle());
+        }
+        let waited =
+            stop.guard("stopped before the transfer began", pin!(session.wait_for(states))).await;
+        if let Err(failure) = waited.map_err(Error::from).flatten() {
+            session.close().await;
+            return Err(failure);
+        }
+        Ok(session)
+    }
+
+    async fn wait_for(
+        &mut self,
+        states: Vec<(HostPath, watch::Receiver<State>)>,
+    ) -> Result<(), Error> {
+        let all = states.len();
+        let mut failures = Vec::new();
+        for (target, mut state) in states {
+            let settled =
+                state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
+            let State { reached, loss } = settled.map(|state| state.clone()).unwrap_or_default();
+            if let Some(reached) = reached {
+                (self.common.events)(Event::Ready { host: &target, addr: reached.addr });
+                self.hosts.push((target, reached, state));
+                continue;
+            }
+            let failure =
+                loss.unwrap_or_else(|| Error::failed(format!("the login to {target} has ended")));
+            if all == 1 {
+                return Err(failure);
+            }
+            (self.common.events)(Event::Failed { host: &target, error: &failure });
+            failures.push(failure);
+        }
+        match failures.len() == all {
+            true if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) => {
+                Err(Error::unreachable("no host could be reached"))
+            }
+            true => Err(Error::failed("no host is ready for the transfer")),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the local node.
+    pub fn node(&self) -> &OctopiiNode {
+        &self.common.node
+    }
+
+    /// Returns the hosts that the node has reached.
+    pub fn peers(&self) -> Vec<(String, Address)> {
+        self.hosts
+            .iter()
+            .map(|(target, reached, _)| (target.to_string(), reached.addr.into()))
+            .collect()
+    }
+
+    /// Returns the address of the first host.
+    pub fn addr(&self) -> SocketAddr {
+        self.hosts[0].1.addr
+    }
+
+    /// Returns the paths with which the node fetches or lists the shares of the first host. There
+    /// is at least one.
+    pub fn shared(&self) -> Vec<String> {
+        self.hosts[0].1.shared.clone()
+    }
+
+    /// Returns whether the first host has no ssh connection now.
+    pub fn is_lost(&self) -> bool {
+        self.hosts[0].2.borrow().loss.is_some()
+    }
+
+    /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has
+    /// given it up.
+    pub fn is_restored(&self, addr: SocketAddr) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let Some((.., state)) = self.hosts.iter().find(|(_, reached, _)| reached.addr == addr)
+            else {
+                return false;
+            };
+            state.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
+        })
+    }
+
+    /// Returns the host, if the node has reached exactly one.
+    pub fn only_host(&self) -> Option<&HostPath> {
+        let [(target, ..)] = &self.hosts[..] else { return None };
+        Some(target)
+    }
+
+    /// Returns why the only host has no ssh connection now. The error of a transfer is then only a
+    /// consequence, so report this one instead.
+    pub fn loss(&self) -> Option<Error> {
+        let [(target, _, state)] = &self.hosts[..] else { return None };
+        let loss = state.borrow().loss.clone()?;
+        Some(Error::new(loss.kind(), format!("{target}: {loss}; repeat the command to continue")))
+    }
+
+    /// Stops the node, and waits until the remote sides and their logins have ended.
+    pub fn close(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // The hosts confirm the end of their connections, perhaps through their tunnels.
+            self.local.close().await;
+            self.common.is_closing.send_replace(true);
+            self.tasks.join_all().await;
+        })
+    }
+}
+
+/// Starts a node for both ends of a local copy. Returns it with the address under which it reaches
+/// itself, in memory.
+///
+/// The copy survives a suspension of the process for `silence`.
+pub fn start_alone<'a>(
+    runtime: &'a OctopiiRuntime,
+    silence: Duration,
+    prepare: &'a dyn Fn(NodeBuilder) -> NodeBuilder,
+) -> LocalBoxFuture<'a, Result<(TemporaryNode, SocketAddr), Error>> {
+    Box::pin(async move {
+        let authority = ClusterAuthority::generate().map_err(Error::failed)?.ignoring_clocks();
+        let identity =
+            authority.issue_as(node_id("local", b""), PeerRole::Client).map_err(Error::failed)?;
+        let tunnels = Tunnels::default();
+        let [bind, own] = [0, 22].map(|port| (Ipv4Addr::LOCALHOST, port).into());
+        tunnels.open(own, Arc::new(Pipe::looped()));
+        // A pipe without a connection replaces UDP, so the copy also works where sockets are
+        // forbidden.
+        let permit =
+            |builder: NodeBuilder| Ok(prepare(builder.socket(Arc::new(Pipe::default()), [0; 32])));
+        let network = Network { bind, listens: true, tunnels: &tunnels, is_tcp: false, silence };
+        let local = node::start(runtime, identity, network, &permit).await?;
+
+        local.node().set_bulk_route(BulkRoute::Memory(MemoryLink::default()));
+        if let Err(error) = node::connect(local.node(), own, silence).await {
+            local.close().await;
+            return Err(Error::failed(error));
+        }
+        Ok((local, own))
+    })
+}
+
+/// Returns an id that is the same when the command is repeated, so that interrupted transfers
+/// resume.
+fn node_id(role: &str, name: &[u8]) -> NodeId {
+    let digest: [u8; 32] = Sha256::new().chain_update(role).chain_update(name).finalize().into();
+    NodeId::from_le_bytes(*digest.first_chunk().expect("8 of 32 bytes")) >> 2
+}

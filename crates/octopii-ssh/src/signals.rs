@@ -1,0 +1,116 @@
+//! Signals that stop a running command, or its remote side.
+
+use std::io::{self, Read};
+use std::pin::Pin;
+
+use futures_util::future::{BoxFuture, Either, select};
+use octopii::OctopiiNode;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+
+/// The request to end the command. Do not wait for it again after it has arrived.
+pub struct Stop(pub BoxFuture<'static, ()>);
+
+/// The request to stop has arrived before the end of some work. The text tells the user what
+/// remains.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Stopped(String);
+
+/// The system has refused a handler for a signal.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen for signals: {0}")]
+pub struct ListenError(io::Error);
+
+impl Stop {
+    /// Listens for Ctrl-C and SIGTERM.
+    pub fn listen() -> Result<Self, ListenError> {
+        let mut interrupt = listen(SignalKind::interrupt())?;
+        let mut terminate = listen(SignalKind::terminate())?;
+        let interrupt = Self(Box::pin(async move { interrupt.recv().await.unwrap_or_default() }));
+        Ok(interrupt.or(Box::pin(async move { terminate.recv().await.unwrap_or_default() })))
+    }
+
+    /// Returns a request that never arrives. Signals keep their effect.
+    pub fn never() -> Self {
+        Self(Box::pin(std::future::pending()))
+    }
+
+    /// Also listens for SIGHUP. If the signal is ignored, as under `nohup`, it stays ignored.
+    ///
+    /// Without `/proc`, as on macOS, the signal keeps its inherited effect.
+    pub fn or_hangup(self) -> Result<Self, ListenError> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = status
+            .lines()
+            .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        if ignored.is_none_or(|signals| signals & 1 != 0) {
+            return Ok(self);
+        }
+        let mut hangup = listen(SignalKind::hangup())?;
+        Ok(self.or(Box::pin(async move { hangup.recv().await.unwrap_or_default() })))
+    }
+
+    /// Also stops at the end of standard input.
+    pub fn or_end_of_input(self) -> Self {
+        let (eof, at_eof) = oneshot::channel::<()>();
+        // Use a separate thread, because a read from standard input cannot be cancelled.
+        std::thread::spawn(move || {
+            let mut nothing = [0; 1024];
+            while matches!(io::stdin().read(&mut nothing), Ok(n) if n > 0) {}
+            drop(eof);
+        });
+        self.or(Box::pin(async { at_eof.await.unwrap_or_default() }))
+    }
+
+    fn or(self, other: BoxFuture<'static, ()>) -> Self {
+        Self(Box::pin(async { drop(select(self.0, other).await) }))
+    }
+
+    /// Waits for `work`. If the request arrives first, fails with `message`.
+    ///
+    /// The request takes precedence: Ctrl-C also ends child processes, and the errors that follow
+    /// are not the cause.
+    pub async fn guard<T>(
+        &mut self,
+        message: &str,
+        work: Pin<&mut dyn Future<Output = T>>,
+    ) -> Result<T, Stopped> {
+        match select(&mut self.0, work).await {
+            Either::Left(_) => Err(Stopped(message.to_owned())),
+            Either::Right((outcome, _)) => Ok(outcome),
+        }
+    }
+
+    /// Like [`guard`](Self::guard), for transfers of `node`. The request stops them at once, and
+    /// shuts the node down.
+    ///
+    /// `transfer` is only borrowed: dropping it first would cancel it, and the receiver would
+    /// remove its partial file.
+    pub async fn guard_transfer<T>(
+        &mut self,
+        node: &OctopiiNode,
+        message: &str,
+        transfer: Pin<&mut dyn Future<Output = T>>,
+    ) -> Result<T, Stopped> {
+        let outcome = self.guard(message, transfer).await;
+        if outcome.is_err() {
+            node.abort_transfers();
+            node.shutdown().await;
+        }
+        outcome
+    }
+
+    /// Waits for `work` of a command for which the request is the regular end.
+    pub async fn end<E>(
+        &mut self,
+        work: Pin<&mut dyn Future<Output = Result<(), E>>>,
+    ) -> Result<(), E> {
+        self.guard("", work).await.unwrap_or(Ok(()))
+    }
+}
+
+/// Listens for one signal.
+pub fn listen(kind: SignalKind) -> Result<Signal, ListenError> {
+    signal(kind).map_err(ListenError)
+}

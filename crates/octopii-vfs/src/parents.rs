@@ -1,0 +1,25 @@
+//! Paths on the real file system whose parent directories may be missing. Both functions block.
+
+use std::io;
+use std::path::Path;
+
+use crate::Vfs;
+use crate::real::RealVfs;
+
+/// Creates a directory like `mkdir -p`. Received files are durable only if the names of the
+/// directories above them are.
+pub fn create_dir_durable(dir: &Path) -> io::Result<()> {
+    let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let new: Vec<_> = dir.ancestors().take_while(is_new).collect();
+    std::fs::create_dir_all(dir)?;
+    new.iter().try_for_each(|dir| RealVfs.sync_dir(&dir.join("..")))
+}
+
+/// Fails if this user is known to lack the right to create `path` and the missing directories above
+/// it.
+pub fn check_creatable(path: &Path) -> io::Result<()> {
+    let path = Path::new(".").join(path);
+    let existing = path.ancestors().skip(1).find_map(|dir| dir.canonicalize().ok());
+    let opened = existing.and_then(|dir| RealVfs.open_dir(&dir).ok());
+    opened.map_or(Ok(()), |dir| dir.check_writable(Path::new("")))
+}
