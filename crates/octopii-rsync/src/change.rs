@@ -12,9 +12,6 @@ use super::flags::{Class, Flags};
 /// Gets the changes of a run in rsync's order, with the removals last. It runs on blocking threads.
 pub(super) type Report = Arc<dyn Fn(Change) + Send + Sync>;
 
-/// Start of the [`Change::Notice`] about an entry of a class that the options do not copy.
-pub(super) const NOT_COPIED: &str = "skipping non-regular file";
-
 /// An event at the destination. Entries that fail are not among them: the sending end knows these
 /// best.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +31,10 @@ pub(crate) enum Change {
     Error(String),
     /// The last event of a transfer.
     Totals(Totals),
+    /// The line about an entry of a class that the options do not copy. Between machines, it is a
+    /// [`Notice`](Self::Notice).
+    #[serde(skip)]
+    NotCopied(String),
 }
 
 /// One line of `-i`.

@@ -10,7 +10,6 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use octopii::internal::OWN_COPY;
 use octopii::internal::rules::{RootKind, RuleSet};
 use octopii::transfer::{
     self, EntryOutcome, FailedEntry, FailureCode, FailureReason, INBOX, ReceivedTree, TransferPlan,
@@ -29,7 +28,7 @@ use super::lists::RuleFiles;
 use super::options::Options;
 use super::scope::Scope;
 use super::source::Source;
-use crate::released_text::is_mixed_copy;
+use crate::released_text::{is_mixed_copy, is_not_copied, is_own_copy, without_advice};
 
 /// Purpose of a transfer that gives its only file the name of the destination.
 const ONE_FILE: &str = "file";
@@ -74,6 +73,7 @@ impl Event {
     pub(super) fn into_released(self) -> Self {
         match self {
             Self::InUse(why) => Self::Failed(ExitCode::PARTIAL, why),
+            Self::Change(Change::NotCopied(line)) => Self::Change(Change::Notice(line)),
             other => other,
         }
     }
@@ -82,6 +82,9 @@ impl Event {
     pub(super) fn restored(self) -> Self {
         match self {
             Self::Failed(ExitCode::PARTIAL, why) if is_mixed_copy(&why) => Self::InUse(why),
+            Self::Change(Change::Notice(line)) if is_not_copied(&line) => {
+                Self::Change(Change::NotCopied(line))
+            }
             other => other,
         }
     }
@@ -447,13 +450,12 @@ fn explain_entry(failure: &FailedEntry) -> Event {
     let is_root = failure.path == Path::new("");
     let path = if is_root { Path::new(".") } else { &failure.path };
     let path = display_path(path);
-    // The advice of `send` names an option that is always on here.
-    let why = failure.error.message.split(": `--allow-changing`").next().unwrap_or_default();
+    let why = without_advice(&failure.error.message);
     match failure.error.reason {
         FailureReason::Vanished => {
             Event::Failed(ExitCode::VANISHED, format!("file has vanished: \"{path}\""))
         }
-        FailureReason::Attributes if why.starts_with(OWN_COPY) => {
+        FailureReason::Attributes if is_own_copy(why) => {
             Event::Change(Change::Warning(format!("{path}: {why}")))
         }
         FailureReason::Attributes if is_mixed_copy(why) => Event::InUse(format!("{path}: {why}")),

@@ -9,13 +9,13 @@ use std::time::Instant;
 
 use self::format::{Format, escape};
 use self::messages::{Messages, Streams};
-use super::change::NOT_COPIED;
 use super::change::{Change, Counts, Item, Progress, Totals};
 use super::ends::Event;
 use super::error::{Error, ExitCode};
 use super::flags::{Class, Flags};
 use super::options::Options;
 use super::paths::Paths;
+use super::released_text::NOT_COPIED;
 
 pub(super) struct Printer {
     options: Arc<Options>,
@@ -93,16 +93,11 @@ impl Printer {
                 );
             }
             Event::Change(Change::Warning(why)) => self.warn(&why),
-            Event::Change(Change::Notice(text)) => {
-                let line = match self.source_name.as_ref().filter(|_| text.starts_with(NOT_COPIED))
-                {
-                    Some(name) => [NOT_COPIED.as_bytes(), b" \"", name, b"\""].concat(),
-                    None => text.into_bytes(),
-                };
-                let line = escape(&line, &self.options);
-                self.messages.log(&line);
-                self.line(&line);
-            }
+            Event::Change(Change::Notice(text)) => self.notice(text.as_bytes()),
+            Event::Change(Change::NotCopied(text)) => match &self.source_name {
+                Some(name) => self.notice(&[NOT_COPIED.as_bytes(), b" \"", name, b"\""].concat()),
+                None => self.notice(text.as_bytes()),
+            },
             Event::Change(Change::Error(why)) => self.fail(ExitCode::PARTIAL, &why),
             Event::Change(Change::Totals(totals)) => self.totals = totals,
             Event::Renamed(name) => {
@@ -131,6 +126,12 @@ impl Printer {
     pub(super) fn warn(&mut self, why: &str) {
         self.end_progress();
         self.messages.warn(why);
+    }
+
+    fn notice(&mut self, line: &[u8]) {
+        let line = escape(line, &self.options);
+        self.messages.log(&line);
+        self.line(&line);
     }
 
     fn created(&mut self, line: &[u8]) {

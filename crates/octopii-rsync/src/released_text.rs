@@ -1,8 +1,44 @@
 //! Recognizes sentences of peers, where the released formats have no code. No other module reads
 //! their messages.
+//!
+//! Receivers and hosts of all versions send these causes only as text.
+
+use octopii::internal::{MIXED, OWN_COPY};
+
+/// Start of a host's notice about an entry of a class that the options do not copy.
+pub(crate) const NOT_COPIED: &str = "skipping non-regular file";
+
+/// The error of the operating system behind a message.
+pub(crate) enum SystemError<'a> {
+    /// The message has its number. `rest` begins with that number, and a closing bracket.
+    Numbered { cause: &'a str, rest: &'a str },
+    /// The receiver has foreseen that the disk would be full.
+    NoSpace,
+}
+
+pub(crate) fn system_error(message: &str) -> Option<SystemError<'_>> {
+    if let Some((cause, rest)) = message.rsplit_once("(os error ") {
+        return Some(SystemError::Numbered { cause, rest });
+    }
+    message.contains("free some space").then_some(SystemError::NoSpace)
+}
 
 /// Returns whether a sender says of a file that it has changed while it was read, and was stored
 /// all the same.
 pub(crate) fn is_mixed_copy(message: &str) -> bool {
-    message.ends_with(octopii::internal::MIXED)
+    message.ends_with(MIXED)
+}
+
+/// Returns whether a directory was left out, because it is the destination.
+pub(crate) fn is_own_copy(message: &str) -> bool {
+    message.starts_with(OWN_COPY)
+}
+
+pub(crate) fn is_not_copied(notice: &str) -> bool {
+    notice.starts_with(NOT_COPIED)
+}
+
+/// Removes the advice of `send` to add `--allow-changing`, which is always on here.
+pub(crate) fn without_advice(message: &str) -> &str {
+    message.split_once(": `--allow-changing`").map_or(message, |(cause, _)| cause)
 }

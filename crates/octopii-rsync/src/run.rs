@@ -324,7 +324,9 @@ impl Host<'_> {
                         return Ok(*sent);
                     }
                     Event::Failed(..) | Event::Change(Change::Error(_)) => has_failed = true,
-                    Event::Change(Change::Notice(_) | Change::Warning(_)) => {}
+                    Event::Change(
+                        Change::Notice(_) | Change::NotCopied(_) | Change::Warning(_),
+                    ) => {}
                     Event::Change(_) if receiver.is_some() => {
                         return Err(lost("it reports on the destination"));
                     }

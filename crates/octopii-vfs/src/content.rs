@@ -43,45 +43,48 @@ const TEXTS: &[(&str, &str)] = &[
 /// which can be secret.
 pub fn describe_content(head: &[u8]) -> Option<&'static str> {
     match classify_content(head) {
-        ContentKind::Known(description) => Some(description),
-        ContentKind::PlainText => Some("plain text"),
+        ContentKind::Format(description) => Some(description),
         ContentKind::Binary => None,
+        ContentKind::OtherEncoding => Some("text in another encoding than UTF-8"),
+        ContentKind::PlainText => Some("plain text"),
     }
 }
 
-/// What the first bytes of a file show.
+/// What a file seems to be.
 #[derive(Debug, Clone, Copy)]
 pub enum ContentKind {
-    /// Recognized content, with its description.
-    Known(&'static str),
-    /// UTF-8 of an unknown format.
-    PlainText,
+    /// A known format, with its description.
+    Format(&'static str),
     /// Binary data of an unknown format.
     Binary,
+    /// Text that is not UTF-8.
+    OtherEncoding,
+    /// Any other text.
+    PlainText,
 }
 
-/// Like [`describe_content`], for a caller that acts on the result.
+/// Recognizes a file by its first bytes.
 pub fn classify_content(head: &[u8]) -> ContentKind {
     let head = &head[..head.len().min(16 << 10)];
     if let Some((_, description)) = FORMATS.iter().find(|(magic, _)| head.starts_with(magic)) {
-        return ContentKind::Known(description);
+        return ContentKind::Format(description);
     }
     if head.get(257..262) == Some(b"ustar") {
-        return ContentKind::Known("a tar archive");
+        return ContentKind::Format("a tar archive");
     }
     if head.iter().all(|byte| *byte == 0) {
-        return ContentKind::Known(if head.is_empty() { "empty" } else { "filled with zeroes" });
+        return ContentKind::Format(if head.is_empty() { "empty" } else { "filled with zeroes" });
     }
     if head.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()) {
         return ContentKind::Binary;
     }
     // The head can end within a character.
     if str::from_utf8(head).is_err_and(|e| e.error_len().is_some()) {
-        return ContentKind::Known("text in another encoding than UTF-8");
+        return ContentKind::OtherEncoding;
     }
     let text = String::from_utf8_lossy(head);
     match TEXTS.iter().find(|(part, _)| text.contains(part)) {
-        Some((_, description)) => ContentKind::Known(description),
+        Some((_, description)) => ContentKind::Format(description),
         None => ContentKind::PlainText,
     }
 }

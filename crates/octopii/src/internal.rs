@@ -9,7 +9,9 @@ pub use octopii_transfer::internal::{
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
-pub use octopii_vfs::internal::{check_creatable, create_dir_durable};
+pub use octopii_vfs::internal::{
+    ContentKind, check_creatable, classify_content, create_dir_durable,
+};
 pub use octopii_vfs::write_file_durable;
 
 pub use crate::client::deny_if_revoked;

@@ -6,9 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use octopii::internal::CopyLinks;
+use octopii::internal::{ContentKind, CopyLinks, classify_content};
 use octopii::transfer::{Depth, display_path};
-use octopii::vfs::describe_content;
 use octopii_rsync::internal::{SAVE_AS_UTF8, is_utf16};
 
 use super::patterns::read_input;
@@ -94,8 +93,8 @@ fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Fails if the content seems to be something other than a list.
 fn check_is_text(list: &Path, text: &[u8]) -> Result<(), Failure> {
-    match describe_content(text) {
-        Some(found) if !found.ends_with("text") && !found.ends_with("UTF-8") => Err(failure(
+    match classify_content(text) {
+        ContentKind::Format(found) => Err(failure(
             list,
             format!("it seems to be {found}: name a text file in UTF-8 with one path per line"),
         )),

@@ -56,7 +56,7 @@ impl Destination {
         if let Some(reason) = should_skip(&self.rules, &entry) {
             let notice =
                 if state.pass == Pass::Copy { reason.notice(options, &entry) } else { None };
-            return Ok(self.conclude(state, &entry, Action::Skip, notice.map(Change::Notice)));
+            return Ok(self.conclude(state, &entry, Action::Skip, notice));
         }
         let is_existing_directory = entry.is_directory() && entry.occupant_of_its_class().is_some();
         if state.pass != Pass::Copy && !is_existing_directory {

@@ -8,9 +8,10 @@ use octopii::transfer::display_path;
 
 use super::entry::Entry;
 use super::metadata::MetadataRules;
-use crate::change::NOT_COPIED;
+use crate::change::Change;
 use crate::flags::Class;
 use crate::options::Options;
+use crate::released_text::NOT_COPIED;
 
 /// Why an entry is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +79,7 @@ fn is_newer_at_destination(rules: &MetadataRules, entry: &Entry<'_>) -> bool {
 
 impl Skip {
     /// Returns rsync's line about the entry, if the options ask for one.
-    pub(super) fn notice(self, options: &Options, entry: &Entry<'_>) -> Option<String> {
+    pub(super) fn notice(self, options: &Options, entry: &Entry<'_>) -> Option<Change> {
         // The word of `--info`, and the number of `-v` that turn it on.
         let (topic, verbosity) = match self {
             Self::NotCopied => ("nonreg", 0),
@@ -91,7 +92,7 @@ impl Skip {
             return None;
         }
         let path = display_path(entry.path);
-        Some(match self {
+        let line = match self {
             Self::New if entry.is_directory() => format!("not creating new directory \"{path}\""),
             Self::New => format!("not creating new file \"{path}\""),
             Self::Exists => format!("{path} exists"),
@@ -103,6 +104,7 @@ impl Skip {
             Self::TooLarge => format!("{path} is over max-size"),
             Self::TooSmall => format!("{path} is under min-size"),
             Self::NewerAtDestination => format!("{path} is newer"),
-        })
+        };
+        Some(if self == Self::NotCopied { Change::NotCopied(line) } else { Change::Notice(line) })
     }
 }

@@ -17,6 +17,7 @@ use super::format::now;
 use crate::error::{Error, ExitCode};
 use crate::links;
 use crate::options::Options;
+use crate::released_text::{SystemError, system_error};
 
 /// The standard streams of the process. The command owns them, because its log shares them.
 pub trait Streams: Sync {
@@ -118,15 +119,14 @@ impl Messages {
     }
 }
 
-/// Hosts of all versions send their errors as text, so only that has the number of the system.
+/// Returns the line for an error, which always ends with a number in brackets.
 fn error_line(code: ExitCode, why: &str) -> String {
-    let mut line = match why.rsplit_once("(os error ") {
-        Some((cause, rest)) => format!("rsync: {cause}({rest}"),
-        // The receiver has foreseen the error of the system.
-        None if code == ExitCode::FILE_IO && why.contains("free some space") => {
+    let mut line = match system_error(why) {
+        Some(SystemError::Numbered { cause, rest }) => format!("rsync: {cause}({rest}"),
+        Some(SystemError::NoSpace) if code == ExitCode::FILE_IO => {
             format!("rsync: No space left on device (28): {why}")
         }
-        None => format!("rsync: {why}"),
+        _ => format!("rsync: {why}"),
     };
     if !line.ends_with(')') {
         line += &format!(" (code {})", code.0);

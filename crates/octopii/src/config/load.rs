@@ -82,10 +82,10 @@ pub(super) fn combine(
     let file = DeTable::parse(text).map_err(|e| {
         // The message must not quote a token or a key.
         match classify_content(text.as_bytes()) {
-            ContentKind::Known(found) => {
+            ContentKind::Format(found) => {
                 invalid(origin, format!("it is not a configuration, and seems to be {found}"))
             }
-            ContentKind::PlainText | ContentKind::Binary => {
+            ContentKind::PlainText | ContentKind::OtherEncoding | ContentKind::Binary => {
                 in_file((e.span().unwrap_or_default(), e.message().to_owned()))
             }
         }
