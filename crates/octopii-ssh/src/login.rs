@@ -146,20 +146,28 @@ impl Logins {
     /// several hosts asks a question. Version 0.1.1 can need a further one.
     pub(super) async fn start(&self, host: &HostPath, request: Request) -> Result<Login, Error> {
         // Version 0.1.1 would create a directory at the full path of a file. It is first asked to
-        // share such a path, which fails if the path is absent.
-        if request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name)) {
-            let sharing = Request { task: Task::plain_share(), ..request.clone() };
-            let login =
-                self.request(host, sharing).await.map_err(|failure| match failure.kind() {
-                    ErrorKind::MissingPath => Error::failed(format!("{failure}; {NO_FULL_PATH}")),
-                    _ => failure,
-                })?;
-            if login.started.more.is_some() {
-                return Ok(login);
-            }
-            drop(login.channel);
-            login.process.end().await;
+        // share such a path, which fails if the path is absent. Later versions take the task from
+        // `Request::file` instead.
+        let is_full_path =
+            request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name));
+        if !is_full_path {
+            return self.request(host, request).await;
         }
+
+        let sharing = Request { task: Task::plain_share(), ..request.clone() };
+        let login = match self.request(host, sharing).await {
+            Err(error) if error.kind() == ErrorKind::MissingPath => {
+                return Err(Error::failed(format!("{error}; {NO_FULL_PATH}")));
+            }
+            login => login?,
+        };
+        let is_old_host = login.started.more.is_none();
+        if !is_old_host {
+            return Ok(login);
+        }
+
+        drop(login.channel);
+        login.process.end().await;
         self.request(host, request).await
     }
 
@@ -167,51 +175,50 @@ impl Logins {
         let login = host.login();
         let (process, mut dialogue, step) = self.log_in(&login).await?;
         process.clear_messages();
-        let obstacle = match self.bootstrap(&login, &mut dialogue, step).await {
-            Err(obstacle) => {
-                drop(dialogue);
-                obstacle
-            }
-            Ok(()) => {
-                let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
-                let sent = channel.send(&Message::Start(request)).await;
-                match sent.and(channel.receive(self.answer_timeout()).await) {
-                    Ok(Message::Started(started)) => {
-                        return Ok(Login { process, channel, started });
-                    }
-                    Ok(Message::Failed(reason)) => {
-                        drop(channel);
-                        process.end().await;
-                        let kind = if is_missing_path(&reason) {
-                            ErrorKind::MissingPath
-                        } else {
-                            ErrorKind::Failed
-                        };
-                        return Err(Error::new(kind, format!("{login}: {reason}")));
-                    }
-                    Ok(_) => unexpected().into(),
-                    Err(error) => error.into(),
-                }
-            }
-        };
-        if let Obstacle::Io(error) | Obstacle::Upload(error) = &obstacle {
-            self.check_time(&login, error)?;
+
+        if let Err(obstacle) = self.bootstrap(&login, &mut dialogue, step).await {
+            drop(dialogue);
+            return Err(self.give_up(&login, process, obstacle).await);
         }
+
+        let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
+        let sent = channel.send(&Message::Start(request)).await;
+        let answer = channel.receive(self.answer_timeout()).await;
+        let error = match sent.and(answer) {
+            Ok(Message::Started(started)) => return Ok(Login { process, channel, started }),
+            Ok(Message::Failed(reason)) => {
+                drop(channel);
+                process.end().await;
+                return Err(refusal(&login, &reason));
+            }
+            Ok(_) => unexpected(),
+            Err(error) => error,
+        };
+        drop(channel);
+        Err(self.give_up(&login, process, Obstacle::Io(error)).await)
+    }
+
+    /// Ends a login whose streams the caller has closed, and explains why no remote side runs.
+    async fn give_up(&self, login: &str, process: Process, obstacle: Obstacle) -> Error {
+        if let Obstacle::Io(error) | Obstacle::Upload(error) = &obstacle
+            && let Err(timed_out) = self.check_time(login, error)
+        {
+            return timed_out;
+        }
+
         let ending = process.end().await;
         let why = match obstacle {
             Obstacle::Io(e) => {
-                return Err(Error::failed(format!(
-                    "Octopii did not start on {login}: {}",
-                    ending.reason(&e)
-                )));
+                let reason = ending.reason(&e);
+                return Error::failed(format!("Octopii did not start on {login}: {reason}"));
             }
             Obstacle::Upload(e) => format!("the upload failed ({})", ending.reason(&e)),
             Obstacle::Missing(why) => why,
         };
-        Err(Error::failed(format!(
+        Error::failed(format!(
             "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in ~/.local/bin",
             env!("CARGO_PKG_VERSION")
-        )))
+        ))
     }
 
     /// Returns when the script has printed its first line.
@@ -225,6 +232,7 @@ impl Logins {
                 Ok(started) => return Ok(started),
                 Err(failed) => failed,
             };
+
         let second = match (ending, &self.terminal) {
             (Some(ending), Some(terminal)) if ending.needs_answer() => {
                 let _turn = terminal.lock().await;
@@ -252,12 +260,14 @@ impl Logins {
         let persists = self.executor.blocking(move || program.setting(&name, "controlpersist"));
         let persists =
             timeout(ANSWER_TIMEOUT, persists).await.ok().flatten().is_some_and(|time| time != "no");
+
         let spawned = self.program.spawn(login, words, may_ask, persists, &self.events);
         let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
             failure: Error::failed(format!("cannot run ssh: {e}")),
             ending: None,
         })?;
         let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
+
         let showing = async {
             tokio::time::sleep(SHOW_MESSAGES).await;
             process.show_messages(true);
@@ -272,11 +282,18 @@ impl Logins {
             Ok(step) => return Ok((process, dialogue, step)),
             Err(error) => error,
         };
+
         self.check_time(login, &error).map_err(|failure| FailedLogin { failure, ending: None })?;
         drop(dialogue);
         let ending = process.end().await;
-        let reason = ending.reason(&error);
-        let failure = match ending.code() {
+        let failure = self.explain_login(login, &ending, &error);
+        Err(FailedLogin { failure, ending: Some(ending) })
+    }
+
+    /// Returns the error for a program that has ended before the first line of the script.
+    fn explain_login(&self, login: &str, ending: &Ending, error: &io::Error) -> Error {
+        let reason = ending.reason(error);
+        match ending.code() {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Error::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
@@ -291,8 +308,7 @@ impl Logins {
                 reason.trim_end_matches('.'),
                 self.program.0.display()
             )),
-        };
-        Err(FailedLogin { failure, ending: Some(ending) })
+        }
     }
 
     fn answer_timeout(&self) -> Duration {
@@ -319,6 +335,7 @@ impl Logins {
         if first == Step::Ready {
             return Ok(());
         }
+
         let binary = self
             .binary
             .get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?)))
@@ -334,12 +351,14 @@ impl Logins {
             Step::Absent(system) => system,
             Step::Which => return Err(unexpected().into()),
         };
+
         if system != own_system() {
             return Err(Obstacle::Missing(format!("this program does not run on {system}")));
         }
         if !self.may_upload {
             return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
         }
+
         (self.events)(Event::Uploading { login, binary });
         let uploading = async {
             for _ in 0..MAX_UPLOADS {
@@ -352,4 +371,10 @@ impl Logins {
         };
         uploading.await.map_err(Obstacle::Upload)
     }
+}
+
+/// Returns the error for a remote side that cannot do its task.
+fn refusal(login: &str, reason: &str) -> Error {
+    let kind = if is_missing_path(reason) { ErrorKind::MissingPath } else { ErrorKind::Failed };
+    Error::new(kind, format!("{login}: {reason}"))
 }

@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -70,12 +70,16 @@ pub(super) async fn start(
         .map_err(|e| Error::failed(format!("cannot make a temporary directory: {e}")))?;
     let mut config = temporary_config(dir.path(), bind, identity);
     config.transfer.offer_timeout = silence;
-    let defaults =
+    config.limits =
         Limits { handshake_timeout: SILENCE, stream_header_timeout: silence, ..Limits::default() };
-    config.limits = if listens { defaults } else { Limits { handshakes: 0, ..defaults } };
+    if !listens {
+        // Nobody can connect to the command.
+        config.limits.handshakes = 0;
+    }
     // Without a state directory, the data directory holds the state of transfers. Otherwise, it can
     // go now, and a killed process leaves nothing behind.
     let needs_dir = config.transfer.state_dir.is_none();
+
     let mut settings = Settings::default();
     // The ssh connection is the only fallback, so no host opens a further port by default.
     settings.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
@@ -83,6 +87,7 @@ pub(super) async fn start(
     // A connection must survive until it has moved from UDP into the tunnel.
     settings.endpoint.idle_timeout = Some(silence);
     settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);
+
     let builder =
         OctopiiNode::builder(config).settings(settings).tunnels(tunnels.clone()).defer_sweeps();
     let builder =
@@ -112,18 +117,22 @@ pub(super) async fn connect(
 /// Creates a temporary directory for this user alone, in the first place that has room for a few
 /// small files.
 pub fn private_dir() -> io::Result<TempDir> {
-    let create = |base: &Path| -> io::Result<TempDir> {
-        let dir =
-            tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(base)?;
-        tempfile::tempfile_in(&dir)?.write_all(&[0; 32 << 10])?;
-        Ok(dir)
-    };
     // A starting node syncs several files. In memory, that takes no time, and works beside a full
     // disk.
-    let others = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()]
-        .into_iter()
-        .chain(std::env::home_dir());
+    let mut bases: Vec<PathBuf> =
+        vec!["/dev/shm".into(), std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
+    bases.extend(std::env::home_dir());
+    if let Some(dir) = bases.iter().find_map(|base| private_dir_in(base).ok()) {
+        return Ok(dir);
+    }
+
     // A bare chroot has none of these.
-    let others = others.chain(["/".into()]);
-    others.fold(create("/dev/shm".as_ref()), |created, base| created.or_else(|_| create(&base)))
+    private_dir_in(Path::new("/"))
+}
+
+fn private_dir_in(base: &Path) -> io::Result<TempDir> {
+    let dir =
+        tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(base)?;
+    tempfile::tempfile_in(&dir)?.write_all(&[0; 32 << 10])?;
+    Ok(dir)
 }

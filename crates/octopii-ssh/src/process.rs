@@ -203,7 +203,10 @@ impl Process {
         let patience =
             if status.is_some_and(|status| !status.success()) { LAST_LINES } else { LAST_WARNINGS };
         if timeout(patience, self.reading.join_next()).await.is_err() {
-            tracing::debug!(target: "octopii::ssh::process", "another process keeps the standard error of ssh open");
+            tracing::debug!(
+                target: "octopii::ssh::process",
+                "another process keeps the standard error of ssh open"
+            );
         }
         let lines = &self.messages.lock().lines;
         let last: Vec<_> =

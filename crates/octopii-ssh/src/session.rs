@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
-use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::identity::{ClusterAuthority, Identity, PeerRole};
 use octopii::internal::pipe::Pipe;
 use octopii::internal::{BulkRoute, MemoryLink};
 use octopii::network::{Tunnels, client_bind_address};
@@ -60,78 +60,56 @@ impl Session {
         stop: &mut Stop,
         prepare: &dyn Fn(NodeBuilder) -> NodeBuilder,
     ) -> Result<Self, Error> {
-        let &Hosts { ref paths, task, retries, silence, items, .. } = hosts;
         // ssh has verified the host and carries the keys, so a wrong clock on either side need not
         // stop the command.
         let authority = ClusterAuthority::generate().map_err(Error::failed)?.ignoring_clocks();
-        let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Error::failed);
         let client = node_id("client", rustix::system::uname().nodename().to_bytes());
-        let tunnels = Tunnels::default();
-        let tcp = hosts.transport == Transport::Tcp;
+
         // A host name selects both address families.
         let bind =
             client_bind_address(&["localhost:1".parse::<Address>().map_err(Error::failed)?]);
-        let network = Network { bind, listens: false, tunnels: &tunnels, is_tcp: tcp, silence };
-        let local =
-            node::start(runtime, issue(client)?, network, &|builder| Ok(prepare(builder))).await?;
-        let node = local.node().clone();
-        let bulk = hosts.transport == Transport::Auto;
-        if bulk {
-            node.set_bulk_route(BulkRoute::Listen);
+        let tunnels = Tunnels::default();
+        let network = Network {
+            bind,
+            listens: false,
+            tunnels: &tunnels,
+            is_tcp: hosts.transport == Transport::Tcp,
+            silence: hosts.silence,
+        };
+        let permit = |builder| Ok(prepare(builder));
+        let local = node::start(runtime, issue(&authority, client)?, network, &permit).await?;
+        if hosts.transport == Transport::Auto {
+            local.node().set_bulk_route(BulkRoute::Listen);
         }
-        let logins = Logins::new(hosts, Arc::clone(&events), node.executor().clone());
-        let is_closing = watch::Sender::new(false);
+
+        let executor = local.node().executor().clone();
         let common = Arc::new(Common {
-            logins,
-            node,
+            logins: Logins::new(hosts, Arc::clone(&events), executor.clone()),
+            node: local.node().clone(),
             tunnels,
             owners: Default::default(),
             events,
-            retries,
-            is_closing,
+            retries: hosts.retries,
+            is_closing: watch::Sender::new(false),
         });
         let mut session = Self { local, common, hosts: Vec::new(), tasks: JoinSet::new() };
+
         let mut states = Vec::new();
-        for (index, target) in paths.iter().cloned().enumerate() {
-            // A command can name a host several times, with different directories.
-            let earlier =
-                paths[..index].iter().filter(|other| other.login() == target.login()).count();
-            let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
-            let path = target.path.clone().into();
-            let file = hosts.file.clone().map(|name| (name, task));
-            let identity = issue(node_id)?.to_pem();
-            let more = hosts.more.clone();
-            // Only one remote side on a host can have the port, and a tunnel needs none.
-            let is_first = paths[..index].iter().all(|other| other.host != target.host);
-            let port =
-                if is_first && hosts.transport != Transport::Ssh { hosts.data_port } else { 0 };
-            let silence = Some(silence.as_secs().try_into().unwrap_or(u32::MAX));
-            let job = hosts.job.clone();
-            let request = Request {
-                identity,
-                client,
-                port,
-                path,
-                task,
-                file,
-                more,
-                tcp,
-                bulk,
-                silence,
-                items,
-                job,
-            };
-            let common = Arc::clone(&session.common);
+        for (index, target) in hosts.paths.iter().cloned().enumerate() {
+            let node_id = hosts.node_id(index);
+            let request = hosts.request(index, &issue(&authority, node_id)?, client);
             let state = watch::Sender::default();
             states.push((target.clone(), state.subscribe()));
+            let common = Arc::clone(&session.common);
             let host = Host { common, target, index, node_id, request, state };
-            session.tasks.spawn_on(host.run(), session.common.node.executor().handle());
+            session.tasks.spawn_on(host.run(), executor.handle());
         }
+
         let waited =
             stop.guard("stopped before the transfer began", pin!(session.wait_for(states))).await;
-        if let Err(failure) = waited.map_err(Error::from).flatten() {
+        if let Err(error) = waited.map_err(Error::from).flatten() {
             session.close().await;
-            return Err(failure);
+            return Err(error);
         }
         Ok(session)
     }
@@ -234,6 +212,39 @@ impl Session {
     }
 }
 
+impl Hosts {
+    /// Returns the id of the remote side for the path at `index`.
+    fn node_id(&self, index: usize) -> NodeId {
+        // A command can name a host several times, with different directories.
+        let login = self.paths[index].login();
+        let earlier = self.paths[..index].iter().filter(|other| other.login() == login).count();
+        node_id("host", format!("{login} {earlier}").as_bytes())
+    }
+
+    /// Returns the request to the remote side for the path at `index`.
+    fn request(&self, index: usize, identity: &Identity, client: NodeId) -> Request {
+        let target = &self.paths[index];
+        // Only one remote side on a host can have the port, and a tunnel needs none.
+        let is_first = self.paths[..index].iter().all(|other| other.host != target.host);
+        let has_port = is_first && self.transport != Transport::Ssh;
+
+        Request {
+            identity: identity.to_pem(),
+            client,
+            port: if has_port { self.data_port } else { 0 },
+            path: target.path.clone().into(),
+            task: self.task,
+            file: self.file.clone().map(|name| (name, self.task)),
+            more: self.more.clone(),
+            tcp: self.transport == Transport::Tcp,
+            bulk: self.transport == Transport::Auto,
+            silence: Some(self.silence.as_secs().try_into().unwrap_or(u32::MAX)),
+            items: self.items,
+            job: self.job.clone(),
+        }
+    }
+}
+
 /// Starts a node for both ends of a local copy. Returns it with the address under which it reaches
 /// itself, in memory.
 ///
@@ -245,10 +256,11 @@ pub fn start_alone<'a>(
 ) -> LocalBoxFuture<'a, Result<(TemporaryNode, SocketAddr), Error>> {
     Box::pin(async move {
         let authority = ClusterAuthority::generate().map_err(Error::failed)?.ignoring_clocks();
-        let identity =
-            authority.issue_as(node_id("local", b""), PeerRole::Client).map_err(Error::failed)?;
+        let identity = issue(&authority, node_id("local", b""))?;
+
         let tunnels = Tunnels::default();
-        let [bind, own] = [0, 22].map(|port| (Ipv4Addr::LOCALHOST, port).into());
+        let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let own = SocketAddr::from((Ipv4Addr::LOCALHOST, 22));
         tunnels.open(own, Arc::new(Pipe::looped()));
         // A pipe without a connection replaces UDP, so the copy also works where sockets are
         // forbidden.
@@ -264,6 +276,10 @@ pub fn start_alone<'a>(
         }
         Ok((local, own))
     })
+}
+
+fn issue(authority: &ClusterAuthority, id: NodeId) -> Result<Identity, Error> {
+    authority.issue_as(id, PeerRole::Client).map_err(Error::failed)
 }
 
 /// Returns an id that is the same when the command is repeated, so that interrupted transfers

@@ -95,8 +95,7 @@ impl Stop {
     ) -> Result<T, Stopped> {
         let outcome = self.guard(message, transfer).await;
         if outcome.is_err() {
-            node.abort_transfers();
-            node.shutdown().await;
+            abort(node).await;
         }
         outcome
     }
@@ -108,6 +107,12 @@ impl Stop {
     ) -> Result<(), E> {
         self.guard("", work).await.unwrap_or(Ok(()))
     }
+}
+
+/// Stops the transfers of `node` without a drain, and shuts it down.
+fn abort(node: &OctopiiNode) -> BoxFuture<'_, ()> {
+    node.abort_transfers();
+    Box::pin(node.shutdown())
 }
 
 /// Listens for one signal.

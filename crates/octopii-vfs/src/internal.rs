@@ -3,5 +3,5 @@
 
 pub use crate::content::{ContentKind, classify_content};
 pub use crate::copy::copy_content;
-pub use crate::parents::{check_creatable, create_dir_durable};
+pub use crate::parents::{check_creatable, create_dir_durable, real_path};
 pub use crate::real::clone_content;

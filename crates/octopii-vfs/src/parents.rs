@@ -1,7 +1,7 @@
-//! Paths on the real file system whose parent directories may be missing. Both functions block.
+//! Paths on the real file system whose parent directories may be missing. All functions block.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::Vfs;
 use crate::real::RealVfs;
@@ -22,4 +22,15 @@ pub fn check_creatable(path: &Path) -> io::Result<()> {
     let existing = path.ancestors().skip(1).find_map(|dir| dir.canonicalize().ok());
     let opened = existing.and_then(|dir| RealVfs.open_dir(&dir).ok());
     opened.map_or(Ok(()), |dir| dir.check_writable(Path::new("")))
+}
+
+/// Resolves the symbolic links in the part of `path` that exists, and appends the rest. Returns
+/// `None` if no part exists.
+pub fn real_path(path: &Path) -> Option<PathBuf> {
+    for above in path.ancestors() {
+        if let Ok(real) = above.canonicalize() {
+            return Some(real.join(path.strip_prefix(above).ok()?));
+        }
+    }
+    None
 }

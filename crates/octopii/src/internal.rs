@@ -10,7 +10,7 @@ pub use octopii_transfer::internal::{
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
 pub use octopii_vfs::internal::{
-    ContentKind, check_creatable, classify_content, create_dir_durable,
+    ContentKind, check_creatable, classify_content, create_dir_durable, real_path,
 };
 pub use octopii_vfs::write_file_durable;
 

@@ -2,8 +2,11 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 use octopii::transfer::display_text;
+
+use crate::error::Error;
 
 /// Characters that make a remote path a pattern, unless it exists.
 pub const WILDCARDS: [char; 3] = ['*', '?', '['];
@@ -22,6 +25,18 @@ pub fn quoted(word: &OsStr) -> String {
             };
             format!("$'{}'", word.as_bytes().iter().map(escaped).collect::<String>())
         }
+    }
+}
+
+/// Replaces `~` by the home directory. No shell sees the path.
+pub(crate) fn expand_home(typed: &OsStr) -> Result<PathBuf, Error> {
+    let typed = Path::new(if typed.is_empty() { ".".as_ref() } else { typed });
+    match (typed.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(below), Some(home)) => Ok(home.join(below)),
+        (Ok(_), None) => {
+            Err(Error::failed("the login has no home directory: write the whole path"))
+        }
+        (Err(_), _) => Ok(typed.to_owned()),
     }
 }
 

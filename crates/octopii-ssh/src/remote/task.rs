@@ -1,0 +1,166 @@
+//! Starts the node of a host, which permits the task of the command and nothing else.
+
+use std::ffi::OsString;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use octopii::identity::Identity;
+use octopii::internal::{BulkRoute, CopyLinks, direct};
+use octopii::network::Tunnels;
+use octopii::{NodeBuilder, OctopiiNode, OctopiiRuntime};
+use tokio::time::Instant;
+
+use super::destination::InboxDir;
+use super::inbox::{self, Consent};
+use super::jobs::Jobs;
+use super::shares::Shares;
+use crate::error::Error;
+use crate::message::{Request, Started, Task};
+use crate::node::{self, Network, TemporaryNode};
+use crate::paths::advice;
+use crate::paths::shell::expand_home;
+
+/// Time for an earlier remote side to free its port and its partial files, and interval of the
+/// checks.
+const HANDOVER: Duration = Duration::from_secs(5);
+const HANDOVER_CHECK: Duration = Duration::from_millis(50);
+
+/// A task with its paths. These are prepared once, even if the node needs a second start.
+struct Assignment<'a> {
+    request: &'a Request,
+    task: Task,
+    shares: Shares,
+    destination: InboxDir,
+    jobs: &'a dyn Jobs,
+    /// Set when the node runs.
+    node: Arc<OnceLock<OctopiiNode>>,
+    /// The answer to the job of [`Task::Rsync`].
+    answer: OnceLock<String>,
+}
+
+/// Returns the running node, and the answer to the request.
+pub(super) async fn start(
+    runtime: &OctopiiRuntime,
+    request: &Request,
+    tunnels: &Tunnels,
+    jobs: &dyn Jobs,
+) -> Result<(TemporaryNode, Started), Error> {
+    let (file, task) = match &request.file {
+        Some((name, task)) => (Some(name.as_os_str()), *task),
+        None => (None, request.task),
+    };
+    let identity = Identity::from_pem(&request.identity).map_err(Error::failed)?;
+
+    let typed = [&request.path].into_iter().chain(&request.more);
+    let mut shares = Shares::default();
+    if matches!(task, Task::Share { .. }) {
+        shares = Shares::find(typed.clone())?;
+    }
+    warn_of_links(task, typed.take(shares.fetched.len().max(1)));
+
+    let login_ip = login_address();
+    let ip = login_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let bind = reclaim(SocketAddr::new(ip, request.port)).await;
+
+    let mut destination = InboxDir::default();
+    if let Task::Receive { dry_run, .. } = task {
+        destination = InboxDir::prepare(&request.path, file, dry_run)?;
+    }
+
+    let assignment = Assignment {
+        request,
+        task,
+        shares,
+        destination,
+        jobs,
+        node: Arc::default(),
+        answer: OnceLock::new(),
+    };
+    let permit = |builder| assignment.permit(builder);
+    let network =
+        Network { bind, listens: true, tunnels, is_tcp: request.tcp, silence: request.silence() };
+    let mut local = node::start(runtime, identity.clone(), network, &permit).await;
+    if local.is_err() && bind.port() != 0 {
+        // A simultaneous command can have taken the port since the check, or another program has it
+        // for TCP.
+        let free = SocketAddr::new(bind.ip(), 0);
+        local = node::start(runtime, identity, Network { bind: free, ..network }, &permit).await;
+    }
+    let local = local?;
+
+    if request.bulk {
+        local.node().set_bulk_route(BulkRoute::Listen);
+    }
+    assignment.node.get_or_init(|| local.node().clone());
+
+    let mut answers = assignment.shares.fetched.into_iter().chain(assignment.answer.into_inner());
+    let started = Started {
+        addr: local.node().local_addr(),
+        is_known: login_ip.is_some(),
+        shared: answers.next().unwrap_or_default(),
+        more: Some(answers.collect()),
+    };
+    Ok((local, started))
+}
+
+impl Assignment<'_> {
+    fn permit(&self, builder: NodeBuilder) -> Result<NodeBuilder, Error> {
+        let Request { client, job, path, .. } = self.request;
+        let node = Arc::clone(&self.node);
+        match self.task {
+            Task::Receive { delete, force, archive, dry_run } => {
+                let consent = Consent { client: *client, delete, force, archive, dry_run };
+                Ok(inbox::install(builder, &self.destination, consent))
+            }
+            Task::Share { archive, copied } => {
+                Ok(self.shares.install(builder, *client, archive, copied.selected()))
+            }
+            Task::Rsync => {
+                let (builder, answer) = self.jobs.serve_rsync(job, builder, node);
+                self.answer.get_or_init(|| answer);
+                Ok(builder)
+            }
+            Task::Release => {
+                let after_switch = self.jobs.after_switch(job).map_err(Error::failed)?;
+                let router = direct::serve(node, *client, expand_home(path)?, after_switch);
+                Ok(builder.router(router))
+            }
+        }
+    }
+}
+
+/// Returns the address at which sshd has accepted the login, if this process can bind it. The node
+/// listens on no other address, except loopback.
+fn login_address() -> Option<IpAddr> {
+    // The address and port of the client come first, and then those of the server.
+    let connection = std::env::var("SSH_CONNECTION").ok()?;
+    let ip = connection.split(' ').nth(2)?.parse::<IpAddr>().ok()?.to_canonical();
+    UdpSocket::bind((ip, 0)).is_ok().then_some(ip)
+}
+
+/// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.
+async fn reclaim(addr: SocketAddr) -> SocketAddr {
+    let end = Instant::now() + HANDOVER;
+    while addr.port() != 0 && UdpSocket::bind(addr).is_err() {
+        if Instant::now() >= end {
+            return SocketAddr::new(addr.ip(), 0);
+        }
+        tokio::time::sleep(HANDOVER_CHECK).await;
+    }
+    addr
+}
+
+/// Warns of surprising symbolic links in the `typed` paths of a task.
+fn warn_of_links<'a>(task: Task, typed: impl Iterator<Item = &'a OsString>) {
+    // `octopii rsync` has its paths in the job, and refuses the links of other users.
+    if matches!(task, Task::Rsync) {
+        return;
+    }
+    let paths: Vec<_> = typed.filter_map(|typed| expand_home(typed).ok()).collect();
+    advice::warn_of_foreign_links(&paths);
+    if matches!(task, Task::Share { archive: true, copied } if copied.selected() != CopyLinks::All)
+    {
+        advice::warn_of_followed_links(paths.iter());
+    }
+}
