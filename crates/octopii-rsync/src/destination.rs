@@ -114,9 +114,29 @@ struct State {
     new_mode: Option<(PathBuf, u32)>,
 }
 
+/// The real paths of the destination, after [`Destination::create`].
+struct Created {
+    /// The directory that the receiver opens. In a dry run, that is the nearest ancestor that
+    /// exists.
+    opened: PathBuf,
+    real: PathBuf,
+}
+
 /// Refuses options that the receiving end would refuse.
 pub(super) fn check(options: &Options) -> Result<(), Error> {
     MetadataRules::new(options).map(drop)
+}
+
+impl Pass {
+    fn of(offer: &TreeOffer, options: &Options) -> Self {
+        if offer.meta != FIRST_PASS {
+            Self::Copy
+        } else if offer.delete && options.may_remove_first() {
+            Self::ScanAndRemove
+        } else {
+            Self::Scan
+        }
+    }
 }
 
 impl Destination {
@@ -145,91 +165,106 @@ impl Destination {
     /// Begins an attempt.
     pub(super) fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         let options = &self.rules.options;
-        let warn = |line| (self.report)(Change::Warning(line));
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(
                 FailureCode::Rejected,
                 "the two ends disagree about --dry-run",
             ));
         }
-        let (existing, real) = self.create(self.snapshots.get().is_none())?;
-        if let Some(Err(e)) =
-            options.backup_dir.as_ref().map(|dir| links::resolve(options, &real.join(dir)))
+
+        let Created { opened, real } = self.create(self.snapshots.get().is_none())?;
+        if let Some(dir) = &options.backup_dir
+            && let Err(e) = links::resolve(options, &real.join(dir))
         {
             return Err(Refusal::rejected(format!("cannot use the --backup-dir: {e}")));
         }
-        let open = |typed: &Path| {
-            let name = display_path(typed);
-            let advice = "a relative path begins at the destination";
-            let opened = open_snapshot(&RealVfs, &real, typed).and_then(|(path, dir)| {
-                links::check_dir(options, &real.join(typed), &*dir).map(|()| Snapshot { path, dir })
-            });
-            opened.map_err(|e| warn(format!("--link-dest cannot use {name}: {e}; {advice}"))).ok()
-        };
         self.snapshots.get_or_init(|| {
-            self.notices.iter().cloned().for_each(warn);
-            options.link_dest.iter().filter_map(|typed| open(typed.as_ref())).collect()
+            self.notices.iter().for_each(|line| self.warn(line.clone()));
+            self.open_snapshots(&real)
         });
+
         let state = &mut *self.state.lock();
         state.own_dirs = own_files::below(&real);
         state.real_dir = real;
-        state.pass = if offer.meta != FIRST_PASS {
-            Pass::Copy
-        } else if offer.delete && options.may_remove_first() {
-            Pass::ScanAndRemove
-        } else {
-            Pass::Scan
-        };
+        state.pass = Pass::of(offer, options);
         if state.pass != Pass::Copy {
             state.shared_files = SharedFiles::begin_scan(offer.name == Path::new(FULL_SCAN));
         }
-        let mut to = TreeDestination::new(existing, "destination");
+
+        let mut to = TreeDestination::new(opened, "destination");
         to.delete = options.delete || options.force;
         to.limits.entries = u64::from(u32::MAX);
         Ok(to)
     }
 
-    /// Creates the directory. Returns the directory to open, and its own real path. A dry run
-    /// creates nothing, and opens the nearest ancestor that exists.
-    fn create(&self, is_first: bool) -> Result<(PathBuf, PathBuf), Refusal> {
+    /// Creates the directory, except in a dry run. The `is_first` attempt reports that.
+    fn create(&self, is_first: bool) -> Result<Created, Refusal> {
         let options = &self.rules.options;
-        let name = display_path(&self.dir);
-        let refuse = |code, why: &dyn fmt::Display| {
-            Refusal::new(code, format!("cannot use {name} as the destination: {why}"))
-        };
-        let dir = std::path::absolute(&self.dir).map_err(|e| refuse(FailureCode::Rejected, &e))?;
-        let is_missing =
-            |dir: &&Path| RealVfs.open_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
-        let missing: Vec<_> = dir.ancestors().take_while(is_missing).collect();
+        let rejected = |e| self.refusal(FailureCode::Rejected, e);
+        let dir = std::path::absolute(&self.dir).map_err(rejected)?;
+        let missing: Vec<_> = dir.ancestors().take_while(|dir| is_missing(dir)).collect();
         let above = dir.ancestors().nth(missing.len()).unwrap_or(&dir);
-        let real = links::resolve(options, &dir)
-            .and_then(|_| RealVfs.open_dir(above))
-            .and_then(|_| RealVfs.canonicalize(above));
-        let real = real.map_err(|e| refuse(FailureCode::Rejected, &e))?;
-        if missing.len() > 1 && !options.mkpath && !options.dry_run {
-            return Err(refuse(
-                FailureCode::Io,
-                &"its parent is missing: create that, or add --mkpath",
-            ));
+
+        links::resolve(options, &dir).map_err(rejected)?;
+        RealVfs.open_dir(above).map_err(rejected)?;
+        let real_above = RealVfs.canonicalize(above).map_err(rejected)?;
+
+        if !options.dry_run {
+            if missing.len() > 1 && !options.mkpath {
+                let why = "its parent is missing: create that, or add --mkpath";
+                return Err(self.refusal(FailureCode::Io, why));
+            }
+            for dir in missing.iter().rev() {
+                create_dir_synced(dir).map_err(|e| self.refusal(FailureCode::Io, e))?;
+            }
         }
-        for dir in missing.iter().rev().filter(|_| !options.dry_run) {
-            // A parallel run can be faster.
-            let created = std::fs::DirBuilder::new().recursive(true).create(dir);
-            created
-                .and_then(|()| RealVfs.sync_dir(dir.parent().unwrap_or(dir)))
-                .map_err(|e| refuse(FailureCode::Io, &e))?;
-        }
+
         // rsync treats the directories of `--mkpath` as if they had existed.
         let is_new = !missing.is_empty() && (options.dry_run || !options.mkpath);
         self.state.lock().is_new |= is_new;
-        if let (true, count @ 1..) = (is_first && options.mkpath, missing.len()) {
-            (self.report)(Change::CreatedPath(count, self.dir.as_os_str().as_bytes().to_vec()));
+        if is_first && options.mkpath && !missing.is_empty() {
+            let path = self.dir.as_os_str().as_bytes().to_vec();
+            (self.report)(Change::CreatedPath(missing.len(), path));
         }
         if is_first && is_new && !self.scope.is_renamed {
             (self.report)(Change::Created);
         }
-        let own = real.join(dir.strip_prefix(above).unwrap_or(&dir));
-        Ok((if options.dry_run { real } else { own.clone() }, own))
+
+        let real = real_above.join(dir.strip_prefix(above).unwrap_or(&dir));
+        let opened = if options.dry_run { real_above } else { real.clone() };
+        Ok(Created { opened, real })
+    }
+
+    fn refusal(&self, code: FailureCode, why: impl fmt::Display) -> Refusal {
+        let name = display_path(&self.dir);
+        Refusal::new(code, format!("cannot use {name} as the destination: {why}"))
+    }
+
+    fn warn(&self, line: String) {
+        (self.report)(Change::Warning(line));
+    }
+
+    /// Opens the directories of `--link-dest`, and warns of those that it cannot use. `real` is the
+    /// path of the destination.
+    fn open_snapshots(&self, real: &Path) -> Vec<Snapshot> {
+        let mut snapshots = Vec::new();
+        for typed in self.rules.options.link_dest.iter().map(Path::new) {
+            match self.open_snapshot(real, typed) {
+                Ok(snapshot) => snapshots.push(snapshot),
+                Err(e) => {
+                    let name = display_path(typed);
+                    let advice = "a relative path begins at the destination";
+                    self.warn(format!("--link-dest cannot use {name}: {e}; {advice}"));
+                }
+            }
+        }
+        snapshots
+    }
+
+    fn open_snapshot(&self, real: &Path, typed: &Path) -> io::Result<Snapshot> {
+        let (path, dir) = open_snapshot(&RealVfs, real, typed)?;
+        links::check_dir(&self.rules.options, &real.join(typed), &*dir)?;
+        Ok(Snapshot { path, dir })
     }
 
     fn snapshots(&self) -> &[Snapshot] {
@@ -255,12 +290,13 @@ impl Destination {
     /// Ends an attempt. The next one reports what this one has not completed.
     pub(super) fn end(&self, is_complete: bool) {
         if let Err(e) = self.keep.lock().finish(&|| true) {
-            (self.report)(Change::Warning(format!("a hidden file of --delay-updates stays: {e}")));
+            self.warn(format!("a hidden file of --delay-updates stays: {e}"));
         }
         // Until then, this run can still continue an expired file.
         if is_complete && self.requests_files() && !self.rules.options.dry_run {
             self.keep.lock().sweep();
         }
+
         let state = &mut *self.state.lock();
         state.waiting.retain(|_, waiting| waiting.is_done);
         self.flush(state);
@@ -353,15 +389,18 @@ impl Rules for Destination {
     }
 
     fn is_searched(&self, path: &Path, is_directory: bool) -> bool {
-        let is_sent = || {
-            self.scope.admits(path, is_directory)
-                && self
-                    .scope
-                    .protects(&self.dir, path, is_directory, false)
-                    .is_ok_and(|is_protected| !is_protected)
-        };
-        (!is_directory || self.scope.deletes_in(path))
-            && (path == "" || !self.keep.lock().is_backup(path) && is_sent())
+        if is_directory && !self.scope.deletes_in(path) {
+            return false;
+        }
+        if path == "" {
+            return true;
+        }
+        if self.keep.lock().is_backup(path) || !self.scope.admits(path, is_directory) {
+            return false;
+        }
+
+        let is_protected = self.scope.protects(&self.dir, path, is_directory, false);
+        is_protected.is_ok_and(|is_protected| !is_protected)
     }
 
     fn finish(&self, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
@@ -371,7 +410,7 @@ impl Rules for Destination {
         let finished = self.keep.lock().finish(is_stopped);
         if self.rules.options.delay_updates && is_stopped() {
             let warning = "only some files of --delay-updates may have their new versions: repeat the command";
-            (self.report)(Change::Warning(warning.to_owned()));
+            self.warn(warning.to_owned());
         }
         finished
     }
@@ -391,17 +430,26 @@ impl Rules for Destination {
         if self.state.lock().own_dirs.iter().any(|own| path.starts_with(own)) {
             return true;
         }
+
         let is_directory = found.attributes.kind == EntryKind::Directory;
-        let is_protected =
-            self.scope.protects(&self.dir, path, is_directory, is_inner).inspect_err(|e| {
+        match self.scope.protects(&self.dir, path, is_directory, is_inner) {
+            Ok(false) => {}
+            Ok(true) => return true,
+            Err(e) => {
+                let path = display_path(path);
                 (self.report)(Change::Error(format!(
-                    "{} stays, because its rules cannot be read: {e}",
-                    display_path(path)
+                    "{path} stays, because its rules cannot be read: {e}"
                 )));
-            });
-        let is_mount =
-            || self.rules.options.one_file_system > 0 && base.crosses_mount(path).unwrap_or(true);
-        is_protected.unwrap_or(true) || self.keep.lock().spares(path) || is_directory && is_mount()
+                return true;
+            }
+        }
+        if self.keep.lock().spares(path) {
+            return true;
+        }
+
+        // With `-x`, a mount point stays, and so does a directory that may be one.
+        let keeps_mounts = self.rules.options.one_file_system > 0;
+        is_directory && keeps_mounts && base.crosses_mount(path).unwrap_or(true)
     }
 
     fn remove(
@@ -418,6 +466,7 @@ impl Rules for Destination {
             totals.over_limit += 1;
             return Ok(false);
         }
+
         match remove() {
             // It has got the backups of its content.
             Err(e) if e.kind() == io::ErrorKind::DirectoryNotEmpty && self.rules.options.backup => {
@@ -429,6 +478,7 @@ impl Rules for Destination {
             }
             removed => removed?,
         }
+
         totals.deleted[Class::of(found)] += 1;
         (self.report)(Change::Item(Item::new(Flags::Removed, path, Class::of(found))));
         Ok(true)
@@ -439,6 +489,17 @@ impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Destination").field("dir", &self.dir).finish_non_exhaustive()
     }
+}
+
+fn is_missing(dir: &Path) -> bool {
+    RealVfs.open_dir(dir).is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
+}
+
+/// Creates a directory in an existing one. It may exist by now, because a parallel run can be
+/// faster.
+fn create_dir_synced(dir: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).create(dir)?;
+    RealVfs.sync_dir(dir.parent().unwrap_or(dir))
 }
 
 #[cfg(test)]

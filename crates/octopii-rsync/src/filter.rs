@@ -277,7 +277,7 @@ impl<'a> Parser<'a> {
         let protects = has(b'r') || !has(b's') && !self.filter.delete_excluded;
         let is_local = is_anchored && self.dir.has_root();
         Match {
-            literal: Literals::text(text).filter(|_| !has(b'!')),
+            literal: if has(b'!') { None } else { Literals::text(text) },
             is_common: !is_local && !has_any(modifiers, b"/h"),
             pattern: Pattern::new(text),
             directory: text.strip_suffix(b"/***").map(Pattern::new),

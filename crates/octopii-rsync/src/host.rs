@@ -119,8 +119,10 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error
         is_remote: true,
         ..Options::parse(&words)?
     };
-    for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir).filter(|_| !is_pull) {
-        *dir = expand_home(dir)?;
+    if !is_pull {
+        for dir in options.link_dest.iter_mut().chain(&mut options.backup_dir) {
+            *dir = expand_home(dir)?;
+        }
     }
     let options = Arc::new(options);
     let mut receiver = None;
@@ -215,7 +217,9 @@ fn expand(typed: &OsStr) -> Result<Vec<OsString>, Error> {
         Error::new(ExitCode::SELECTION, format!("cannot expand {}: {why}", typed.display()))
     };
     let output = shell.stdin(Stdio::null()).output().map_err(|e| failed(e.to_string()))?;
-    let paths = output.stdout.strip_suffix(b"\0").filter(|_| output.status.success());
-    let paths = paths.ok_or_else(|| failed(String::from_utf8_lossy(&output.stderr).into()))?;
+    let paths = match output.stdout.strip_suffix(b"\0") {
+        Some(paths) if output.status.success() => paths,
+        _ => return Err(failed(String::from_utf8_lossy(&output.stderr).into())),
+    };
     Ok(paths.split(|byte| *byte == 0).map(|path| OsStr::from_bytes(path).to_owned()).collect())
 }

@@ -8,8 +8,8 @@ mod changed_pieces;
 mod delayed;
 mod elsewhere;
 pub(super) mod in_place;
-mod place;
 mod private_dir;
+mod real_paths;
 pub(super) mod running_writes;
 mod sparse;
 
@@ -24,7 +24,7 @@ use self::backups::Backups;
 use self::delayed::Delayed;
 use self::elsewhere::Elsewhere;
 use self::in_place::{InPlace, Reporter};
-use self::place::Place;
+use self::real_paths::RealPaths;
 use self::sparse::Sparse;
 use super::change::Report;
 use super::options::Options;
@@ -35,7 +35,7 @@ const HIDDEN: &str = ".octopii-";
 /// The layers of one attempt. All methods block.
 #[derive(Debug, Default)]
 pub(super) struct Keep {
-    place: Option<Arc<Place>>,
+    paths: Option<Arc<RealPaths>>,
     backups: Option<Arc<Backups>>,
     delayed: Option<Arc<Delayed>>,
     elsewhere: Option<Arc<Elsewhere>>,
@@ -53,10 +53,10 @@ impl Keep {
         let mut keep = Self::default();
         let mut view = base;
         if options.backup || options.keep_dirlinks || !options.implied_dirs {
-            let place = keep.place.insert(Arc::new(Place::new(view, dir)?));
-            view = Arc::clone(place) as _;
+            let paths = keep.paths.insert(Arc::new(RealPaths::new(view, dir)?));
+            view = Arc::clone(paths) as _;
             if options.backup {
-                let backups = Backups::new(Arc::clone(place), options)?;
+                let backups = Backups::new(Arc::clone(paths), options)?;
                 view = Arc::clone(keep.backups.insert(Arc::new(backups))) as _;
             }
         }
@@ -82,9 +82,19 @@ impl Keep {
     /// Prepares for an entry of the source, before the receiver looks at its name. A directory that
     /// `follows` can be a symbolic link at the destination.
     pub(super) fn prepare(&self, path: &Path, is_directory: bool, follows: bool) {
-        self.backups.iter().for_each(|backups| backups.reserve(path));
-        self.place.iter().filter(|_| is_directory).for_each(|place| place.add_dir(path, follows));
-        self.delayed.iter().filter(|_| is_directory).for_each(|delayed| delayed.sweep(path));
+        if let Some(backups) = &self.backups {
+            backups.reserve(path);
+        }
+        if !is_directory {
+            return;
+        }
+
+        if let Some(paths) = &self.paths {
+            paths.add_dir(path, follows);
+        }
+        if let Some(delayed) = &self.delayed {
+            delayed.sweep(path);
+        }
     }
 
     /// Returns the absolute path of an entry, if a followed link leads to it, or if it is a hidden
@@ -95,7 +105,7 @@ impl Keep {
         {
             return Some(diverted);
         }
-        Some(Path::new("/").join(self.place.as_ref()?.behind_link(path)?))
+        Some(Path::new("/").join(self.paths.as_ref()?.behind_link(path)?))
     }
 
     /// Fails if `--inplace` would stage a new entry elsewhere, from where it could not get its
@@ -116,7 +126,7 @@ impl Keep {
 
     /// Returns whether an entry must stay, although the source lacks it.
     pub(super) fn spares(&self, path: &Path) -> bool {
-        self.place.as_ref().is_some_and(|place| place.spares(path))
+        self.paths.as_ref().is_some_and(|paths| paths.spares(path))
             || self.backups.as_ref().is_some_and(|backups| backups.spares(path))
     }
 

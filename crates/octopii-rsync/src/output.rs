@@ -151,7 +151,7 @@ impl Printer {
 
     fn item(&mut self, mut item: Item) {
         let is_removal = item.flags == Flags::Removed;
-        if let Some(name) = self.source_name.as_ref().filter(|_| !is_removal) {
+        if !is_removal && let Some(name) = &self.source_name {
             let slash: &[u8] = if item.path.ends_with(b"/") { b"/" } else { b"" };
             item.path = [if name.is_empty() { b"." } else { &name[..] }, slash].concat();
         }

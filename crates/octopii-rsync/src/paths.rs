@@ -33,6 +33,7 @@ impl Paths {
                 "Octopii reads no --files-from on a host: pipe the list into --files-from=-",
             ));
         }
+
         let (from, first) = split(&typed[0], None)?;
         let (to, destination) = split(destination, None)?;
         let mut sources = vec![first];
@@ -45,11 +46,15 @@ impl Paths {
         if from.is_some() && to.is_some() {
             return usage("the source and the destination cannot both be on a host");
         }
+
         let is_pull = from.is_some();
-        let mut host = from.or(to.filter(|_| !options.list_only));
-        // Errors name the host with this path.
-        host.iter_mut()
-            .for_each(|host| host.path = if is_pull { &sources[0] } else { &destination }.into());
+        // A listing writes to no destination, so it needs no login there.
+        let mut host = if is_pull || options.list_only { from } else { to };
+        if let Some(host) = &mut host {
+            // Errors name the host with this path.
+            let path = if is_pull { &sources[0] } else { &destination };
+            host.path = path.into();
+        }
         Ok(Self { sources, destination, host, is_pull })
     }
 }
@@ -70,7 +75,9 @@ fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, O
     let Some(at) = colon(typed) else { return Ok((None, typed.to_owned())) };
     let (login, path) = typed.as_bytes().split_at(at + 1);
     let shown = typed.display();
-    if path.starts_with(b":") || login.eq_ignore_ascii_case(b"rsync:") && path.starts_with(b"//") {
+
+    let is_url = login.eq_ignore_ascii_case(b"rsync:") && path.starts_with(b"//");
+    if path.starts_with(b":") || is_url {
         return Err(Error::new(
             ExitCode::UNSUPPORTED,
             format!(
@@ -78,16 +85,20 @@ fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, O
             ),
         ));
     }
-    let host = HostPath::parse(OsStr::from_bytes(login))
+
+    let named = HostPath::parse(OsStr::from_bytes(login))
         .map_err(|why| Error::new(ExitCode::USAGE, why))?;
-    let host = host.or(first.filter(|_| at == 0).cloned());
-    let host = host.ok_or_else(|| {
-        Error::new(
-            ExitCode::USAGE,
-            format!("{shown} names no host: write ./{shown} for a local path"),
-        )
-    })?;
-    Ok((Some(host), OsStr::from_bytes(if path.is_empty() { b"." } else { path }).to_owned()))
+    let host = match (named, first) {
+        (Some(host), _) => host,
+        (None, Some(first)) if at == 0 => first.clone(),
+        _ => {
+            let why = format!("{shown} names no host: write ./{shown} for a local path");
+            return Err(Error::new(ExitCode::USAGE, why));
+        }
+    };
+
+    let path = if path.is_empty() { OsStr::new(".") } else { OsStr::from_bytes(path) };
+    Ok((Some(host), path.to_owned()))
 }
 
 /// Returns the command that logs in.
@@ -97,12 +108,12 @@ pub(super) fn login_program(options: &Options) -> OsString {
         .filter_map(std::env::var_os)
         .find(|line| !line.is_empty());
     let mut line = options.rsh.clone().or(set).unwrap_or("ssh".into());
-    line.extend(
-        [(options.ipv4, " -4"), (options.ipv6, " -6")]
-            .iter()
-            .filter(|it| it.0)
-            .map(|it| OsStr::new(it.1)),
-    );
+    if options.ipv4 {
+        line.push(" -4");
+    }
+    if options.ipv6 {
+        line.push(" -6");
+    }
     line
 }
 
@@ -110,25 +121,15 @@ pub(super) fn login_program(options: &Options) -> OsString {
 pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
     let Some(line) = &options.rsync_path else { return Ok(Launch::Script) };
     let line = line.to_str().unwrap_or_default().trim_end();
-    let (before, last) =
-        line.split_at(line.rfind([' ', '\t', '\n', ';', '&', '|']).map_or(0, |at| at + 1));
-    // Such a shell would expand the variables of the script.
-    let starts_shell = |word: &str| match word.strip_prefix('-').unwrap_or_default() {
-        long if long.starts_with('-') => long == "-login" || long == "-shell",
-        short => short.split(['u', 'g']).next().is_some_and(|letters| letters.contains(['i', 's'])),
-    };
+    let start = line.rfind([' ', '\t', '\n', ';', '&', '|']).map_or(0, |at| at + 1);
+    let (before, last) = line.split_at(start);
+
     match last.rsplit('/').next() {
-        Some("rsync")
-            if before
-                .split_whitespace()
-                .skip_while(|it| !it.ends_with("sudo"))
-                .any(starts_shell) =>
-        {
-            Err(Error::new(
-                ExitCode::UNSUPPORTED,
-                "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or end it with octopii",
-            ))
-        }
+        // Such a shell would expand the variables of the script.
+        Some("rsync") if has_sudo_shell(before) => Err(Error::new(
+            ExitCode::UNSUPPORTED,
+            "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or end it with octopii",
+        )),
         Some("rsync") => Ok(Launch::Behind(before.to_owned())),
         Some("octopii") => Ok(Launch::Program(line.to_owned())),
         _ => Err(Error::new(
@@ -136,4 +137,19 @@ pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
             "Octopii supports --rsync-path only if its last word is rsync or octopii",
         )),
     }
+}
+
+/// Returns whether a line of the shell has `sudo` with an option that starts another shell.
+fn has_sudo_shell(line: &str) -> bool {
+    line.split_whitespace().skip_while(|word| !word.ends_with("sudo")).any(starts_shell)
+}
+
+fn starts_shell(word: &str) -> bool {
+    if let Some(long) = word.strip_prefix("--") {
+        return long == "login" || long == "shell";
+    }
+    let Some(letters) = word.strip_prefix('-') else { return false };
+    // The rest of the word after `u` or `g` is the name of a user or group.
+    let options = letters.split(['u', 'g']).next().unwrap_or_default();
+    options.contains(['i', 's'])
 }

@@ -316,11 +316,12 @@ impl Host<'_> {
                         return Err(lost("its last messages are missing"));
                     }
                     Event::End(sent) => {
-                        let defect =
-                            receiver.filter(|_| !has_failed).and_then(|it| it.defect.lock().take());
-                        defect.into_iter().for_each(|Error { code, message: why }| {
-                            events(Event::Failed(code, why));
-                        });
+                        if !has_failed && let Some(receiver) = receiver {
+                            let defect = receiver.defect.lock().take();
+                            if let Some(Error { code, message }) = defect {
+                                events(Event::Failed(code, message));
+                            }
+                        }
                         return Ok(*sent);
                     }
                     Event::Failed(..) | Event::Change(Change::Error(_)) => has_failed = true,

@@ -41,15 +41,34 @@ pub(super) enum Role {
     Content,
 }
 
+impl Role {
+    fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+/// The paths that the arguments bring into the transfer, relative to the destination.
+#[derive(Debug, Default)]
+struct Requested {
+    /// One [bit](Role::bit) for each role of a path.
+    roles: BTreeMap<OsString, u8>,
+    wildcards: Vec<Wildcard>,
+    /// Set for `HOST:~`. Only the host knows that name, and its first choice counts.
+    home: Option<OnceLock<OsString>>,
+}
+
+/// A path that the host of a pull expands.
+#[derive(Debug)]
+struct Wildcard {
+    typed: PathBuf,
+    pattern: Pattern,
+    role: Role,
+}
+
 /// The receiving end's view of the arguments and rules. Paths are relative to the destination.
 #[derive(Debug)]
 pub(super) struct Scope {
-    /// One bit for each role of a path.
-    roles: BTreeMap<OsString, u8>,
-    /// The paths that the host of a pull expands.
-    wildcards: Vec<(PathBuf, Pattern, Role)>,
-    /// Set for `HOST:~`. Only the host knows that name, and its first choice counts.
-    home: Option<OnceLock<OsString>>,
+    requested: Requested,
     recursive: bool,
     /// Whether the only source is a file that gets another name.
     pub(super) is_renamed: bool,
@@ -73,8 +92,10 @@ pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
         Rule::IncludeFrom(name) => parser.add_file(name.as_ref(), b"o+"),
         Rule::Filter(rule) => parser.add(rule.as_bytes(), b""),
     })?;
-    if options.backup && options.backup_dir.is_none() && options.delete && !options.delete_excluded
-    {
+
+    // `--delete` must not remove the backups beside the files.
+    let has_backups_inside = options.backup && options.backup_dir.is_none();
+    if has_backups_inside && options.delete && !options.delete_excluded {
         parser.add(&[b"P *", options.suffix.as_bytes()].concat(), b"")?;
     }
     if options.cvs_exclude {
@@ -104,39 +125,55 @@ pub(super) fn arguments(
     let content = options
         .read(list)
         .map_err(|e| Error::new(ExitCode::USAGE, format!("cannot read the list {list:?}: {e}")))?;
-    lines(&content, options.from0).try_for_each(|line| {
+
+    for line in lines(&content, options.from0) {
         let argument = split(line, options)?;
+        // Even an absolute path of the list begins in `dir`.
         let base = normalize(&argument.base);
-        each(Argument {
-            base: Path::new(dir).join(base.strip_prefix("/").unwrap_or(&base)),
-            ..argument
-        });
-        Ok(())
-    })
+        let base = Path::new(dir).join(base.strip_prefix("/").unwrap_or(&base));
+        each(Argument { base, ..argument });
+    }
+    Ok(())
 }
 
+/// Splits a source into the part that stays behind, and the part that the destination repeats.
 fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
-    let path = |bytes| Path::new(OsStr::from_bytes(bytes));
     let last = typed.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let role = if matches!(last, b"" | b"." | b"..") { Role::Content } else { Role::Named };
-    let cut = match typed.windows(3).position(|part| part == b"/./") {
-        _ if !options.relative => typed.len() - if role == Role::Named { last.len() } else { 0 },
-        Some(at) => at + 3,
-        None => usize::from(typed.starts_with(b"/")),
+
+    let base_len = if options.relative {
+        relative_base_len(typed)
+    } else if role == Role::Named {
+        typed.len() - last.len()
+    } else {
+        typed.len()
     };
-    let (base, name) = typed.split_at(cut);
-    if options.files_from.is_none()
-        && path(name).components().any(|part| part == Component::ParentDir)
-    {
+    let (base, name) = typed.split_at(base_len);
+
+    let leads_up = as_path(name).components().any(|part| part == Component::ParentDir);
+    if leads_up && options.files_from.is_none() {
         return Err(Error::new(
             ExitCode::USAGE,
-            format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", path(typed)),
+            format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", as_path(typed)),
         ));
     }
+
     let implies_root = name.starts_with(b"./");
-    let name = normalize(path(name));
+    let name = normalize(as_path(name));
     let name = name.strip_prefix("/").unwrap_or(&name).to_owned();
-    Ok(Argument { base: path(base).to_owned(), name, role, implies_root })
+    Ok(Argument { base: as_path(base).to_owned(), name, role, implies_root })
+}
+
+/// `-R` repeats what follows the first `/./`, or else the whole path without its leading slash.
+fn relative_base_len(typed: &[u8]) -> usize {
+    match typed.windows(3).position(|part| part == b"/./") {
+        Some(at) => at + 3,
+        None => usize::from(typed.starts_with(b"/")),
+    }
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
 }
 
 impl Scope {
@@ -152,51 +189,27 @@ impl Scope {
         let expands = !options.is_remote
             && options.files_from.is_none()
             && sources.first() != options.paths.first();
-        let mut roles = BTreeMap::new();
-        let mut wildcards = Vec::new();
-        let mut home = None;
-        arguments(options, sources, &mut |Argument { base, name, role, implies_root }| {
-            if expands
-                && base == Path::new("")
-                && !implies_root
-                && name.as_os_str().as_bytes().starts_with(b"~")
-            {
-                home = Some(OnceLock::new());
-            }
-            let implied =
-                name.ancestors().skip(1).filter(|dir| implies_root || *dir != Path::new(""));
-            for (path, role) in implied.map(|dir| (dir, Role::Implied)).chain([(&*name, role)]) {
-                *roles.entry(path.as_os_str().to_owned()).or_default() |= 1 << role as u8;
-                let text = path.as_os_str().as_bytes();
-                if expands && has_wildcards(text) {
-                    wildcards.push((path.to_owned(), Pattern::new(text), role));
-                }
-            }
-        })?;
-        if home.is_some() && options.relative {
+        let mut requested = Requested::default();
+        arguments(options, sources, &mut |argument| requested.add(&argument, expands))?;
+        if requested.home.is_some() && options.relative {
             let why = "with -R, the host would choose the directories of `~`: write `~/./PATH`, or the whole path";
             return Err(Error::new(ExitCode::UNSUPPORTED, why));
         }
+
         if let Some(name) = rename {
-            roles = [(name.to_owned(), 1 << Role::Named as u8)].into();
-            wildcards = Vec::new();
-            home = None;
+            requested = Requested::default();
+            requested.roles.insert(name.to_owned(), Role::Named.bit());
         }
-        let recursive = options.recursive && rename.is_none();
-        let is_renamed = rename.is_some();
+
         let filter = filter(options)?;
-        let entered = Mutex::default();
-        let rule_files = RuleFiles::default();
         Ok(Self {
-            roles,
-            wildcards,
-            home,
-            recursive,
-            is_renamed,
+            requested,
+            recursive: options.recursive && rename.is_none(),
+            is_renamed: rename.is_some(),
             common: filter.common(),
             filter,
-            entered,
-            rule_files,
+            entered: Mutex::default(),
+            rule_files: RuleFiles::default(),
         })
     }
 
@@ -204,39 +217,39 @@ impl Scope {
     /// check the rules behind one that depends on the files of the sender.
     pub(super) fn admits(&self, path: &Path, is_dir: bool) -> bool {
         if self.is_renamed {
-            return self.has(path, Role::Named);
+            return self.requested.has(path, Role::Named);
         }
-        let is_wanted =
-            self.is_named(path) || path.parent().is_some_and(|dir| self.deletes_in(dir));
-        is_dir && self.has(path, Role::Implied)
-            || (is_wanted || is_dir && self.takes_as_home(path))
-                && !self.common.excludes(Question::Hide, path, is_dir)
-    }
+        if is_dir && self.requested.has(path, Role::Implied) {
+            return true;
+        }
 
-    fn takes_as_home(&self, path: &Path) -> bool {
-        path.iter().count() == 1
-            && self.home.as_ref().is_some_and(|home| home.set(path.into()).is_ok())
+        let is_in_content = path.parent().is_some_and(|dir| self.deletes_in(dir));
+        // The last check records the name, so it must come last.
+        let is_wanted = self.requested.is_named(path)
+            || is_in_content
+            || (is_dir && self.requested.take_as_home(path));
+        is_wanted && !self.common.excludes(Question::Hide, path, is_dir)
     }
 
     /// Returns whether the command has asked for the content of a directory.
     pub(super) fn deletes_in(&self, dir: &Path) -> bool {
-        self.has(dir, Role::Content)
-            || self.recursive && dir.ancestors().any(|dir| self.is_named(dir))
+        self.requested.has(dir, Role::Content)
+            || (self.recursive && dir.ancestors().any(|dir| self.requested.is_named(dir)))
     }
 
     /// Returns whether a directory is in the transfer only because `-R` names a path below it.
     pub(super) fn is_implied(&self, dir: &Path) -> bool {
-        !self.is_named(dir) && !dir.parent().is_some_and(|dir| self.deletes_in(dir))
+        !self.requested.is_named(dir) && !dir.parent().is_some_and(|dir| self.deletes_in(dir))
     }
 
     /// Returns whether the destination itself gets the metadata of a source.
     pub(super) fn has_root(&self) -> bool {
-        self.roles.contains_key(OsStr::new(""))
+        self.requested.roles.contains_key(OsStr::new(""))
     }
 
     /// Returns the first path that the run writes to, however its source is spelled.
     pub(super) fn first_name(&self) -> &OsStr {
-        self.roles.keys().next().map_or(OsStr::new(""), |name| name)
+        self.requested.roles.keys().next().map_or(OsStr::new(""), |name| name)
     }
 
     /// Returns whether the rules keep an entry below the destination `root` from `--delete`.
@@ -264,6 +277,7 @@ impl Scope {
         if entered.len() + missing.len() > MAX_ENTERED {
             return Err(io::Error::other("too many directories can have rules: split the run"));
         }
+
         let mut filter = match dir.ancestors().nth(missing.len()) {
             Some(known) => entered[known.as_os_str()].clone(),
             None => self.filter.at(root).scan_above(Path::new(""), &read_rules).map_err(failed)?,
@@ -279,24 +293,66 @@ impl Scope {
     pub(super) fn forget_rules(&self) {
         self.entered.lock().clear();
     }
+}
 
-    fn is_named(&self, path: &Path) -> bool {
-        self.has(path, Role::Named)
-            || self.has(path, Role::Content)
-            || self.home.as_ref().and_then(OnceLock::get).is_some_and(|home| home == path)
+impl Requested {
+    /// Adds an argument with its implied directories. `expands` is whether a host expands it.
+    fn add(&mut self, argument: &Argument, expands: bool) {
+        let Argument { base, name, role, implies_root } = argument;
+        let begins_at_home =
+            base == Path::new("") && !implies_root && name.as_os_str().as_bytes().starts_with(b"~");
+        if expands && begins_at_home {
+            self.home = Some(OnceLock::new());
+        }
+
+        for dir in name.ancestors().skip(1) {
+            if *implies_root || dir != Path::new("") {
+                self.add_path(dir, Role::Implied, expands);
+            }
+        }
+        self.add_path(name, *role, expands);
+    }
+
+    fn add_path(&mut self, path: &Path, role: Role, expands: bool) {
+        *self.roles.entry(path.as_os_str().to_owned()).or_default() |= role.bit();
+
+        let text = path.as_os_str().as_bytes();
+        if expands && has_wildcards(text) {
+            self.wildcards.push(Wildcard {
+                typed: path.to_owned(),
+                pattern: Pattern::new(text),
+                role,
+            });
+        }
     }
 
     fn has(&self, path: &Path, role: Role) -> bool {
-        // As in a shell, a wildcard matches neither a leading dot nor the empty path.
-        let shape = |path: &Path| {
-            path.iter().map(|name| name.as_bytes().starts_with(b".")).collect::<Vec<_>>()
-        };
-        let matches = |(typed, pattern, own): &(PathBuf, Pattern, Role)| {
-            *own == role
-                && pattern.matches(path.as_os_str().as_bytes())
-                && shape(typed) == shape(path)
-        };
-        self.roles.get(path.as_os_str()).is_some_and(|roles| roles >> role as u8 & 1 == 1)
-            || self.wildcards.iter().any(matches)
+        let is_typed =
+            self.roles.get(path.as_os_str()).is_some_and(|roles| roles & role.bit() != 0);
+        is_typed || self.wildcards.iter().any(|it| it.role == role && it.matches(path))
     }
+
+    fn is_named(&self, path: &Path) -> bool {
+        let is_home = self.home.as_ref().and_then(OnceLock::get).is_some_and(|home| home == path);
+        is_home || self.has(path, Role::Named) || self.has(path, Role::Content)
+    }
+
+    /// Accepts `path` as the name of the home directory, unless the host has chosen one before.
+    fn take_as_home(&self, path: &Path) -> bool {
+        let Some(home) = &self.home else { return false };
+        path.iter().count() == 1 && home.set(path.into()).is_ok()
+    }
+}
+
+impl Wildcard {
+    /// As in a shell, a wildcard matches neither a leading dot nor the empty path.
+    fn matches(&self, path: &Path) -> bool {
+        self.pattern.matches(path.as_os_str().as_bytes())
+            && leading_dots(&self.typed).eq(leading_dots(path))
+    }
+}
+
+/// Yields for each name in a path whether it begins with a dot.
+fn leading_dots(path: &Path) -> impl Iterator<Item = bool> {
+    path.iter().map(|name| name.as_bytes().starts_with(b"."))
 }

@@ -46,6 +46,7 @@ impl Destination {
         let options = &self.rules.options;
         let state = &mut *self.state.lock();
         self.check_requested(&entry)?;
+
         let key =
             if options.hard_links && !entry.is_directory() { LinkKey::of(&entry) } else { None };
         // A name that the options skip must keep its content too.
@@ -53,6 +54,7 @@ impl Destination {
         if scans_names && let Some(found) = entry.occupant_of_its_class() {
             state.shared_files.note(&found, key.clone());
         }
+
         if let Some(reason) = should_skip(&self.rules, &entry) {
             let notice =
                 if state.pass == Pass::Copy { reason.notice(options, &entry) } else { None };
@@ -99,13 +101,17 @@ impl Destination {
     /// A write reaches all names of a file. One of them can be in a snapshot or a release, still
     /// need its backup, be the only copy of a moved source, or have another source by now.
     fn in_place(&self, state: &State, entry: &Entry<'_>) -> Option<Arc<InPlace>> {
+        if entry.class != Class::File {
+            return None;
+        }
         let options = &self.rules.options;
         let keep = self.keep.lock();
-        let layer = keep.in_place.clone().filter(|_| entry.class == Class::File)?;
+        let layer = keep.in_place.clone()?;
         let found = entry.occupant_of_its_class()?;
         if found.links <= 1 {
             return Some(layer);
         }
+
         // A single file has no scan.
         if options.hard_links
             && !self.scope.is_renamed
@@ -116,6 +122,7 @@ impl Destination {
         if !options.link_dest.is_empty() || options.remove_source_files || options.backup {
             return None;
         }
+
         let real = keep.behind_link(entry.path).unwrap_or_else(|| state.real_dir.join(entry.path));
         let is_released = real.ancestors().any(|dir| dir.join(RELEASE_MARKER).exists());
         (!is_released).then_some(layer)

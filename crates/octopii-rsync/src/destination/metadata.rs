@@ -267,7 +267,10 @@ impl SetMetadata for Setter {
         wanted.mode |= 0o700;
         wanted.modified = None;
         if let Err(e) = self.write(target, &wanted) {
-            tracing::debug!(target: "octopii::rsync::destination::metadata", "the end of a directory must set its metadata: {e}");
+            tracing::debug!(
+                target: "octopii::rsync::destination::metadata",
+                "the end of a directory must set its metadata: {e}"
+            );
         }
     }
 }

@@ -3,21 +3,32 @@
 use std::env::var_os;
 use std::path::{Path, PathBuf};
 
-/// Returns the state and the cache of uploads (`ssh/bootstrap.rs`), as far as they lie below the
-/// real path `destination`. Blocks.
+use octopii::internal::real_path;
+
+/// Returns the state and the cache of uploads (`bootstrap.rs` in `octopii-ssh`), as far as they lie
+/// below the real path `destination`. They can still appear during the run. Blocks.
 pub(super) fn below(destination: &Path) -> Vec<PathBuf> {
-    let variable = |name| var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let caches = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
-    let own = [caches.map(|caches| caches.join("octopii")), octopii::identity::state_dir().ok()];
-    let inside = own
-        .iter()
-        .flatten()
-        .filter_map(|dir| Some(real(dir)?.strip_prefix(destination).ok()?.to_owned()));
-    inside.filter(|dir| dir != Path::new("")).collect()
+    let own = [upload_cache(), octopii::identity::state_dir().ok()];
+    let mut inside = Vec::new();
+    for real in own.iter().flatten().filter_map(|dir| real_path(dir)) {
+        if let Ok(below) = real.strip_prefix(destination)
+            && below != Path::new("")
+        {
+            inside.push(below.to_owned());
+        }
+    }
+    inside
 }
 
-/// The directory can still appear during the run.
-fn real(dir: &Path) -> Option<PathBuf> {
-    dir.ancestors()
-        .find_map(|above| Some(above.canonicalize().ok()?.join(dir.strip_prefix(above).ok()?)))
+fn upload_cache() -> Option<PathBuf> {
+    let caches = match variable("XDG_CACHE_HOME") {
+        Some(caches) => caches,
+        None => variable("HOME")?.join(".cache"),
+    };
+    Some(caches.join("octopii"))
+}
+
+/// As in the script that fills the cache, an empty variable counts as unset.
+fn variable(name: &str) -> Option<PathBuf> {
+    var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

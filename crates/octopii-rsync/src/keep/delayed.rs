@@ -1,7 +1,7 @@
 //! `--delay-updates`: new versions wait under hidden names until all of them have arrived.
 
 use std::borrow::Cow;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Seek, Write};
@@ -44,25 +44,25 @@ impl Delayed {
 
     /// Removes what a killed run has left in `dir`.
     pub(super) fn sweep(&self, dir: &Path) {
-        let process = |name: &OsString| {
-            Pid::from_raw(
-                name.to_str()?
-                    .strip_prefix(&self.family)?
-                    .split('-')
-                    .next()?
-                    .parse::<i32>()
-                    .ok()?
-                    .max(0),
-            )
-        };
-        let is_left = |name: &OsString| {
-            process(name).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH))
-        };
-        for name in self.dir.list(dir).unwrap_or_default().filter(is_left) {
+        for name in self.dir.list(dir).unwrap_or_default().filter(|name| self.is_abandoned(name)) {
             if let Err(e) = self.dir.remove_file(&dir.join(name)) {
-                tracing::debug!(target: "octopii::rsync::keep::delayed", "cannot remove a hidden file of an earlier run: {e}");
+                tracing::debug!(
+                    target: "octopii::rsync::keep::delayed",
+                    "cannot remove a hidden file of an earlier run: {e}"
+                );
             }
         }
+    }
+
+    /// Returns whether `name` is a hidden file of a process on this machine that has ended.
+    fn is_abandoned(&self, name: &OsStr) -> bool {
+        self.process_of(name).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH))
+    }
+
+    fn process_of(&self, name: &OsStr) -> Option<Pid> {
+        let rest = name.to_str()?.strip_prefix(&self.family)?;
+        let id: i32 = rest.split('-').next()?.parse().ok()?;
+        Pid::from_raw(id.max(0))
     }
 
     /// Renames each waiting version, or removes it once the transfer `is_stopped`. Returns the
@@ -72,34 +72,47 @@ impl Delayed {
         let syncs_each = !self.dir.is_file_system_sync_reliable();
         let mut outcome = Ok(());
         list.rewind()?;
+
         for path in BufReader::new(list).split(0) {
             let path = PathBuf::from(OsString::from_vec(path?));
-            let parent = path.parent().unwrap_or(&path);
-            // The directory has its final mode and time already.
-            let done = self.dir.attributes(parent).and_then(|before| {
-                if before.mode & 0o300 != 0o300 {
-                    self.dir.set_attributes(parent, before.mode | 0o300, None)?;
-                }
-                let at = self.hidden(&path);
-                let done = if is_stopped() {
-                    self.dir.remove_file(&at)
-                } else {
-                    self.dir
-                        .rename(&at, &path, true)
-                        .inspect_err(|_| drop(self.dir.remove_file(&at)))
-                };
-                match self.dir.set_attributes(parent, before.mode, Some(before.modified)) {
-                    // The directory of another user, which the receiver has not changed either.
-                    Err(e) if e.kind() == io::ErrorKind::PermissionDenied => done,
-                    restored => done.and(restored),
-                }
-            });
-            let done =
-                done.and_then(|()| if syncs_each { self.dir.sync_entry(parent) } else { Ok(()) });
-            outcome = outcome
-                .and(done.map_err(|e| io::Error::other(format!("{}: {e}", display_path(&path)))));
+            let mut done = self.finish_entry(&path, is_stopped);
+            if done.is_ok() && syncs_each {
+                done = self.dir.sync_entry(path.parent().unwrap_or(&path));
+            }
+            if let Err(e) = done
+                && outcome.is_ok()
+            {
+                outcome = Err(io::Error::other(format!("{}: {e}", display_path(&path))));
+            }
         }
-        outcome.and(if syncs_each { Ok(()) } else { self.dir.sync_file_system() })
+
+        let synced = if syncs_each { Ok(()) } else { self.dir.sync_file_system() };
+        outcome.and(synced)
+    }
+
+    /// Renames or removes one waiting version. Its directory has its final mode and time already,
+    /// and keeps them.
+    fn finish_entry(&self, path: &Path, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
+        let parent = path.parent().unwrap_or(path);
+        let before = self.dir.attributes(parent)?;
+        if before.mode & 0o300 != 0o300 {
+            self.dir.set_attributes(parent, before.mode | 0o300, None)?;
+        }
+
+        let hidden = self.hidden(path);
+        let done = if is_stopped() {
+            self.dir.remove_file(&hidden)
+        } else {
+            self.dir
+                .rename(&hidden, path, true)
+                .inspect_err(|_| drop(self.dir.remove_file(&hidden)))
+        };
+
+        match self.dir.set_attributes(parent, before.mode, Some(before.modified)) {
+            // The directory of another user, which the receiver has not changed either.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => done,
+            restored => done.and(restored),
+        }
     }
 }
 
@@ -110,9 +123,13 @@ impl vfs::DirLayer for Delayed {
 
     fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
         let may_wait = self.list.lock().is_some() && path.file_name().is_some() && !is_hidden(path);
-        let waiting =
-            may_wait.then(|| self.hidden(path)).filter(|at| self.dir.attributes(at).is_ok());
-        (&*self.dir, waiting.map_or(path.into(), Cow::Owned))
+        if may_wait {
+            let hidden = self.hidden(path);
+            if self.dir.attributes(&hidden).is_ok() {
+                return (&*self.dir, hidden.into());
+            }
+        }
+        (&*self.dir, path.into())
     }
 
     fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {

@@ -19,6 +19,8 @@ use rustix::process::geteuid;
 const LOCK_ATTEMPTS: u32 = 250;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
+const LOG: &str = "octopii::rsync::keep::private_dir";
+
 const STICKY: u32 = 0o1000;
 
 /// A directory that no other user can read, change or replace.
@@ -36,18 +38,21 @@ impl PrivateDir {
     pub(super) fn open() -> Option<Self> {
         let mut places = places();
         places.sort_by_cached_key(|place| is_in_memory(place));
-        places.iter().find_map(|place| {
-            let opened = Self::open_in(place);
-            opened
-                .inspect_err(|e| tracing::debug!(target: "octopii::rsync::keep::private_dir", "cannot stage files in {}: {e}", place.display()))
-                .ok()
-        })
+        for place in &places {
+            match Self::open_in(place) {
+                Ok(private) => return Some(private),
+                Err(e) => {
+                    tracing::debug!(target: LOG, "cannot stage files in {}: {e}", place.display());
+                }
+            }
+        }
+        None
     }
 
     /// Lets sweeps in.
     pub(super) fn release(&self) {
         if let Err(e) = flock(&self.lock, FlockOperation::Unlock) {
-            tracing::debug!(target: "octopii::rsync::keep::private_dir", "cannot unlock {}: {e}", self.path.display());
+            tracing::debug!(target: LOG, "cannot unlock {}: {e}", self.path.display());
         }
     }
 
@@ -107,7 +112,7 @@ pub(super) fn sweep() {
         if let Err(e) = sweep_in(&place, TransferOptions::default().partial_file_ttl)
             && e.kind() != io::ErrorKind::NotFound
         {
-            tracing::debug!(target: "octopii::rsync::keep::private_dir", "cannot clean up in {}: {e}", place.display());
+            tracing::debug!(target: LOG, "cannot clean up in {}: {e}", place.display());
         }
     }
 }

@@ -25,39 +25,55 @@ const IN_MEMORY: usize = 16 << 20;
 /// Minimum number of listed entries that keep their record. The window of the sender is smaller.
 const RECENT: usize = 1 << 17;
 
-/// The sources to remove. A record has the [`version`] and the real path, with a NUL at its end.
+/// The sources to remove. A record has the [`Version`] and the real path, with a NUL at its end.
 #[derive(Default)]
 pub(super) struct Removal {
-    /// Records without an acknowledgement, the newer ones first. A skipped entry never gets one.
-    listed: Mutex<[BTreeMap<OsString, Vec<u8>>; 2]>,
+    listed: Mutex<Listed>,
     acknowledged: Mutex<Option<io::Result<SpooledTempFile>>>,
     /// The times of up to [`RECENT`] directories before their first removal, by device and inode.
     times: Mutex<BTreeMap<(u64, u64), Timestamp>>,
 }
 
+/// Records without an acknowledgement. A skipped entry never gets one, so the oldest are dropped.
+#[derive(Default)]
+struct Listed {
+    newer: BTreeMap<OsString, Vec<u8>>,
+    older: BTreeMap<OsString, Vec<u8>>,
+}
+
+/// Tells whether a file has changed.
+#[derive(Clone, Copy)]
+struct Version {
+    /// A hash of the attributes.
+    hash: u64,
+    /// Time of the last change in nanoseconds, which also shows a write that hides its time. It is
+    /// 0 for a file with several names, because it changes with their number.
+    changed: i64,
+}
+
 impl Removal {
     /// Notes the version of the file at `real` that the manifest has at `path`.
     pub(super) fn note_listed(&self, path: &Path, real: PathBuf, listed: &Attributes) {
-        let record =
-            [version(&real, listed).as_flattened(), real.as_os_str().as_bytes(), b"\0"].concat();
-        let [newer, older] = &mut *self.listed.lock();
-        if newer.len() == RECENT {
-            *older = std::mem::take(newer);
-        }
-        newer.insert(path.into(), record);
+        let mut record = Version::of(&real, listed).encode();
+        record.extend(real.as_os_str().as_bytes());
+        record.push(0);
+        self.listed.lock().insert(path, record);
     }
 
     pub(super) fn acknowledge(&self, path: &Path) {
-        let record =
-            self.listed.lock().iter_mut().find_map(|records| records.remove(path.as_os_str()));
+        let record = self.listed.lock().remove(path);
+
+        // After one error, the list is incomplete for good, and no source is removed.
         let mut acknowledged = self.acknowledged.lock();
-        let records = acknowledged.take().unwrap_or_else(|| Ok(SpooledTempFile::new(IN_MEMORY)));
-        *acknowledged = Some(records.and_then(|mut records| {
-            records.write_all(
-                &record.ok_or_else(|| io::Error::other(format!("{path:?} was not listed")))?,
-            )?;
-            Ok(records)
-        }));
+        let records = acknowledged.get_or_insert_with(|| Ok(SpooledTempFile::new(IN_MEMORY)));
+        let Ok(file) = records else { return };
+        let written = match record {
+            Some(record) => file.write_all(&record),
+            None => Err(io::Error::other(format!("{path:?} was not listed"))),
+        };
+        if let Err(e) = written {
+            *records = Err(e);
+        }
     }
 
     pub(super) fn forget(&self) {
@@ -96,33 +112,32 @@ impl Removal {
         records.rewind()?;
         let mut has_removed = false;
         while !is_stopped() && !records.fill_buf()?.is_empty() {
-            let mut listed = [[0; 8]; 2];
+            let listed = Version::read(&mut records)?;
             let mut path = Vec::new();
-            records.read_exact(listed.as_flattened_mut())?;
             records.read_until(0, &mut path)?;
-            let path = Path::new(OsStr::from_bytes(
-                path.strip_suffix(b"\0").ok_or(ErrorKind::UnexpectedEof)?,
-            ));
+            let path = path.strip_suffix(b"\0").ok_or(ErrorKind::UnexpectedEof)?;
+            let path = Path::new(OsStr::from_bytes(path));
+
             match self.remove(path, listed) {
+                Ok(()) => has_removed = true,
                 // Two arguments or attempts can have the same file.
-                Err(e) if e.kind() != ErrorKind::NotFound => {
-                    report(format!("the source {path:?} stays: {e}"));
-                }
-                removed => has_removed |= removed.is_ok(),
+                Err(e) if e.kind() == ErrorKind::NotFound => {}
+                Err(e) => report(format!("the source {path:?} stays: {e}")),
             }
         }
         Ok(has_removed)
     }
 
-    fn remove(&self, path: &Path, [listed, listed_change]: [[u8; 8]; 2]) -> io::Result<()> {
+    fn remove(&self, path: &Path, listed: Version) -> io::Result<()> {
         let dir = RealVfs.open_dir(path.parent().unwrap_or(path))?;
         let name = Path::new(path.file_name().unwrap_or_default());
-        let [now, change] = version(path, &dir.attributes(name)?);
-        if now != listed || change != listed_change && ![change, listed_change].contains(&[0; 8]) {
+        let now = Version::of(path, &dir.attributes(name)?);
+        if now.differs_from(listed) {
             return Err(io::Error::other(
                 "it has changed during the transfer: run the command again",
             ));
         }
+
         let before = dir.attributes(Path::new(""))?;
         let mut times = self.times.lock();
         if times.len() < RECENT {
@@ -132,16 +147,50 @@ impl Removal {
     }
 }
 
-/// Returns a hash of the attributes, and the time of the last change, which also shows a write that
-/// hides its time. That time is 0 for a file with several names, because it changes with their
-/// number.
-fn version(path: &Path, found: &Attributes) -> [[u8; 8]; 2] {
-    let mut hasher = DefaultHasher::new();
-    (found.id, found.len, found.mode, found.modified).hash(&mut hasher);
-    let only = path.symlink_metadata().ok().filter(|it| it.nlink() == 1);
-    let change =
-        only.map_or(0, |it| it.ctime().wrapping_mul(1_000_000_000).wrapping_add(it.ctime_nsec()));
-    [hasher.finish().to_le_bytes(), change.to_le_bytes()]
+impl Listed {
+    fn insert(&mut self, path: &Path, record: Vec<u8>) {
+        if self.newer.len() == RECENT {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(path.into(), record);
+    }
+
+    fn remove(&mut self, path: &Path) -> Option<Vec<u8>> {
+        let path = path.as_os_str();
+        self.newer.remove(path).or_else(|| self.older.remove(path))
+    }
+}
+
+impl Version {
+    fn of(path: &Path, found: &Attributes) -> Self {
+        let mut hasher = DefaultHasher::new();
+        (found.id, found.len, found.mode, found.modified).hash(&mut hasher);
+
+        let mut changed = 0;
+        if let Ok(inode) = path.symlink_metadata()
+            && inode.nlink() == 1
+        {
+            changed = inode.ctime().wrapping_mul(1_000_000_000).wrapping_add(inode.ctime_nsec());
+        }
+        Self { hash: hasher.finish(), changed }
+    }
+
+    fn differs_from(self, other: Self) -> bool {
+        let knows_times = self.changed != 0 && other.changed != 0;
+        self.hash != other.hash || (knows_times && self.changed != other.changed)
+    }
+
+    fn encode(self) -> Vec<u8> {
+        [self.hash.to_le_bytes(), self.changed.to_le_bytes()].concat()
+    }
+
+    fn read(records: &mut impl Read) -> io::Result<Self> {
+        let mut hash = [0; 8];
+        let mut changed = [0; 8];
+        records.read_exact(&mut hash)?;
+        records.read_exact(&mut changed)?;
+        Ok(Self { hash: u64::from_le_bytes(hash), changed: i64::from_le_bytes(changed) })
+    }
 }
 
 /// Adds the identity of the entry at `path` to its attributes.

@@ -33,7 +33,7 @@ pub(super) struct Tree {
     /// Number of arguments that are in the list.
     pub(super) arguments: usize,
     /// The arguments and their implied directories, by parent and name. The root has an empty name.
-    places: BTreeMap<OsString, BTreeMap<OsString, Vec<Arc<Place>>>>,
+    places: BTreeMap<OsString, BTreeMap<OsString, Vec<Arc<ArgumentPlace>>>>,
     /// For some directories, the real ones that supply their content, each with its own rules
     /// added.
     layers: Mutex<BTreeMap<OsString, Arc<[Found]>>>,
@@ -46,7 +46,7 @@ pub(super) struct Tree {
 
 /// An argument, or one of its implied directories.
 #[derive(Debug, Clone)]
-struct Place {
+struct ArgumentPlace {
     /// Position among the arguments.
     order: usize,
     base: Arc<Path>,
@@ -69,7 +69,7 @@ pub(super) struct Found {
     pub(super) has_content: bool,
     /// The latest time among the directories that are merged into it.
     pub(super) newest: Timestamp,
-    place: Arc<Place>,
+    place: Arc<ArgumentPlace>,
     filter: Filter,
 }
 
@@ -90,7 +90,7 @@ impl Found {
 }
 
 impl Tree {
-    fn places(&self, parent: &OsStr, name: &OsStr) -> &[Arc<Place>] {
+    fn places(&self, parent: &OsStr, name: &OsStr) -> &[Arc<ArgumentPlace>] {
         self.places.get(parent).and_then(|names| names.get(name)).map_or(&[], Vec::as_slice)
     }
 
@@ -172,8 +172,13 @@ impl Tree {
         if path == Path::new("") && !self.has_root() {
             let dir = RealVfs.open_dir(Path::new("/"))?;
             let filter = Filter::default();
-            let place =
-                Place { order: 0, base: path.into(), role: Role::Implied, filter, id: None };
+            let place = ArgumentPlace {
+                order: 0,
+                base: path.into(),
+                role: Role::Implied,
+                filter,
+                id: None,
+            };
             let mut root =
                 self.look(&dir, PathBuf::new(), &Arc::new(place), &Filter::default(), path)?;
             // No directory of the receiver may pass for this one.
@@ -223,7 +228,7 @@ impl Tree {
         Ok(all)
     }
 
-    fn open_place(&self, place: &Arc<Place>, path: &Path) -> io::Result<Found> {
+    fn open_place(&self, place: &Arc<ArgumentPlace>, path: &Path) -> io::Result<Found> {
         let (above, name) = if place.role == Role::Named {
             split(path)
         } else {
@@ -270,7 +275,7 @@ impl Tree {
         &self,
         dir: &DirHandle,
         below: PathBuf,
-        place: &Arc<Place>,
+        place: &Arc<ArgumentPlace>,
         filter: &Filter,
         path: &Path,
     ) -> io::Result<Found> {

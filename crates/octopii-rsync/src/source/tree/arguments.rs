@@ -8,7 +8,7 @@ use std::sync::Arc;
 use octopii::transfer::display_path;
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::{Errors, Place, Tree, split};
+use super::{ArgumentPlace, Errors, Tree, split};
 use crate::change::Report;
 use crate::error::{Error, ExitCode};
 use crate::filter::{Filter, Question};
@@ -53,9 +53,10 @@ impl Tree {
             let (base, _, filter) = latest
                 .get_or_insert_with(|| (base.as_path().into(), parent, filter.at(&base)))
                 .clone();
-            if let Err(Error { message: why, .. }) =
-                tree.add(&argument, Place { order, base, role: argument.role, filter, id: None })
-            {
+            if let Err(Error { message: why, .. }) = tree.add(
+                &argument,
+                ArgumentPlace { order, base, role: argument.role, filter, id: None },
+            ) {
                 tree.errors.gap(why);
             }
         })?;
@@ -66,7 +67,7 @@ impl Tree {
     fn add(
         &mut self,
         Argument { name, implies_root, .. }: &Argument,
-        mut place: Place,
+        mut place: ArgumentPlace,
     ) -> Result<(), Error> {
         if *implies_root
             && self.options.implied_dirs
@@ -77,7 +78,7 @@ impl Tree {
         {
             if self.options.dirs {
                 self.arguments += 1;
-                self.insert(Path::new(""), Place { role: Role::Implied, ..place.clone() });
+                self.insert(Path::new(""), ArgumentPlace { role: Role::Implied, ..place.clone() });
             } else {
                 self.errors.notice("skipping directory .".to_owned());
             }
@@ -111,7 +112,7 @@ impl Tree {
                 options.implied_dirs && implied.len() > 1 && (options.dirs || !found.is_dir());
             if is_listed && !hides(&typed_rules) {
                 self.arguments += 1;
-                self.insert_above(name, &Place { filter: typed_rules, ..place });
+                self.insert_above(name, &ArgumentPlace { filter: typed_rules, ..place });
             }
             return Ok(());
         } else if found.is_dir() && !options.dirs {
@@ -125,18 +126,18 @@ impl Tree {
         self.insert_above(name, &place);
         self.insert(
             name,
-            Place { id: found.has_content.then_some(found.status.attributes.id), ..place },
+            ArgumentPlace { id: found.has_content.then_some(found.status.attributes.id), ..place },
         );
         Ok(())
     }
 
-    fn insert_above(&mut self, name: &Path, place: &Place) {
+    fn insert_above(&mut self, name: &Path, place: &ArgumentPlace) {
         for dir in name.ancestors().skip(1).filter(|dir| *dir != Path::new("")) {
-            self.insert(dir, Place { role: Role::Implied, ..place.clone() });
+            self.insert(dir, ArgumentPlace { role: Role::Implied, ..place.clone() });
         }
     }
 
-    fn insert(&mut self, path: &Path, place: Place) {
+    fn insert(&mut self, path: &Path, place: ArgumentPlace) {
         let (parent, name) = split(path);
         let places = self.places.entry(parent.into()).or_default().entry(name.into()).or_default();
         if !places.iter().any(|known| known.role == place.role && known.base == place.base) {

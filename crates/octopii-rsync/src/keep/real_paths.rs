@@ -19,7 +19,7 @@ static NEW_LINKS: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
 /// The destination. A *real* path begins at `top`, and has no links.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct RealPaths {
     base: DirHandle,
     /// The directory `/`.
     pub(super) top: DirHandle,
@@ -37,7 +37,7 @@ pub(super) struct Place {
     uses_top: AtomicBool,
 }
 
-impl Place {
+impl RealPaths {
     /// `dir` is the path of `base`, without symbolic links.
     pub(super) fn new(base: DirHandle, dir: &Path) -> io::Result<Self> {
         let top = RealVfs.open_dir(Path::new("/"))?;
@@ -83,14 +83,15 @@ impl Place {
             }
             rest = rest.components().skip(1).collect();
             way.push(at.clone());
-            if let Some(link) =
-                self.top.attributes(&at).ok().filter(|it| it.kind == EntryKind::Link)
+
+            if let Ok(link) = self.top.attributes(&at)
+                && link.kind == EntryKind::Link
             {
                 links += 1;
-                // The receiver can replace the link meanwhile.
                 let target = self.top.read_link(&at)?;
-                let id = self.top.attributes(&at)?.id;
-                if links > MAX_LINKS || id != link.id || NEW_LINKS.lock().contains(&link.id) {
+                // The receiver can replace the link meanwhile.
+                let is_replaced = self.top.attributes(&at)?.id != link.id;
+                if links > MAX_LINKS || is_replaced || NEW_LINKS.lock().contains(&link.id) {
                     return Err(io::Error::other(
                         "it leads through a loop, or through a link that this run has made",
                     ));
@@ -107,11 +108,13 @@ impl Place {
         if follows {
             self.follow(path);
         }
+
+        let real = self.hasher.hash_one(self.real(path));
         self.is_merged
             .lock()
-            .entry(self.hasher.hash_one(self.real(path)))
-            .and_modify(|it| *it = true)
-            .or_default();
+            .entry(real)
+            .and_modify(|is_merged| *is_merged = true)
+            .or_insert(false);
     }
 
     /// Returns whether a followed link needs this entry, or can have received it for another
@@ -128,15 +131,16 @@ impl Place {
         let mut way = Vec::new();
         let (Some(parent), Some(name)) = (link.parent(), link.file_name()) else { return };
         let Ok(dir) = self.resolve(parent.to_owned(), name.as_ref(), &mut way) else { return };
-        if dir != link
-            && self.top.attributes(&dir).is_ok_and(|found| found.kind == EntryKind::Directory)
+        if dir == link
+            || !self.top.attributes(&dir).is_ok_and(|found| found.kind == EntryKind::Directory)
         {
-            self.uses_top.store(true, Ordering::Relaxed);
-            self.needed
-                .lock()
-                .extend(way.iter().flat_map(|path| path.ancestors()).map(Path::to_owned));
-            self.followed.write().insert(path.to_owned(), dir);
+            return;
         }
+
+        self.uses_top.store(true, Ordering::Relaxed);
+        let needed = way.iter().flat_map(|path| path.ancestors()).map(Path::to_owned);
+        self.needed.lock().extend(needed);
+        self.followed.write().insert(path.to_owned(), dir);
     }
 
     fn is_needed(&self, path: &Path) -> bool {
@@ -144,19 +148,25 @@ impl Place {
     }
 
     fn check_unneeded(&self, path: &Path) -> io::Result<()> {
-        let error = || io::Error::other("--keep-dirlinks has followed a link through it");
-        if self.is_needed(path) { Err(error()) } else { Ok(()) }
+        if self.is_needed(path) {
+            return Err(io::Error::other("--keep-dirlinks has followed a link through it"));
+        }
+        Ok(())
     }
 
     /// Includes the file system of the real directory `dir` in all syncs.
     pub(super) fn enter(&self, dir: &Path) -> io::Result<()> {
-        self.top.enter_mount(dir).map(|_| self.uses_top.store(true, Ordering::Relaxed))
+        self.top.enter_mount(dir)?;
+        self.uses_top.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Notes the entry at a real path as new, if it is a symbolic link.
     pub(super) fn distrust(&self, real: &Path) -> io::Result<()> {
         let found = self.top.attributes(real)?;
-        NEW_LINKS.lock().extend((found.kind == EntryKind::Link).then_some(found.id));
+        if found.kind == EntryKind::Link {
+            NEW_LINKS.lock().insert(found.id);
+        }
         Ok(())
     }
 
@@ -165,7 +175,7 @@ impl Place {
     }
 }
 
-impl DirLayer for Place {
+impl DirLayer for RealPaths {
     fn inner(&self) -> &dyn VfsDir {
         &*self.base
     }
@@ -186,7 +196,8 @@ impl DirLayer for Place {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let (dir, at) = self.locate(path);
-        self.check_unneeded(path).and_then(|()| dir.remove_file(&at))
+        self.check_unneeded(path)?;
+        dir.remove_file(&at)
     }
 
     fn is_file_system_sync_reliable(&self) -> bool {

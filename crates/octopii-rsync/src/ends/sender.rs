@@ -1,0 +1,328 @@
+//! The sending end, which runs the transfers of a run and reports their failures.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::os::unix::ffi::OsStrExt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii::transfer::{
+    EntryOutcome, FailureCode, FailureReason, INBOX, TransferPlan, TreeReport,
+};
+use octopii::{Bytes, OctopiiNode, TransferError};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::failures::{explain, explain_entry};
+use super::{Event, Events, LONGEST_WAIT, LocalSource, ONE_DIRECTORY, ONE_FILE, RETRIES, changes};
+use crate::change::Progress;
+use crate::destination::{FIRST_PASS, FULL_SCAN};
+use crate::error::{Error, ExitCode};
+use crate::options::Options;
+use crate::source::Source;
+
+/// Time between two reports of the progress.
+const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
+
+type Outcome = Result<Option<Box<TreeReport>>, TransferError>;
+
+/// The sending end.
+pub(crate) struct Sender {
+    pub(crate) options: Arc<Options>,
+    pub(crate) sources: Vec<OsString>,
+    /// See [`Receiver::file_name`](super::Receiver::file_name).
+    pub(crate) file_name: Option<OsString>,
+    pub(crate) events: Events,
+    /// Present in a local copy.
+    pub(crate) local: Option<LocalSource>,
+    pub(crate) retries: u32,
+}
+
+/// The transfers of one run: perhaps a first pass, the copy, and further copies after a full disk.
+struct Passes<'a> {
+    sender: &'a Sender,
+    node: &'a OctopiiNode,
+    to: SocketAddr,
+    source: &'a Arc<Source>,
+    plan: TransferPlan,
+    /// The report of a first pass that has removed what the source lacks.
+    removals: Option<Box<TreeReport>>,
+    /// Content bytes of the copies before the last one.
+    sent_before: u64,
+}
+
+impl Sender {
+    /// Sends the sources, and reports every failure. Returns the number of content bytes that were
+    /// sent.
+    pub(crate) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> u64 {
+        let sender = Arc::new(self);
+        let executor = node.executor();
+        let own = Arc::clone(&sender);
+        let limit = sender.options.time_limit().unwrap_or(LONGEST_WAIT);
+        let Ok(opened) = timeout(limit, executor.blocking(move || own.open())).await else {
+            let why = "the sources have not answered within the --timeout".to_owned();
+            executor.blocking(move || (sender.events)(Event::Failed(ExitCode::TIMEOUT, why))).await;
+            return 0;
+        };
+        let Some((source, plan)) = opened else { return 0 };
+
+        let mut passes = Passes {
+            sender: &sender,
+            node,
+            to,
+            source: &source,
+            plan,
+            removals: None,
+            sent_before: 0,
+        };
+        let outcome = Box::pin(passes.send()).await;
+        let Passes { removals, sent_before, .. } = passes;
+
+        let is_stopped = stop_check(node);
+        if is_stopped() {
+            return 0;
+        }
+        let concluding =
+            move || sender.conclude(&source, outcome, removals.as_deref(), &is_stopped);
+        sent_before + executor.blocking(concluding).await
+    }
+
+    /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent.
+    /// Blocks.
+    fn conclude(
+        &self,
+        source: &Source,
+        outcome: Outcome,
+        removals: Option<&TreeReport>,
+        is_stopped: &dyn Fn() -> bool,
+    ) -> u64 {
+        match &outcome {
+            Ok(Some(report)) => {
+                self.report_failures(report, removals);
+                source.remove_stored(is_stopped);
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let Error { code, message } = explain(error);
+                (self.events)(Event::Failed(code, message));
+            }
+        }
+        sent_bytes(&outcome)
+    }
+
+    /// Reports each entry that has failed, in the copy or in the pass with the `removals`. Blocks.
+    fn report_failures(&self, report: &TreeReport, removals: Option<&TreeReport>) {
+        let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
+        let earlier =
+            removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
+        earlier.chain(&report.failures).for_each(|failure| (self.events)(explain_entry(failure)));
+        if let unlisted @ 1.. = report.failed.saturating_sub(report.errors().count() as u64) {
+            let code = if report.failed == report.omitted {
+                ExitCode::VANISHED
+            } else {
+                ExitCode::PARTIAL
+            };
+            (self.events)(Event::Failed(code, format!("{unlisted} more entries were not copied")));
+        }
+    }
+
+    /// Returns `None` if there is nothing to send. Blocks.
+    fn open(&self) -> Option<(Arc<Source>, TransferPlan)> {
+        let options = &*self.options;
+        let mut plan = TransferPlan::push();
+        let source = match Source::new(options, &self.sources, changes(&self.events)) {
+            Ok(source) => source,
+            Err(Error { code, message }) => {
+                (self.events)(Event::Failed(code, message));
+                return None;
+            }
+        };
+
+        if let Some((new, old)) = self.file_name.clone().zip(source.single_file()) {
+            (self.events)(Event::Renamed(old.as_bytes().to_owned()));
+            let purpose = if source.is_directory(old.as_ref()) { ONE_DIRECTORY } else { ONE_FILE };
+            plan.set_purpose(purpose.to_owned());
+            source.set_name(new, old);
+        }
+
+        // The verification of a clone would read the disk without the limit.
+        if let Some(local) = &self.local
+            && options.bwlimit == 0
+            && !options.dry_run
+        {
+            local.get_or_init(|| Arc::clone(&source) as _);
+        }
+
+        plan.set_name(Some("rsync".to_owned()))
+            .set_archive(true)
+            .set_links(true)
+            .set_allow_changing(true)
+            .set_checksum(options.checksum)
+            .set_dry_run(options.dry_run)
+            .set_delete((options.delete || options.force) && !source.is_empty())
+            .set_compress(
+                (options.compress && self.local.is_none()).then_some(TransferPlan::COMPRESS_AUTO),
+            )
+            .set_rate_limit(NonZeroU64::new(options.bwlimit))
+            .set_idle_timeout(options.time_limit().unwrap_or(LONGEST_WAIT))
+            .set_retries(self.retries)
+            // In an outage, the receiver releases the partial file after 30 s, so that another run
+            // could continue it.
+            .set_file_retries(RETRIES);
+
+        // An empty list still creates a destination that ends with a slash. A mistyped source, or a
+        // pull, does not.
+        let creates_directory =
+            self.file_name.is_none() && !options.is_remote && !source.has_errors();
+        (!source.is_empty() || creates_directory).then_some((source, plan))
+    }
+
+    /// Adds the callbacks, and also returns the place of the latest progress.
+    fn observe(
+        &self,
+        source: &Arc<Source>,
+        mut plan: TransferPlan,
+    ) -> (TransferPlan, Arc<Mutex<Option<Progress>>>) {
+        let source = Arc::clone(source);
+        let latest = Arc::<Mutex<_>>::default();
+        plan.on_entry(Arc::new(move |_, path, outcome| {
+            if matches!(outcome, EntryOutcome::Stored { .. } | EntryOutcome::Unchanged) {
+                source.stored(path);
+            }
+        }));
+        if self.options.level("progress") > 0 {
+            let latest = Arc::clone(&latest);
+            plan.on_progress(Arc::new(move |now| {
+                let tree = now.tree.unwrap_or_default();
+                *latest.lock() = Some(Progress {
+                    done_bytes: now.verified,
+                    found_bytes: tree.found_bytes,
+                    done_entries: tree.settled,
+                    found_entries: tree.found,
+                });
+            }));
+        }
+        (plan, latest)
+    }
+}
+
+impl Passes<'_> {
+    /// Returns the outcome of the last copy.
+    async fn send(&mut self) -> Outcome {
+        let options = &*self.sender.options;
+        if options.delete_before {
+            self.removals = self.first_pass(true).await?;
+        } else if self.needs_names() {
+            self.first_pass(false).await?;
+        }
+
+        let mut outcome = self.copy().await;
+        // On one disk, the moved sources make room for the others.
+        while outcome.is_ok() && lacks_space(&outcome) && self.source.may_move_in_rounds() {
+            if !self.remove_stored().await {
+                break;
+            }
+            self.sent_before += sent_bytes(&outcome);
+            outcome = self.copy().await;
+        }
+
+        // rsync removes as it goes, and so needs less space. The failed attempt has also removed
+        // unused partial files.
+        if lacks_space(&outcome) && options.may_remove_first() && options.can_repeat() {
+            if !options.delete_before {
+                self.removals = self.first_pass(true).await?;
+            }
+            self.sent_before = sent_bytes(&outcome);
+            return self.copy().await;
+        }
+        outcome
+    }
+
+    /// Returns whether the receiver must find the existing names of hard links before the copy.
+    fn needs_names(&self) -> bool {
+        let options = &self.sender.options;
+        // A destination that can be a file has no entries yet, but an older snapshot has.
+        let has_snapshot = !options.link_dest.is_empty() && self.plan.purpose() == INBOX;
+        options.hard_links && (self.sender.file_name.is_none() || has_snapshot)
+    }
+
+    /// Lists the sources without sending them. If it `removes`, the receiver also removes what they
+    /// lack.
+    async fn first_pass(&self, removes: bool) -> Outcome {
+        let mut plan = self.plan.clone();
+        let removes = removes && plan.delete();
+        plan.set_meta(Bytes::from_static(FIRST_PASS)).set_checksum(false).set_delete(removes);
+        // Two names that are separate here can still be one file at the destination.
+        let lists_all = removes || self.sender.options.inplace;
+        if lists_all {
+            plan.set_name(Some(FULL_SCAN.to_owned()));
+        }
+
+        self.source.show_only_hard_links(!lists_all);
+        let outcome = self.transfer(plan).await;
+        self.source.show_only_hard_links(false);
+        outcome
+    }
+
+    /// Sends the content, and reports its progress.
+    async fn copy(&self) -> Outcome {
+        let (plan, latest) = self.sender.observe(self.source, self.plan.clone());
+        let mut sending = pin!(self.transfer(plan));
+        // The threads of the node must not wait for a slow reader, so the callback itself reports
+        // nothing.
+        loop {
+            let ended = timeout(PROGRESS_PERIOD, &mut sending).await;
+            let progress = *latest.lock();
+            if let Some(progress) = progress {
+                let events = Arc::clone(&self.sender.events);
+                self.node.executor().blocking(move || events(Event::Progress(progress))).await;
+            }
+            if let Ok(outcome) = ended {
+                return outcome;
+            }
+        }
+    }
+
+    async fn transfer(&self, plan: TransferPlan) -> Outcome {
+        let receipt = self.node.transfer(self.source.content(), self.to).plan(plan).await?;
+        Ok(receipt.tree)
+    }
+
+    /// Removes the sources that the receiver has stored. Returns whether there were any.
+    async fn remove_stored(&self) -> bool {
+        let source = Arc::clone(self.source);
+        let is_stopped = stop_check(self.node);
+        self.node.executor().blocking(move || source.remove_stored(&is_stopped)).await
+    }
+}
+
+/// Returns a function that tells a blocking thread whether the transfers of `node` were aborted.
+fn stop_check(node: &OctopiiNode) -> impl Fn() -> bool + Send + use<> {
+    let service = node.transfer_service().clone();
+    move || service.is_aborted()
+}
+
+fn sent_bytes(outcome: &Outcome) -> u64 {
+    outcome.iter().flatten().map(|report| report.sent_bytes).sum()
+}
+
+fn lacks_space(outcome: &Outcome) -> bool {
+    match outcome {
+        // After another error of the disk, an old entry can be the only copy of a renamed file.
+        Ok(Some(report)) => {
+            has_failure(report, FailureReason::StorageFull)
+                && !has_failure(report, FailureReason::Io)
+        }
+        Err(TransferError::PeerFailed { refusal, .. } | TransferError::Refused { refusal, .. }) => {
+            refusal.code == FailureCode::StorageFull
+        }
+        Ok(None) | Err(_) => false,
+    }
+}
+
+fn has_failure(report: &TreeReport, reason: FailureReason) -> bool {
+    report.failures.iter().any(|failure| failure.error.reason == reason)
+}
