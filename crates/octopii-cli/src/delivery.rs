@@ -242,6 +242,12 @@ pub(crate) fn check_peers<T>(
     }
 }
 
+/// Returns whether a successful transfer has brought everything that the sender has not omitted. A
+/// file has no `tree`.
+pub(crate) fn has_arrived(tree: Option<&TreeReport>) -> bool {
+    tree.is_none_or(|tree| tree.failed == tree.omitted)
+}
+
 /// Fails if entries of a directory are missing. Omitted entries are no failures, except with
 /// `strict`.
 pub(crate) fn check_entries<'a>(

@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -34,10 +35,8 @@ pub(crate) fn hide() -> Result<(), Failure> {
     if !command.is_some_and(|command| command == "send" || command == "recv") {
         return Ok(());
     }
-    let Some(words) = (1..args.len()).find_map(|at| Some(at..at + ticket_words(&args[at..])?))
-    else {
-        return Ok(());
-    };
+    let Some(words) = find_ticket(&args) else { return Ok(()) };
+
     let ticket: OsString = args.drain(words).collect();
     let name = args.remove(0);
     let failed = |e| Failure::failed(format!("cannot start this program again: {e}"));
@@ -46,18 +45,36 @@ pub(crate) fn hide() -> Result<(), Failure> {
     Err(failed(Command::new(program).arg0(name).args(args).env(TICKET_VARIABLE, ticket).exec()))
 }
 
+/// Returns the positions of the arguments that form the first ticket.
+fn find_ticket(args: &[OsString]) -> Option<Range<usize>> {
+    for at in 1..args.len() {
+        if let Some(count) = ticket_words(&args[at..]) {
+            return Some(at..at + count);
+        }
+    }
+    None
+}
+
 /// Returns the number of arguments that a ticket at the start of `args` takes. A line break in a
 /// pasted ticket can split it.
 fn ticket_words(args: &[OsString]) -> Option<usize> {
-    let first =
-        args[0].to_str().filter(|first| !first.starts_with('-') && !Path::new(first).exists())?;
+    let first = args[0].to_str()?;
+    if first.starts_with('-') || Path::new(first).exists() {
+        return None;
+    }
+
     let word =
         first.split_whitespace().next()?.trim_matches(|c: char| !c.is_alphanumeric() && c != '/');
-    let is_whole =
-        |count: &usize| pasted(&args[..*count].join(OsStr::new(" ")).to_string_lossy()).is_ok();
     let most = if is_start(word) { args.len().min(4) } else { 1 };
+    for count in 1..=most {
+        let text = args[..count].join(OsStr::new(" "));
+        if pasted(&text.to_string_lossy()).is_ok() {
+            return Some(count);
+        }
+    }
+
     // A mistyped ticket is almost as secret as a correct one, and no name for a directory.
-    (1..=most).find(is_whole).or(Ticket::resembles(word).then_some(1))
+    Ticket::resembles(word).then_some(1)
 }
 
 /// Parses a ticket with what mail, chat programs and terminals add: quotes, punctuation, line
@@ -161,6 +178,7 @@ impl Meeting {
             Some(address) => resolve(address).await?,
             None => Vec::new(),
         };
+
         // The side that prints the ticket dials nothing, so there the choice of TCP means to listen
         // on it.
         cx.settings.endpoint.tcp |=
@@ -175,17 +193,32 @@ impl Meeting {
         let pairing = pairing.await.map_err(failure)?;
         pairing.node().transfer_service().defer_sweeps();
         cx.nodes.push(pairing.node().clone());
-        if self.ticket.is_some() {
-            return Ok(pairing);
+
+        if self.ticket.is_none() {
+            self.print_ticket(cx, &pairing, &advertised)?;
         }
+        Ok(pairing)
+    }
+
+    /// Prints the command for the other machine. Fails if nobody can read it.
+    fn print_ticket(
+        &self,
+        cx: &Context,
+        pairing: &Pairing,
+        advertised: &[SocketAddr],
+    ) -> Result<(), Failure> {
         let text = pairing.ticket().expose();
         let port = pairing.node().local_addr().port();
-        let through =
-            advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
-        let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
+        let through = match advertised.first() {
+            Some(addr) => {
+                format!(", through {}", SocketAddr::new(addr.ip(), pairing.ticket().port()))
+            }
+            None => String::new(),
+        };
         let command = self.other.clone().arg(&text).to_string();
         let uses = if self.options.reusable { "until you stop this command" } else { "once" };
         let kinds = if cx.settings.endpoint.tcp { "UDP or TCP" } else { "UDP" };
+
         cx.output.quiet(false).result(
             format_args!(
                 "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to {kinds} port {port} here{through}."
@@ -197,7 +230,7 @@ impl Meeting {
                 "cannot print the ticket: check where standard output goes",
             ));
         }
-        Ok(pairing)
+        Ok(())
     }
 }
 

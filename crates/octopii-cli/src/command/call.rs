@@ -47,7 +47,8 @@ async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failur
             status.into()
         }
     })?;
-    let Some(name) = args.method.as_deref().filter(|_| !args.list) else {
+    let called = if args.list { None } else { args.method.as_deref() };
+    let Some(name) = called else {
         let wanted =
             |m: &&MethodInfo| args.method.as_deref().is_none_or(|name| m.name.starts_with(name));
         return methods.iter().filter(wanted).try_for_each(|method| print_method(output, method));

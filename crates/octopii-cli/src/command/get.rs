@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use self::destination::{Destination, warn_of_number};
 use self::wildcards::{Match, last_name};
 use crate::context::Context;
-use crate::delivery::{Delivery, check_entries, printer};
+use crate::delivery::{Delivery, check_entries, has_arrived, printer};
 use crate::exit::{Failure, Kind};
 use crate::output::progress::TransferBars;
 use crate::output::{Output, WithName};
@@ -117,8 +117,8 @@ impl Sources {
             }
             let Some((path, kind)) = rest.pop_front() else { return Ok(()) };
             // A share follows no link below it, so a link must become a share of its own.
-            if let Some(link) =
-                matches!(kind, Some((SharedKind::Link, _))).then(|| plan.of_match(&path)).flatten()
+            if matches!(kind, Some((SharedKind::Link, _)))
+                && let Some(link) = plan.of_match(&path)
             {
                 self.todo.push_back(link);
                 continue;
@@ -243,19 +243,13 @@ async fn fetch_creating(
     plan: &Plan<Pull>,
     path: String,
 ) -> Result<(), Failure> {
-    let destination = &plan.content.destination;
-    let is_directory =
-        plan.options.name().is_some() || destination.as_os_str().as_encoded_bytes().ends_with(b"/");
-    let is_new = |dir: &&Path| {
-        !plan.options.dry_run() && *dir != Path::new("") && dir.symlink_metadata().is_err()
-    };
-    let new: Vec<_> =
-        destination.ancestors().skip(usize::from(!is_directory)).take_while(is_new).collect();
+    let new = missing_directories(plan);
     if let Some(dir) = new.first() {
         create_dir_durable(dir).map_err(|e| {
             Failure::at(dir, format!("cannot create it: {e}; choose another destination"))
         })?;
     }
+
     let outcome = fetch(delivery, plan, path).await;
     // A directory with a partial file stays.
     if outcome.is_err()
@@ -264,6 +258,20 @@ async fn fetch_creating(
         tracing::debug!("a new directory stays: {e}");
     }
     outcome
+}
+
+/// Returns the directories that must be created for the destination, the innermost one first.
+fn missing_directories(plan: &Plan<Pull>) -> Vec<&Path> {
+    if plan.options.dry_run() {
+        return Vec::new();
+    }
+
+    // Any other destination is the name of the copy, which the fetch creates.
+    let destination = &plan.content.destination;
+    let is_directory =
+        plan.options.name().is_some() || destination.as_os_str().as_encoded_bytes().ends_with(b"/");
+    let dirs = destination.ancestors().skip(usize::from(!is_directory));
+    dirs.take_while(|dir| *dir != Path::new("") && dir.symlink_metadata().is_err()).collect()
 }
 
 /// Fetches a file or directory, and prints the result.
@@ -277,28 +285,23 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     let dry_run = plan.options.dry_run();
     wildcards::warn_of_readings(delivery, &plan.content, &path).await?;
     let name = digest.map_or_else(|| last_name(&path), |digest| digest.to_string().into());
-    let typed = [
-        options.name().as_deref().map(decode_name),
-        destination.file_name().map(Into::into),
-        Some(name.clone().into()),
-    ];
+
+    let renamed = options.name().as_deref().map(decode_name);
+    // A copy with none of these names has got a number.
+    let expected = [renamed, destination.file_name().map(Into::into), Some(name.clone().into())];
+
     // In `get --existing replace host:backup/site site`, the destination is the directory to
     // update. A file of that name goes into it instead.
     let parent = Path::new(".").join(destination.with_file_name(""));
-    let is_namesake =
-        !destination.as_os_str().as_encoded_bytes().ends_with(b"/") && typed[1] == typed[2];
-    if *restores
-        && is_namesake
-        && typed[0].is_none()
-        && destination.is_dir()
-        && wildcards::is_directory(delivery, &path).await?
-    {
+    let may_update = *restores && options.name().is_none() && is_namesake(destination, &name);
+    if may_update && wildcards::is_directory(delivery, &path).await? {
         options.set_name(Some(encode_name(&name)));
         destination = &parent;
     }
+
     let place = Destination::new(destination, &name, &options);
     let warn_if_numbered = |copy: &Path| {
-        if !is_piped && !typed.contains(&copy.file_name().map(Into::into)) {
+        if !is_piped && !expected.contains(&copy.file_name().map(Into::into)) {
             place.warn_of_number(copy);
         }
     };
@@ -307,6 +310,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         let fetch = node.fetch(address, path, destination).plan(options);
         return delivery.watch(pin!(watch(output, &label, fetch, &place, &warn_if_numbered))).await;
     }
+
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
         false if dry_run || !plan.options.resume() => "stopped before the end",
@@ -322,6 +326,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         (None, found, _) if *is_piped => node.fetch_into(found[0].1, path.clone(), stdout()),
         (None, found, _) => node.fetch(found[0].1, path.clone(), destination),
     };
+
     let bars = TransferBars::new(output, if dry_run { &[] } else { &peers.found });
     let bars = if dry_run { bars } else { bars.with_events(output, &name, &peers.found) };
     bars.name_files(&name, &mut options);
@@ -345,7 +350,8 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         }
         fetched => fetched?,
     };
-    if fetched.tree.as_ref().is_none_or(|tree| tree.failed == tree.omitted) {
+
+    if has_arrived(fetched.tree.as_deref()) {
         bars.finish(fetched.peer, fetched.bytes);
     }
     if *is_piped {
@@ -357,6 +363,13 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     warn_if_numbered(&fetched.path);
     printer::fetched(output, &delivery.node, &peers.label(fetched.peer), &fetched, dry_run);
     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
+}
+
+/// Returns whether `destination` is a directory with the `name` of the source, and has no final
+/// slash.
+fn is_namesake(destination: &Path, name: &Path) -> bool {
+    let has_slash = destination.as_os_str().as_encoded_bytes().ends_with(b"/");
+    !has_slash && destination.file_name() == Some(name.as_os_str()) && destination.is_dir()
 }
 
 /// Runs a fetch, and returns its result. Fails with `advice` if the user stops it.

@@ -47,7 +47,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         args.command,
         KvCommand::Watch { .. } | KvCommand::Lock { .. } | KvCommand::Hold { .. }
     );
-    if let Some(file) = args.target.identity.as_deref().filter(|_| keeps_running) {
+    if keeps_running && let Some(file) = &args.target.identity {
         renewal::follow(&cx.runtime, &client, file);
     }
     match args.command {

@@ -162,7 +162,9 @@ fn print_summary(output: Output, plan: &Plan<Push>, results: &[ItemResult], peer
             None if result.is_unchanged => "  (unchanged)".to_owned(),
             None => String::new(),
         };
-        if let Some(failure) = result.failure.as_ref().filter(|_| output.is_quiet()) {
+        if output.is_quiet()
+            && let Some(failure) = &result.failure
+        {
             output
                 .quiet(false)
                 .line(format_args!("{}  failed: {failure}", display_path(&item.path)));

@@ -316,7 +316,8 @@ fn lines_of(
     if let Some(path) = file {
         let file = format!("{option}-from {}", display_path(path));
         let content = read_text(path).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
-        let base = real_parent(path).filter(|_| path.ends_with(".gitignore") && !is_include);
+        let is_gitignore = path.ends_with(".gitignore") && !is_include;
+        let base = if is_gitignore { real_parent(path) } else { None };
         for (line, number) in content.split('\n').zip(1..) {
             let line = line.trim_start_matches('\u{feff}');
             let (text, is_include) = match line.split_at_checked(2) {

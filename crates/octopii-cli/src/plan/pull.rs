@@ -63,97 +63,95 @@ impl Plan<Pull> {
         let (sources, destination) = split(&args)?;
         let is_piped = args.is_piped();
         let flags = &args.transfer;
-        let name = &args.name;
         let has_several = sources.len() > 1;
-        let needs_one = is_piped || name.is_some() || flags.watch || flags.files_from.is_some();
+        let needs_one =
+            is_piped || args.name.is_some() || flags.watch || flags.files_from.is_some();
         forbid(
             has_several && needs_one,
             "--as, --files-from, --watch and the destination - work for one source",
         )?;
-        let needs_disk = flags.watch || name.is_some() || flags.dry_run || flags.delete;
-        forbid(
-            is_piped && needs_disk,
-            "--as, --delete, --dry-run and --watch need a destination on disk, not -",
-        )?;
-        // The file would get a numbered name beside the device, or be refused after connecting.
-        if !is_piped
-            && destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
-        {
-            return Err(Failure::failed(format!(
-                "{} is a device, a pipe or a socket: name a file or a directory as the destination, or - for standard output",
-                display_path(&destination)
-            )));
-        }
+        check_destination(&args, &destination)?;
         check_standard_input(flags, 0)?;
         if !is_piped {
             warn_of_foreign_links([&destination]);
         }
-        let patterns = Patterns::read(&flags.patterns.0)?;
-        let list = flags
-            .files_from
-            .as_ref()
-            .map(|list| list::read_for_peer(list, flags.recursive))
-            .transpose()?;
-        let patterns = Rc::new(patterns);
-        let restores = args.existing == Some(Existing::Replace);
-        let plan = |source| {
-            let is_pattern = match &source {
-                Source::Peers(_, path) => {
-                    path.as_ref().is_some_and(|path| path.contains(WILDCARDS))
-                }
-                Source::Host(host) => encode_name(&host.path).contains(WILDCARDS),
-            };
-            let mut destination =
-                if has_several { destination.join("") } else { destination.clone() };
-            let mut options = options(flags, TransferPlan::fetch());
-            let mut name = name.clone();
-            let (route, path, existing) = match source {
-                Source::Peers(peers, path) => {
-                    forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
-                    let content = args
-                        .sha256
-                        .map(|digest| digest.to_string())
-                        .or(path.clone())
-                        .unwrap_or_default();
-                    let id = Some(fetcher_id(&peers, &content, &destination));
-                    (to_peers(peers, &flags.identity, id), path, Existing::KeepBoth)
-                }
-                Source::Host(host) => {
-                    let requested = host.path.file_name().filter(|_| host.path != Path::new("~"));
-                    if name.is_none() && !is_piped {
-                        name = name_for_host(&host.path, requested.is_some(), &mut destination)?;
-                    }
-                    if let (None, Some(last), true) =
-                        (&name, requested, flags.delete && ends_with_slash(&host.path))
-                    {
-                        warn_of_slash(&host, &display_path(&destination.join(last)));
-                    }
-                    patterns.warn_of_whole_path(&host.path, requested.unwrap_or_default().as_ref());
-                    let requested = requested.map(encode_name);
-                    let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
-                    let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
-                    (Route::Hosts(hosts), requested, Existing::Replace)
-                }
-            };
-            check_transport(&route, &flags.ssh)?;
-            // Unlike `send`, `get` creates symbolic links by default, decides about existing names
-            // itself, and needs --force to mirror an empty source on every route.
-            options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
-            options.set_force(args.force).set_name(name.map(encode_name));
-            let content = Pull {
-                is_pattern,
-                path,
-                digest: args.sha256,
-                destination,
-                is_piped,
-                needs_one,
-                restores,
-                patterns: Rc::clone(&patterns),
-                list: list.clone(),
-            };
-            Ok(Self::new(content, route, options, flags))
+
+        let patterns = Rc::new(Patterns::read(&flags.patterns.0)?);
+        let list = match &flags.files_from {
+            Some(list) => Some(list::read_for_peer(list, flags.recursive)?),
+            None => None,
         };
-        sources.into_iter().map(plan).collect()
+        let common = Pull {
+            path: None,
+            is_pattern: false,
+            digest: args.sha256,
+            // Several sources need a directory.
+            destination: if has_several { destination.join("") } else { destination },
+            is_piped,
+            needs_one,
+            restores: args.existing == Some(Existing::Replace),
+            patterns,
+            list,
+        };
+
+        let mut plans = Vec::new();
+        for source in sources {
+            let plan = match source {
+                Source::Peers(peers, path) => Self::from_peers(&args, peers, path, common.clone())?,
+                Source::Host(host) => Self::from_host(&args, host, common.clone())?,
+            };
+            check_transport(&plan.route, &flags.ssh)?;
+            plans.push(plan);
+        }
+        Ok(plans)
+    }
+
+    fn from_peers(
+        args: &Get,
+        peers: Vec<Address>,
+        path: Option<String>,
+        mut pull: Pull,
+    ) -> Result<Self, Failure> {
+        let flags = &args.transfer;
+        forbid(flags.copied.links().selected().is_on(), SHARES_FOLLOW_NO_LINKS)?;
+
+        let content = match args.sha256 {
+            Some(digest) => digest.to_string(),
+            None => path.clone().unwrap_or_default(),
+        };
+        let id = fetcher_id(&peers, &content, &pull.destination);
+        let route = to_peers(peers, &flags.identity, Some(id));
+
+        pull.is_pattern = path.as_ref().is_some_and(|path| path.contains(WILDCARDS));
+        pull.path = path;
+        let options = fetch_options(args, args.name.as_deref(), Existing::KeepBoth);
+        Ok(Self::new(pull, route, options, flags))
+    }
+
+    fn from_host(args: &Get, host: HostPath, mut pull: Pull) -> Result<Self, Failure> {
+        let flags = &args.transfer;
+        // Only the host knows the name of its home directory.
+        let requested = if host.path == Path::new("~") { None } else { host.path.file_name() };
+        let mut name = args.name.clone();
+        if name.is_none() && !pull.is_piped {
+            name = name_for_host(&host.path, requested.is_some(), &mut pull.destination)?;
+        }
+
+        if flags.delete
+            && name.is_none()
+            && ends_with_slash(&host.path)
+            && let Some(last) = requested
+        {
+            warn_of_slash(&host, &display_path(&pull.destination.join(last)));
+        }
+        pull.patterns.warn_of_whole_path(&host.path, requested.unwrap_or_default().as_ref());
+
+        pull.is_pattern = encode_name(&host.path).contains(WILDCARDS);
+        pull.path = requested.map(encode_name);
+        let task = Task::Share { archive: flags.archive, copied: flags.copied.links() };
+        let route = Route::Hosts(over_ssh(vec![host], task, &flags.ssh, Some(flags)));
+        let options = fetch_options(args, name.as_deref(), Existing::Replace);
+        Ok(Self::new(pull, route, options, flags))
     }
 
     /// Returns the source, if it is on a host.
@@ -177,14 +175,19 @@ impl Plan<Pull> {
     /// Returns the plan for a match of the wildcards, as if the user had typed its path. `None` for
     /// other peers than hosts.
     pub(crate) fn of_match(&self, found: &str) -> Option<Self> {
-        let (Route::Hosts(hosts), Some((_, rest))) = (&self.route, found.split_once('/')) else {
-            return None;
-        };
+        let Route::Hosts(hosts) = &self.route else { return None };
+        // The first name is that of the share.
+        let (_, below) = found.split_once('/')?;
+
+        // The match replaces as many names of the typed pattern as it has itself.
         let mut hosts = hosts.clone();
-        let name = rest.rsplit('/').next().map(str::to_owned);
-        let dir =
-            hosts.paths[0].path.ancestors().nth(rest.split('/').count()).filter(|dir| *dir != "");
-        hosts.paths[0].path = dir.unwrap_or(".".as_ref()).join(decode_name(rest));
+        let dir = match hosts.paths[0].path.ancestors().nth(below.split('/').count()) {
+            Some(dir) if dir != "" => dir,
+            _ => Path::new("."),
+        };
+        hosts.paths[0].path = dir.join(decode_name(below));
+
+        let name = below.rsplit('/').next().map(str::to_owned);
         let content = Pull { path: name, is_pattern: false, ..self.content.clone() };
         Some(Self { content, route: Route::Hosts(hosts), options: self.options.clone(), ..*self })
     }
@@ -224,6 +227,38 @@ pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
     check_transport(&route, &args.ssh).map(|()| (route, path))
 }
 
+/// Fails if the destination cannot take a copy with these options.
+fn check_destination(args: &Get, destination: &Path) -> Result<(), Failure> {
+    let flags = &args.transfer;
+    if args.is_piped() {
+        let needs_disk = flags.watch || args.name.is_some() || flags.dry_run || flags.delete;
+        return forbid(
+            needs_disk,
+            "--as, --delete, --dry-run and --watch need a destination on disk, not -",
+        );
+    }
+
+    // The file would get a numbered name beside the device, or be refused after connecting.
+    if destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+        return Err(Failure::failed(format!(
+            "{} is a device, a pipe or a socket: name a file or a directory as the destination, or - for standard output",
+            display_path(destination)
+        )));
+    }
+    Ok(())
+}
+
+/// Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and
+/// needs --force to mirror an empty source on every route. `existing` is the default of the route.
+fn fetch_options(args: &Get, name: Option<&OsStr>, existing: Existing) -> TransferPlan {
+    let mut options = options(&args.transfer, TransferPlan::fetch());
+    options.set_links(!args.no_links);
+    options.set_existing(args.existing.unwrap_or(existing));
+    options.set_force(args.force);
+    options.set_name(name.map(encode_name));
+    options
+}
+
 /// Splits the positional arguments into the sources and the destination. The last of several is
 /// always local.
 fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
@@ -250,29 +285,37 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
         }
         rest = &rest[1..];
     }
+
     let destination = match rest {
         [_, other, ..] => {
             return Err(Failure::usage(format!("unexpected {other:?} after the destination")));
         }
         _ => rest.first().map_or_else(|| ".".into(), PathBuf::from),
     };
+    check_is_local(&destination, sources.len() > 1)?;
+    Ok((sources, destination))
+}
+
+/// Fails or warns if the user may have meant the last argument as another source.
+fn check_is_local(destination: &Path, has_several: bool) -> Result<(), Failure> {
     let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(Source::Peers(..))));
     forbid(
-        is_peer && sources.len() > 1,
+        is_peer && has_several,
         "the last argument is the local destination: end with a directory",
     )?;
-    let shown = display_path(&destination);
+
+    let shown = display_path(destination);
     let advice = format!(
         "the last argument is the local destination: end with a directory, or write ./{shown}"
     );
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
-        forbid(last.path.as_os_str().is_empty() || sources.len() > 1, &advice)?;
+        forbid(last.path.as_os_str().is_empty() || has_several, &advice)?;
     }
-    if looks_remote(&destination) && !has_time_of_day(&destination) {
+    if looks_remote(destination) && !has_time_of_day(destination) {
         tracing::warn!(target: ADVICE, "{shown} is not fetched, because {advice}");
     }
-    warn_of_port(&destination);
-    Ok((sources, destination))
+    warn_of_port(destination);
+    Ok(())
 }
 
 /// Parses `HOST:PORT[:PATH]` as a peer, and other text with a colon as a path on a host.
@@ -306,12 +349,14 @@ fn name_for_host(
     // it. With a slash after the source, the user has asked for a directory.
     if ends_with_slash(source)
         && !ends_with_slash(destination)
-        && let (Some(parent), Some(name)) =
-            (destination.parent(), destination.file_name().map(OsStr::to_owned))
+        && let Some(parent) = destination.parent()
+        && let Some(name) = destination.file_name()
     {
+        let name = name.to_owned();
         *destination = Path::new(".").join(parent);
         return Ok(Some(name));
     }
+
     // The host must not choose what is replaced here.
     if !has_name && (ends_with_slash(destination) || destination.is_dir()) {
         return Err(Failure::failed(format!(

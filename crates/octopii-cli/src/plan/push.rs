@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -66,103 +67,51 @@ pub(crate) enum ItemKind {
     Unusable(String),
 }
 
+/// The positional arguments: the sources, and then the peers, the hosts or a ticket.
+struct Operands {
+    paths: Vec<PathBuf>,
+    peers: Vec<Address>,
+    hosts: Vec<HostPath>,
+    /// The `-` that asks for a ticket on standard input.
+    ticket: Option<PathBuf>,
+}
+
 impl Plan<Push> {
     /// Resolves the arguments, and prints the paths that the patterns exclude.
     pub(crate) fn send(args: Send, output: Output) -> Result<Self, Failure> {
-        let mut paths: Vec<_> = args.paths_and_peers.iter().map(PathBuf::from).collect();
-        let peers = take_peers(&mut paths);
-        let hosts = take_hosts(&mut paths, !peers.is_empty() || args.to_all)?;
-        let receivers = peers.len() + hosts.len();
-        let uses_ticket = receivers == 0 && !args.to_all;
-        let ticket = paths.pop_if(|last| uses_ticket && last.as_os_str() == "-");
-        forbid(paths.is_empty(), "name the files to send first")?;
-        let has_ticket = std::env::var_os(TICKET_VARIABLE).is_some();
-        forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
-        forbid(
-            args.to_all && receivers > 0,
-            "use either --to-all or the addresses of peers, not both",
-        )?;
-        forbid(
-            args.release && (hosts.is_empty() || paths.len() > 1),
-            "--release takes one source and hosts such as web1:/srv/site; for a cluster, use `octopii release put`",
-        )?;
-        forbid(args.name.is_some() && paths.len() > 1, "--as works for one file or directory")?;
-        let has_stray_peer = paths.iter().any(|path| address(path).is_some() && !path.exists());
-        forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
-        check_standard_input(
-            &args.transfer,
-            usize::from(ticket.is_some()) + usize::from(args.stdin),
-        )?;
+        let operands = Operands::parse(&args)?;
+        operands.check(&args)?;
+        let uses_ticket = operands.uses_ticket(&args);
+        let receivers = operands.receivers();
+        let Operands { paths, peers, hosts, ticket } = operands;
+
         let options = send_options(&args);
+        let is_alone = paths.len() == 1;
+        let items = items(&args, paths, &options, receivers, output)?;
+        check_options(&args, &items, uses_ticket)?;
+
+        let flags = &args.transfer;
+        let route = if uses_ticket {
+            let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
+            let other = consenting_recv(&options);
+            Route::Ticket(meeting(&args.issued, ticket, TicketUse::Receive, other)?)
+        } else if args.to_all {
+            to_peers(args.nodes.concat(), &flags.identity, None)
+        } else if hosts.is_empty() {
+            to_peers(peers, &flags.identity, None)
+        } else if args.release {
+            Route::Hosts(release_to_hosts(&args, hosts)?)
+        } else {
+            Route::Hosts(copy_to_hosts(&args, hosts, &items, is_alone))
+        };
+        check_transport(&route, &flags.ssh)?;
+
         let release = args.release.then_some(ReleaseOptions {
             batch: args.batch,
             undoes_on_failure: args.undo_on_failure,
         });
-        let is_alone = paths.len() == 1;
-        let items = items(&args, paths, &options, receivers, output)?;
-        let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
-        if args.quorum.is_some() && has_directory {
-            return Err(Failure::failed(
-                "a directory has no quorum: leave out --quorum, and wait for all peers",
-            ));
-        }
-        let advertises = args.issued.advertise.is_some();
-        forbid(
-            advertises && !uses_ticket,
-            "--advertise is for a printed ticket: leave it out, or the peers",
-        )?;
-        forbid(args.issued.tcp && !uses_ticket, LISTENS_ON_TCP)?;
-        let can_watch = has_directory && items.len() == 1 && !uses_ticket;
-        forbid(
-            args.transfer.watch && !can_watch,
-            "--watch works for one directory, and hosts or the addresses of peers",
-        )?;
-        let flags = args.transfer;
-        let route = if uses_ticket {
-            let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
-            Route::Ticket(meeting(
-                &args.issued,
-                ticket,
-                TicketUse::Receive,
-                consenting_recv(&options),
-            )?)
-        } else if hosts.is_empty() {
-            to_peers(if args.to_all { args.nodes.concat() } else { peers }, &flags.identity, None)
-        } else if args.release {
-            let job = serde_json::to_vec(&Hook(args.exec_after, args.hook_timeout))
-                .map_err(Failure::failed)?;
-            Route::Hosts(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(&flags)) })
-        } else {
-            // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a
-            // warning.
-            let delete = flags.delete;
-            let archive = flags.archive;
-            let dry_run = flags.dry_run;
-            let task = Task::Receive { delete, force: args.force, archive, dry_run };
-            let is_misread =
-                |item: &&Item| delete && args.name.is_none() && ends_with_slash(&item.path);
-            if let Some(Item { path, .. }) = items.iter().find(is_misread) {
-                let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
-                warn_of_slash(&display_path(path), &copy);
-            }
-            let name = items[0]
-                .options
-                .name()
-                .as_deref()
-                .map_or_else(|| name_of(&items[0].path), decode_name);
-            // A path with another name must not override `--as`.
-            let agrees = args.name.is_none()
-                || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
-            let file = (is_alone && !has_directory && agrees).then_some(name);
-            Route::Hosts(Hosts {
-                file,
-                items: items.len() as u64,
-                ..over_ssh(hosts, task, &flags.ssh, Some(&flags))
-            })
-        };
-        check_transport(&route, &flags.ssh)?;
         let plan =
-            Self::new(Push { items, is_to_all: args.to_all, release }, route, options, &flags);
+            Self::new(Push { items, is_to_all: args.to_all, release }, route, options, flags);
         if !args.to_all {
             plan.check_quorum()?;
         }
@@ -215,6 +164,115 @@ impl Plan<Push> {
     }
 }
 
+impl Operands {
+    fn parse(args: &Send) -> Result<Self, Failure> {
+        let mut paths: Vec<_> = args.paths_and_peers.iter().map(PathBuf::from).collect();
+        let peers = take_peers(&mut paths);
+        let hosts = take_hosts(&mut paths, !peers.is_empty() || args.to_all)?;
+
+        let mut operands = Self { paths, peers, hosts, ticket: None };
+        if operands.uses_ticket(args) {
+            operands.ticket = operands.paths.pop_if(|last| last.as_os_str() == "-");
+        }
+        Ok(operands)
+    }
+
+    fn receivers(&self) -> usize {
+        self.peers.len() + self.hosts.len()
+    }
+
+    fn uses_ticket(&self, args: &Send) -> bool {
+        self.receivers() == 0 && !args.to_all
+    }
+
+    /// Fails if the operands contradict each other, or the options.
+    fn check(&self, args: &Send) -> Result<(), Failure> {
+        let paths = &self.paths;
+        let uses_ticket = self.uses_ticket(args);
+        forbid(paths.is_empty(), "name the files to send first")?;
+
+        let has_ticket = std::env::var_os(TICKET_VARIABLE).is_some();
+        forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
+        forbid(
+            args.to_all && self.receivers() > 0,
+            "use either --to-all or the addresses of peers, not both",
+        )?;
+        forbid(
+            args.release && (self.hosts.is_empty() || paths.len() > 1),
+            "--release takes one source and hosts such as web1:/srv/site; for a cluster, use `octopii release put`",
+        )?;
+        forbid(args.name.is_some() && paths.len() > 1, "--as works for one file or directory")?;
+
+        let has_stray_peer = paths.iter().any(|path| address(path).is_some() && !path.exists());
+        forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
+
+        let readers = usize::from(self.ticket.is_some()) + usize::from(args.stdin);
+        check_standard_input(&args.transfer, readers)
+    }
+}
+
+/// Fails if an option does not work with these items, or on this kind of route.
+fn check_options(args: &Send, items: &[Item], uses_ticket: bool) -> Result<(), Failure> {
+    let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
+    if args.quorum.is_some() && has_directory {
+        return Err(Failure::failed(
+            "a directory has no quorum: leave out --quorum, and wait for all peers",
+        ));
+    }
+
+    forbid(
+        args.issued.advertise.is_some() && !uses_ticket,
+        "--advertise is for a printed ticket: leave it out, or the peers",
+    )?;
+    forbid(args.issued.tcp && !uses_ticket, LISTENS_ON_TCP)?;
+
+    let can_watch = has_directory && items.len() == 1 && !uses_ticket;
+    forbid(
+        args.transfer.watch && !can_watch,
+        "--watch works for one directory, and hosts or the addresses of peers",
+    )
+}
+
+fn release_to_hosts(args: &Send, hosts: Vec<HostPath>) -> Result<Hosts, Failure> {
+    let flags = &args.transfer;
+    let hook = Hook(args.exec_after.clone(), args.hook_timeout);
+    let job = serde_json::to_vec(&hook).map_err(Failure::failed)?;
+    Ok(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(flags)) })
+}
+
+/// `is_alone` is whether the user has typed only one source, before the patterns excluded any.
+fn copy_to_hosts(args: &Send, hosts: Vec<HostPath>, items: &[Item], is_alone: bool) -> Hosts {
+    let flags = &args.transfer;
+    if flags.delete
+        && args.name.is_none()
+        && let Some(Item { path, .. }) = items.iter().find(|item| ends_with_slash(&item.path))
+    {
+        let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
+        warn_of_slash(&display_path(path), &copy);
+    }
+
+    // If a host knows the name of the only file, its path can be the full path of that file. But a
+    // path with another name must not override `--as`.
+    let first = &items[0];
+    let name = match first.options.name() {
+        Some(name) => decode_name(name),
+        None => name_of(&first.path),
+    };
+    let is_one_file = is_alone && first.kind != ItemKind::Directory;
+    let agrees = args.name.is_none()
+        || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
+    let file = (is_one_file && agrees).then_some(name);
+
+    // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
+    let task = Task::Receive {
+        delete: flags.delete,
+        force: args.force,
+        archive: flags.archive,
+        dry_run: flags.dry_run,
+    };
+    Hosts { file, items: items.len() as u64, ..over_ssh(hosts, task, &flags.ssh, Some(flags)) }
+}
+
 /// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing
 /// names.
 fn send_options(args: &Send) -> TransferPlan {
@@ -239,9 +297,14 @@ fn send_options(args: &Send) -> TransferPlan {
 
 /// Returns the command of a receiver that allows these options.
 fn consenting_recv(options: &TransferPlan) -> CommandLine {
-    let flags = [(options.links() || options.archive(), "--links"), (options.delete(), "--delete")];
-    let needed = flags.into_iter().filter_map(|(is_needed, flag)| is_needed.then_some(flag));
-    needed.fold(CommandLine::new("recv"), CommandLine::words)
+    let mut recv = CommandLine::new("recv");
+    if options.links() || options.archive() {
+        recv = recv.words("--links");
+    }
+    if options.delete() {
+        recv = recv.words("--delete");
+    }
+    recv
 }
 
 fn address(typed: &Path) -> Option<Address> {
@@ -289,6 +352,7 @@ fn items(
     if let Some(producer) = Producer::of(args.exec.as_deref(), args.stdin)? {
         return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
     }
+
     let patterns = Patterns::read(&args.transfer.patterns.0)?;
     let is_alone = paths.len() == 1;
     let (excluded, paths): (Vec<_>, Vec<_>) =
@@ -302,6 +366,7 @@ fn items(
         let object = json!({ "event": "excluded" }).with_name("path", path);
         output.result(format_args!("{}  excluded", display_path(path)), &object);
     }
+
     let mut items = Vec::new();
     for path in &paths {
         let kind = match kind_of(path, receivers) {
@@ -319,27 +384,47 @@ fn items(
         items.push(Item { path: path.clone(), kind, options });
     }
     check_names_differ(&items)?;
-    let source = |item: &Item| {
-        Some((item.path.canonicalize().ok()?, *item.options.exclude() == Exclude::default()))
-    };
-    let all: Arc<[_]> = items.iter().filter(|_| !is_alone).filter_map(source).collect();
-    for item in &mut items {
-        item.options.set_all_sources(Arc::clone(&all));
+
+    if !is_alone {
+        tell_of_each_other(&mut items);
     }
     if let Some(list) = &args.transfer.files_from {
-        let [Item { path, kind: ItemKind::Directory, options }] = &mut items[..] else {
-            let message =
-                "with --files-from, name the one directory below which its paths begin, such as .";
-            return Err(Failure::usage(message));
-        };
-        let mut exclude = options.exclude().clone();
-        exclude.select(list::read(list, path, args.transfer.recursive, options.copy_links())?);
-        if options.delete() {
-            exclude.protected().map_err(Failure::failed)?;
-        }
-        options.set_exclude(exclude);
+        select_listed(&mut items, list, args.transfer.recursive)?;
     }
     Ok(items)
+}
+
+/// Gives each item the real paths of all sources, each with whether it is sent whole.
+fn tell_of_each_other(items: &mut [Item]) {
+    let mut all = Vec::new();
+    for item in &*items {
+        if let Ok(real) = item.path.canonicalize() {
+            let is_whole = *item.options.exclude() == Exclude::default();
+            all.push((real, is_whole));
+        }
+    }
+
+    let all: Arc<[_]> = all.into();
+    for item in items {
+        item.options.set_all_sources(Arc::clone(&all));
+    }
+}
+
+/// Restricts the only item to the paths in the `list` of `--files-from`.
+fn select_listed(items: &mut [Item], list: &Path, recursive: bool) -> Result<(), Failure> {
+    let [Item { path, kind: ItemKind::Directory, options }] = items else {
+        let message =
+            "with --files-from, name the one directory below which its paths begin, such as .";
+        return Err(Failure::usage(message));
+    };
+
+    let mut exclude = options.exclude().clone();
+    exclude.select(list::read(list, path, recursive, options.copy_links())?);
+    if options.delete() {
+        exclude.protected().map_err(Failure::failed)?;
+    }
+    options.set_exclude(exclude);
+    Ok(())
 }
 
 fn stream_item(
@@ -368,29 +453,31 @@ fn stream_item(
 
 /// Fails unless `path` is a readable file or directory.
 fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
-    let hint =
-        "a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700";
-    let missing = |e| match receivers {
-        _ if path.is_symlink() => Failure::at(
-            path,
-            format!(
-                "cannot follow this link: {e}; to keep it as a link, send its directory with -a"
-            ),
-        ),
-        0 => Failure::at(path, format!("{e}; {hint}")),
-        _ if looks_remote(path) => Failure::at(
-            path,
-            format!("{e}; `send` takes local sources, and `octopii get` fetches from a host"),
-        ),
-        _ => Failure::at(path, e),
-    };
-    let metadata = path.metadata().map_err(missing)?;
+    let metadata = path.metadata().map_err(|e| explain_missing(path, &e, receivers))?;
     let shown = display_path(path);
     if !metadata.is_dir() && !metadata.is_file() {
         return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
     }
     std::fs::File::open(path).map_err(|e| Failure::failed(format!("cannot read {shown}: {e}")))?;
     Ok(if metadata.is_dir() { ItemKind::Directory } else { ItemKind::File })
+}
+
+/// Returns the failure for a source that cannot be found, with advice on its likely cause.
+fn explain_missing(path: &Path, error: &io::Error, receivers: usize) -> Failure {
+    let why = if path.is_symlink() {
+        format!(
+            "cannot follow this link: {error}; to keep it as a link, send its directory with -a"
+        )
+    } else if receivers == 0 {
+        format!(
+            "{error}; a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700"
+        )
+    } else if looks_remote(path) {
+        format!("{error}; `send` takes local sources, and `octopii get` fetches from a host")
+    } else {
+        error.to_string()
+    };
+    Failure::at(path, why)
 }
 
 /// Returns the name under which a source arrives.

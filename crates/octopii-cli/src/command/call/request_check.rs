@@ -108,7 +108,10 @@ fn in_field(name: &str, checked: Checked) -> Checked {
 
 impl TypeChecker<'_> {
     fn check(&self, number: u32, value: &Value, depth: usize) -> Checked {
-        let Some(info) = self.types.get(number as usize).filter(|_| depth < MAX_DEPTH) else {
+        if depth >= MAX_DEPTH {
+            return Ok(());
+        }
+        let Some(info) = self.types.get(number as usize) else {
             return Ok(());
         };
         let depth = depth + 1;

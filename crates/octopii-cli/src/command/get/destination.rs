@@ -22,10 +22,18 @@ impl<'a> Destination<'a> {
     /// `name` is the last name of the source.
     pub(super) fn new(typed: &'a Path, name: &Path, options: &TransferPlan) -> Self {
         let has_slash = typed.as_os_str().as_encoded_bytes().ends_with(b"/");
+        // With `--as`, or as `.` or `..`, the path cannot be the name of the copy either.
         let is_container = has_slash || typed.file_name().is_none() || options.name().is_some();
         let lacks_slash = !is_container && typed.is_dir();
-        let name = options.name().as_deref().map_or_else(|| name.into(), decode_name);
-        Self { typed, inside: (is_container || lacks_slash).then(|| typed.join(name)), lacks_slash }
+        if !is_container && !lacks_slash {
+            return Self { typed, inside: None, lacks_slash };
+        }
+
+        let inside = match options.name() {
+            Some(renamed) => typed.join(decode_name(renamed)),
+            None => typed.join(name),
+        };
+        Self { typed, inside: Some(inside), lacks_slash }
     }
 
     /// Returns whether the path of the copy depends on the kind of the source.

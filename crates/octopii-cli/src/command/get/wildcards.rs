@@ -106,7 +106,10 @@ pub(super) async fn warn_of_readings(
         let Ok(mut entries) = node.list_shared(peer, dir.trim_end_matches('/')).await else {
             return found;
         };
-        while let Some(Ok(entry)) = entries.next().await.filter(|_| found.len() < MAX_READ) {
+        while let Some(Ok(entry)) = entries.next().await {
+            if found.len() >= MAX_READ {
+                break;
+            }
             found.push((decode_name(&entry.name), entry.kind == SharedKind::Directory));
         }
         found

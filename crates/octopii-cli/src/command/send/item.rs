@@ -9,7 +9,7 @@ use octopii::transfer::{Digest, Receipt, Source, SourceError};
 use tokio::time::Instant;
 
 use crate::delivery::printer::{self, Printer};
-use crate::delivery::{Delivery, Outcomes, Resolution, check_entries, check_peers};
+use crate::delivery::{Delivery, Outcomes, Resolution, check_entries, check_peers, has_arrived};
 use crate::exit::Failure;
 use crate::output::progress::TransferBars;
 use crate::plan::{Item, ItemKind, Plan, Push};
@@ -158,7 +158,11 @@ pub(super) async fn repeat_unknown(
 ) -> Result<(), Failure> {
     let is_repeatable =
         options.retries() > 0 && options.quorum().is_none() && options.timeout().is_none();
-    for (addr, result) in sent.iter_mut().filter(|_| is_repeatable && *kind == ItemKind::File) {
+    if !is_repeatable || *kind != ItemKind::File {
+        return Ok(());
+    }
+
+    for (addr, result) in sent {
         if let (Err(TransferError::OutcomeUnknown { .. }), Some(session)) =
             (&*result, &delivery.session)
             && delivery.stop.guard(STOPPED, pin!(session.is_restored(*addr))).await?
@@ -182,7 +186,7 @@ pub(super) fn finish_progress(
 ) {
     for (addr, (_, result)) in peers.addresses().zip(results) {
         if let Ok(receipt) = result
-            && receipt.tree.as_ref().is_none_or(|tree| tree.failed == tree.omitted)
+            && has_arrived(receipt.tree.as_deref())
         {
             bars.finish(addr, receipt.bytes);
         }
@@ -206,7 +210,10 @@ pub(super) fn print_file(
     let result = ItemResult::of("file", results, quorum);
     let good = digests.len();
     let all = results.len();
-    if let Some(quorum) = quorum.filter(|_| result.failure.is_none() && good < all) {
+    if let Some(quorum) = quorum
+        && result.failure.is_none()
+        && good < all
+    {
         printer.output.line(format_args!(
             "success: {good} of {all} peers have the file, and the quorum is {quorum}"
         ));

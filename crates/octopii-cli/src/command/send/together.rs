@@ -23,10 +23,11 @@ use crate::plan::{Item, ItemKind, Plan, Push};
 pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
     let items = &plan.content.items;
     // The first and the last item are alone, because they can mark the beginning and the end.
-    let rest = items
-        .get(start..items.len() - 1)
-        .filter(|_| start > 0 && items.len() > AT_ONCE)
-        .unwrap_or_default();
+    if start == 0 || items.len() <= AT_ONCE {
+        return &[];
+    }
+    let rest = items.get(start..items.len() - 1).unwrap_or_default();
+
     let files = rest.iter().map(|item| {
         let found = (item.kind == ItemKind::File).then(|| item.path.metadata())?.ok()?;
         Some((item.path.as_path(), found.len()))
@@ -74,18 +75,15 @@ pub(super) async fn send(
             results.push(ItemResult { failure: stop.clone(), ..ItemResult::default() });
             continue;
         };
-        for (addr, result) in sent.iter_mut().filter(|_| stop.is_none()) {
-            // The peer takes fewer files at a time, and has not begun this one.
-            if matches!(result, Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Busy)
-            {
-                *result = delivery
-                    .wait(STOPPED, &bars[at], pin!(transfer(at, vec![*addr])))
-                    .await?
-                    .remove(0)
-                    .1;
-            }
-        }
         if stop.is_none() {
+            for (addr, result) in &mut sent {
+                // The peer takes fewer files at a time, and has not begun this one.
+                if matches!(result, Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Busy)
+                {
+                    let again = pin!(transfer(at, vec![*addr]));
+                    *result = delivery.wait(STOPPED, &bars[at], again).await?.remove(0).1;
+                }
+            }
             repeat_unknown(delivery, &items[at], &bars[at], &mut sent).await?;
         }
         let printer = Printer {

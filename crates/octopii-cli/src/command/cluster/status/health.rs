@@ -59,8 +59,13 @@ impl Health {
         };
         let has_majority = quorum.is_ok() || lacks_majority(&cluster, &verdict).is_none();
         let outcome = one_cluster.and(quorum);
-        verdict.may_fail =
-            outcome.is_ok().then(|| verdict.may_fail.filter(|_| survey.is_ok()).unwrap_or(0));
+        verdict.may_fail = if outcome.is_err() {
+            None
+        } else if survey.is_err() {
+            Some(0)
+        } else {
+            Some(verdict.may_fail.unwrap_or(0))
+        };
         if !has_majority {
             // Nothing is committed any more, so a dead member would seem up to date.
             verdict.lag.retain(|id, _| verdict.standing.running.contains(id));
