@@ -21,6 +21,7 @@ use serde::de::{DeserializeOwned, DeserializeSeed};
 use self::bounded::Bounded;
 use self::json::JsonEncoder;
 pub(crate) use self::limits::Limits;
+use self::limits::Refusal;
 pub(crate) use self::part::{Name, Part};
 use self::self_describing::{Decoder, Encoder};
 pub(crate) use self::writer::{Sink, Writable};
@@ -159,24 +160,12 @@ impl Bincode {
     }
 
     fn decode_within<T: DeserializeOwned>(bytes: &[u8], limits: Limits) -> Result<T, CodecError> {
-        use bincode::error::DecodeError::Serde;
-        use bincode::serde::DecodeError::{
-            AnyNotSupported, IdentifierNotSupported, IgnoredAnyNotSupported,
-        };
-
         let decoded = limits.run(|level| {
             let seed = Bounded { inner: PhantomData::<T>, level };
             bincode::serde::seed_decode_from_slice(seed, bytes, bincode::config::standard())
         });
-        match decoded.map_err(cannot_decode)? {
-            Ok((value, used)) => whole(value, bytes.len() - used),
-            Err(Serde(AnyNotSupported | IdentifierNotSupported | IgnoredAnyNotSupported)) => {
-                Err(cannot_decode(
-                    "bincode cannot carry `flatten`, tagged or untagged enums, or `serde_json::Value`: use `SelfDescribing` or JSON",
-                ))
-            }
-            Err(e) => Err(cannot_decode(e)),
-        }
+        let (value, used) = decoded.map_err(refused)?.map_err(bincode_cannot_decode)?;
+        whole(value, bytes.len() - used)
     }
 }
 
@@ -288,7 +277,7 @@ impl SelfDescribing {
             let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder);
             whole((value.map_err(cannot_decode)?, decoder.buffered), decoder.left())
         });
-        decoded.map_err(cannot_decode)?
+        decoded.map_err(refused)?
     }
 }
 
@@ -313,7 +302,7 @@ impl Codec for Json {
             let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder)?;
             decoder.end().map(|()| value)
         });
-        decoded.map_err(cannot_decode)?.map_err(cannot_decode)
+        decoded.map_err(refused)?.map_err(json_cannot_decode)
     }
 }
 
@@ -330,6 +319,30 @@ impl Json {
 
 fn whole<T>(value: T, left: usize) -> Result<T, CodecError> {
     if left == 0 { Ok(value) } else { Err(CodecError::Trailing(left)) }
+}
+
+// Each decoded type refers to these functions. They are not generic, so that it does not copy them.
+
+fn refused(refusal: Refusal) -> CodecError {
+    cannot_decode(refusal)
+}
+
+fn bincode_cannot_decode(error: bincode::error::DecodeError) -> CodecError {
+    use bincode::error::DecodeError::Serde;
+    use bincode::serde::DecodeError::{
+        AnyNotSupported, IdentifierNotSupported, IgnoredAnyNotSupported,
+    };
+
+    match error {
+        Serde(AnyNotSupported | IdentifierNotSupported | IgnoredAnyNotSupported) => cannot_decode(
+            "bincode cannot carry `flatten`, tagged or untagged enums, or `serde_json::Value`: use `SelfDescribing` or JSON",
+        ),
+        other => cannot_decode(other),
+    }
+}
+
+fn json_cannot_decode(error: serde_json::Error) -> CodecError {
+    cannot_decode(error)
 }
 
 fn cannot_encode(cause: impl Display) -> CodecError {

@@ -23,6 +23,7 @@ use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests,
 
 pub(crate) type Replying = Pin<Box<dyn Future<Output = Result<Reply, Status>> + Send>>;
 pub(crate) type Handler = Arc<dyn Fn(Request) -> Replying + Send + Sync>;
+type RawHandler = Box<dyn Fn(Context, Bytes) -> Replying + Send + Sync>;
 
 /// Handlers by method name. Registering a name again replaces its handler.
 ///
@@ -170,22 +171,12 @@ impl Router {
         Fut: Future<Output = Result<Bytes, Status>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        self.register_call(method, Shape::Unary, move |request| {
+        let handler: RawHandler = Box::new(move |context, body| {
             let handler = Arc::clone(&handler);
-            async move {
-                let Request { context, body } = request;
-                if context.encoding != Encoding::Native {
-                    return Err(Status::new(
-                        Code::InvalidArgument,
-                        "this method accepts raw bytes, not JSON: use the client of its service",
-                    ));
-                }
-                match body {
-                    Body::Whole(body) => Ok(Reply::Whole(handler(context, body).await?)),
-                    Body::Stream(_) => Err(mismatch()),
-                }
-            }
-        })
+            Box::pin(async move { Ok(Reply::Whole(handler(context, body).await?)) })
+        });
+        self.insert(method.into(), Shape::Unary, unary_of_raw_bytes(handler));
+        self
     }
 
     /// Registers a handler of raw bytes for calls of any shape. The bodies have the encoding
@@ -341,6 +332,27 @@ struct Brief<'a>(&'a str);
 impl std::fmt::Debug for Brief<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?}", &self.0[..self.0.floor_char_boundary(64)])
+    }
+}
+
+fn unary_of_raw_bytes(handler: RawHandler) -> Handler {
+    Arc::new(move |request| match raw_body(request) {
+        Ok((context, body)) => handler(context, body),
+        Err(status) => Box::pin(async { Err(status) }),
+    })
+}
+
+fn raw_body(request: Request) -> Result<(Context, Bytes), Status> {
+    request.context.announce_start()?;
+    if request.context.encoding != Encoding::Native {
+        return Err(Status::new(
+            Code::InvalidArgument,
+            "this method accepts raw bytes, not JSON: use the client of its service",
+        ));
+    }
+    match request.body {
+        Body::Whole(body) => Ok((request.context, body)),
+        Body::Stream(_) => Err(mismatch()),
     }
 }
 

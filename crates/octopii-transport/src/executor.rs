@@ -3,8 +3,8 @@
 //! The compiler generates tokio's task code again for each type of future and of closure. The
 //! executor therefore boxes both, and their outputs too where it can.
 //!
-//! The body of an `async fn` is compiled in each crate that awaits it. If a plain `fn` returns the
-//! result of [`Executor::run`], the task is compiled only once, in its own crate.
+//! The body of an `async fn` is compiled in each crate that awaits it, unless it has the attribute
+//! `compile_once`. The same holds for a task that it starts.
 
 use std::any::Any;
 use std::future::Future;
@@ -73,11 +73,11 @@ impl Executor {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.clone().run_erased(future.map(erase).boxed())
+        self.clone().run_erased(future.map(erase).boxed()).map(|output| output.map(restore))
     }
 
-    async fn run_erased<T: 'static>(self, future: BoxFuture<'static, Erased>) -> Option<T> {
-        output(self.spawn_erased(future).await).map(restore)
+    async fn run_erased(self, future: BoxFuture<'static, Erased>) -> Option<Erased> {
+        output(self.spawn_erased(future).await)
     }
 
     fn spawn_erased(&self, future: BoxFuture<'static, Erased>) -> AbortOnDropHandle<Erased> {
@@ -94,20 +94,20 @@ impl Executor {
         T: Send + 'static,
         W: FnOnce() -> T + Send + 'static,
     {
-        self.blocking_erased(Box::new(|| erase(work())))
+        self.blocking_erased(Box::new(|| erase(work()))).map(restore)
     }
 
-    async fn blocking_erased<T: 'static>(&self, work: Work) -> T {
+    async fn blocking_erased(&self, work: Work) -> Erased {
         if self.blocking == Blocking::Inline {
-            return restore(work());
+            return work();
         }
         let work = Arc::new(Mutex::new(Some(work)));
         match output(self.spawn_work(Arc::clone(&work)).await) {
-            Some(output) => restore(output),
+            Some(output) => output,
             // The runtime is shutting down and never started the work. It drops this task too.
             None if self.is_own_task() => std::future::pending().await,
             // A caller on another executor would wait for ever.
-            None => restore(run_once(&work)),
+            None => run_once(&work),
         }
     }
 

@@ -91,8 +91,11 @@ impl WriteAheadLog {
     /// [`OpenError::Locked`] if the log is already open, [`OpenError::Damaged`] if acknowledged
     /// data is damaged. [`OpenError`] lists the other errors.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self, OpenError> {
+        Self::open_dir(dir.as_ref(), options)
+    }
+
+    fn open_dir(dir: &Path, options: Options) -> Result<Self, OpenError> {
         check(&options)?;
-        let dir = dir.as_ref();
         let vfs = Arc::clone(&options.vfs);
         create_dir_all_durable(&*vfs, dir).map_err(OpenError::io("create", dir))?;
         let dir = vfs.canonicalize(dir).map_err(OpenError::io("resolve", dir))?;

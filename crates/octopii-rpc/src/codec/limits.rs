@@ -30,27 +30,36 @@ impl Limits {
     /// result therefore depends neither on the thread nor on the build.
     #[inline]
     pub(crate) fn run<T>(self, work: impl Fn(Level<'_>) -> T) -> Result<T, Refusal> {
-        let attempt = || {
-            let usage = Usage {
-                depth: self.depth,
-                memory: Cell::new(self.memory),
-                refusal: Cell::new(None),
-            };
-            let result = work(Level { usage: &usage, depth: 0 });
-            // A type can ignore an error and continue with a default.
-            usage.refusal.get().map_or(Ok(result), Err)
-        };
-        match attempt() {
-            Err(Refusal::Stack) => on_larger_stacks(&attempt),
-            result => result,
-        }
+        let mut result = None;
+        self.run_erased(&mut |level| {
+            let made = work(level);
+            // A refused value can be deep, so it is dropped on the stack that has made it.
+            if level.usage.refusal.get().is_none() {
+                result = Some(made);
+            }
+        })?;
+        Ok(result.expect("an attempt without a refusal has a result"))
     }
-}
 
-#[cold]
-fn on_larger_stacks<T>(attempt: &dyn Fn() -> Result<T, Refusal>) -> Result<T, Refusal> {
-    let mut results = STACKS.into_iter().map(|size| stacker::grow(size, attempt));
-    results.find(|result| !matches!(result, Err(Refusal::Stack))).unwrap_or(Err(Refusal::Stack))
+    /// The part of [`run`](Self::run) that is the same for every type.
+    fn run_erased(self, work: &mut dyn FnMut(Level<'_>)) -> Result<(), Refusal> {
+        let mut outcome = self.attempt(work);
+        for size in STACKS {
+            if outcome != Err(Refusal::Stack) {
+                break;
+            }
+            outcome = stacker::grow(size, || self.attempt(work));
+        }
+        outcome
+    }
+
+    fn attempt(self, work: &mut dyn FnMut(Level<'_>)) -> Result<(), Refusal> {
+        let usage =
+            Usage { depth: self.depth, memory: Cell::new(self.memory), refusal: Cell::new(None) };
+        work(Level { usage: &usage, depth: 0 });
+        // A type can ignore an error and continue with a default.
+        usage.refusal.get().map_or(Ok(()), Err)
+    }
 }
 
 /// Reason why a value is refused.

@@ -134,8 +134,10 @@ pub fn salvage(
     out: impl AsRef<Path>,
     options: Options,
 ) -> Result<Salvage, SalvageError> {
-    let dir = dir.as_ref();
-    let out = out.as_ref();
+    salvage_log(dir.as_ref(), out.as_ref(), options)
+}
+
+fn salvage_log(dir: &Path, out: &Path, options: Options) -> Result<Salvage, SalvageError> {
     let vfs = Arc::clone(&options.vfs);
     if vfs.read_dir(out).is_ok_and(|names| !names.is_empty()) {
         return Err(SalvageError::NotEmpty { out: out.to_owned() });

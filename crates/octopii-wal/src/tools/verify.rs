@@ -44,7 +44,10 @@ pub struct Verification {
 /// Fails if files cannot be read, or if a later version wrote them. Damage is not an error; the
 /// result contains it.
 pub fn verify(dir: impl AsRef<Path>, vfs: &Arc<dyn Vfs>) -> Result<Verification, OpenError> {
-    let dir = dir.as_ref();
+    verify_log(dir.as_ref(), vfs)
+}
+
+fn verify_log(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Verification, OpenError> {
     let (tail, of_the_whole) = match inspect(dir, vfs) {
         Ok(inspection) => (inspection.tail, None),
         Err(OpenError::Damaged(damage)) => (Tail::Clean, Some(damage)),
