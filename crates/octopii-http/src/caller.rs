@@ -164,14 +164,14 @@ impl Caller {
     /// Returns the releases that the token can read.
     pub(crate) async fn releases(&self) -> Result<Vec<Release>, ApiError> {
         self.check_release(self.token.releases().next().unwrap_or_default())?;
-        let mut releases = Box::pin(self.app.node.releases().list()).await?;
+        let mut releases = self.app.node.releases().list().await?;
         releases.retain(|release| self.can_read_release(release.name()));
         Ok(releases)
     }
 
     pub(crate) async fn release(&self, name: &str) -> Result<Release, ApiError> {
         self.check_release(name)?;
-        Ok(Box::pin(self.app.node.releases().status(name)).await?)
+        Ok(self.app.node.releases().status(name).await?)
     }
 
     pub(crate) async fn open_version(

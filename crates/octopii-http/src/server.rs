@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime, RuntimeOptions};
+use octopii_macros::compile_once;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -45,6 +46,7 @@ impl HttpServer {
     /// Listens on [`HttpSettings::bind`]. Any address but loopback needs a certificate and a key.
     ///
     /// The server keeps a handle to the node. Shut the server down before the node.
+    #[compile_once]
     pub async fn start(node: &OctopiiNode, settings: &HttpSettings) -> Result<Self, HttpError> {
         let addr = settings.bind.ok_or(HttpError::NoAddress)?;
         let files = match (&settings.certificate, &settings.key) {
@@ -114,6 +116,7 @@ impl HttpServer {
 
     /// Reads certificate and key again, and uses them for new connections. After an error, the
     /// current ones stay in use.
+    #[compile_once]
     pub async fn reload_certificate(&self) -> Result<(), HttpError> {
         let shared = Arc::clone(&self.shared);
         self.shared

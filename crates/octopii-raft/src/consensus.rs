@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use octopii_macros::compile_once;
 use octopii_rpc::Server;
 use octopii_transfer::Transfer;
 use octopii_transport::{Address, Endpoint, Executor, NodeId};
@@ -194,6 +195,7 @@ impl Consensus {
 
     /// Commits an entry that changes nothing, to prove that the cluster accepts writes. The state
     /// machine does not see it. Fails like [`propose`](Self::propose).
+    #[compile_once]
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
         // The members take a command that is settled already for a copy.
         let id = ProposalId { client: 0, sequence: 0, settled: 1, seen: None };
@@ -234,6 +236,7 @@ impl Consensus {
 
     /// If the command `is_own`, this node sets its id when it enters the queue. Otherwise a client
     /// has numbered it.
+    #[compile_once]
     async fn submit(&self, command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
         self.check(&command, is_own)?;
         self.submit_unchecked(command, is_own).await
@@ -317,6 +320,7 @@ impl Consensus {
         Ok(self.inner.machine.applied().borrow().revision)
     }
 
+    #[compile_once]
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
         let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
         let query = |_permit, reply| Query { query, _permit, deadline, reply };
@@ -340,6 +344,7 @@ impl Consensus {
     /// Returns a backup with its revision. It contains every command that was acknowledged before
     /// this call. The node applies further commands meanwhile.
     /// [`stage_backup`](crate::stage_backup) restores it.
+    #[compile_once]
     pub async fn backup(
         &self,
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
@@ -358,6 +363,7 @@ impl Consensus {
 
     /// Returns whether this node has been removed from its cluster. If no leader sends to this
     /// node, asks the other members, which takes up to a second.
+    #[compile_once]
     pub async fn is_removed(&self) -> bool {
         let inner = Arc::clone(&self.inner);
         self.run(async move { inner.removal.check().await }).await.unwrap_or(false)
@@ -443,6 +449,7 @@ impl Consensus {
 
     /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if
     /// consensus has stopped.
+    #[compile_once]
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
         let consensus = self.clone();
         let found = self.run(async move {
@@ -472,6 +479,7 @@ impl Consensus {
     /// A leader first hands over to another voter, if the others are a majority. It waits for that
     /// election at most [`election_timeout_max`](RaftConfig::election_timeout_max), and never more
     /// than 2 s.
+    #[compile_once]
     pub async fn shutdown(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {

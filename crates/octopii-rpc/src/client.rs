@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_transport::{Connection, Endpoint, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,8 +38,9 @@ use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
 use self::typed::{CallTypes, TypedRequest};
 use self::unary::{Answered, Outbound};
+use crate::codec::Writable;
 use crate::evolution::MethodTypes;
-use crate::reflection::explore;
+use crate::reflection::{ProbeFn, explore};
 use crate::wire::body::Format;
 use crate::wire::body::ReaderId;
 use crate::{Code, CodecError, Encoding, Status};
@@ -145,13 +147,9 @@ impl Client {
     {
         let options = options.into();
         let encoding = options.encoding;
-        let encoded = encoding.encode(&request);
-        let typed = TypedRequest { value: &request, bincode: &encoded };
-        let types = CallTypes { request: Some(typed), response: explore::<Resp> };
-        let request = self.first_body(encoding, &encoded)?;
-        let types = self.checks(encoding).then_some(types);
-        let call = Outbound { servers: &addr.into(), method, request, types };
-        let Answered { body, reader, inquiry } = self.unary(call, options).await?;
+        let calling = self.call_erased(addr.into(), method, &request, explore::<Resp>, options);
+        let Answered { body, reader, inquiry } = calling.await?;
+
         let format = self.response_format(encoding, reader);
         let error = match format.decode(&body) {
             Ok(response) => return Ok(response),
@@ -160,6 +158,26 @@ impl Client {
         let Some(inquiry) = inquiry else { return Err(malformed(&error)) };
         let reduced = inquiry.reduce(body, error).await?;
         format.decode(&reduced).map_err(|error| malformed(&error))
+    }
+
+    /// Does the part of [`call`](Self::call) that is the same for all types.
+    #[compile_once]
+    async fn call_erased(
+        &self,
+        servers: Servers,
+        method: &str,
+        request: &(dyn Writable + Sync),
+        response: ProbeFn,
+        options: CallOptions,
+    ) -> Result<Answered, Status> {
+        let encoding = options.encoding;
+        let encoded = encoding.encode(request);
+        let typed = TypedRequest { value: request, bincode: &encoded };
+        let types = CallTypes { request: Some(typed), response };
+        let request = self.first_body(encoding, &encoded)?;
+        let types = self.checks(encoding).then_some(types);
+
+        self.unary(Outbound { servers: &servers, method, request, types }, options).await
     }
 
     /// Returns the body of a request before the check of its types. The check decides about a
@@ -186,8 +204,19 @@ impl Client {
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        let call = Outbound { servers: &addr.into(), method, request: &request, types: None };
-        Ok(self.unary(call, options.into()).await?.body)
+        self.call_servers(addr.into(), method, request, options.into()).await
+    }
+
+    #[compile_once]
+    async fn call_servers(
+        &self,
+        servers: Servers,
+        method: &str,
+        request: Bytes,
+        options: CallOptions,
+    ) -> Result<Bytes, Status> {
+        let call = Outbound { servers: &servers, method, request: &request, types: None };
+        Ok(self.unary(call, options).await?.body)
     }
 
     /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw).
@@ -199,7 +228,18 @@ impl Client {
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        let prepared = &self.prepare(method, options.into(), Progress::on_connection());
+        self.call_connection(connection, method, request, options.into()).await
+    }
+
+    #[compile_once]
+    async fn call_connection(
+        &self,
+        connection: &Connection,
+        method: &str,
+        request: Bytes,
+        options: CallOptions,
+    ) -> Result<Bytes, Status> {
+        let prepared = &self.prepare(method, options, Progress::on_connection());
         let attempt = Attempt { client: self, method, request: &request, prepared, types: None };
         prepared.within(self.endpoint.executor(), method, attempt.in_turn(connection, false)).await
     }

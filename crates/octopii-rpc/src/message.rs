@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_transport::{
     AcceptorTaken, Endpoint, Incoming, NodeId, PeerIdentity, Right, StreamError, StreamKind,
 };
@@ -130,6 +131,7 @@ impl Messenger {
     /// With [`Code::Unavailable`], the application has certainly not received the message. With
     /// [`Code::Unknown`] and [`Code::DeadlineExceeded`], it may have. Dropping the future withdraws
     /// a message that was not taken yet.
+    #[compile_once]
     pub async fn send(
         &self,
         addr: SocketAddr,

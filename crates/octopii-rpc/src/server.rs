@@ -9,6 +9,7 @@ pub(crate) mod local;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use octopii_transport::{Acceptor, AcceptorTaken, Endpoint, Executor, StreamKind};
 use tokio::task::AbortHandle;
 
@@ -159,6 +160,7 @@ impl Server {
     /// New calls fail with [`Code::Unavailable`](crate::Code) and
     /// [`Advice::Elsewhere`](crate::Advice). Cancel-safe, but dropping the future does not permit
     /// new calls again.
+    #[compile_once]
     pub async fn drain(&self, limit: Duration) -> usize {
         self.stop();
         // The return value shows whether the time was sufficient.

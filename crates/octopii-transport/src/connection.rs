@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::FutureExt;
+use octopii_macros::compile_once;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -258,7 +258,7 @@ impl Connection {
         first: &[u8],
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let (mut send, mut recv) = self.open_untyped(class).boxed().await?;
+        let (mut send, mut recv) = self.open_untyped(class).await?;
         self.set_kind(&mut send, &mut recv, kind);
         let mut head = BytesMut::with_capacity(1 + first.len());
         head.put_u8(kind as u8);
@@ -272,6 +272,7 @@ impl Connection {
     }
 
     /// Opens a stream within the share of its class, and writes nothing.
+    #[compile_once]
     pub(crate) async fn open_untyped(
         &self,
         class: Option<Class>,

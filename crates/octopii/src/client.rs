@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use octopii_macros::compile_once;
 use octopii_raft::internal::HttpToken;
 use octopii_raft::internal::watch::Feed;
 use octopii_raft::{KeyRange, KvReply, Proposer};
@@ -235,11 +236,13 @@ impl Client {
     /// After a command was dropped or has failed, a later command waits for the commands that began
     /// before the abandoned one. It waits at most 2 s or half of the timeout, and those commands
     /// can then fail with [`Code::Unknown`].
+    #[compile_once]
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
         self.propose_until(self.executor().deadline(self.timeout), command).await
     }
 
     /// Queries the replicated state machine, linearizably.
+    #[compile_once]
     pub async fn query(&self, query: Bytes) -> Result<Bytes, Status> {
         self.query_until(self.executor().deadline(self.timeout), query).await
     }
@@ -272,11 +275,17 @@ impl Client {
 
     /// Returns the state of one member and its view of the cluster.
     pub async fn status_of(&self, node: impl Into<Address>) -> Result<NodeStatus, Status> {
-        let body = self.ask_one(&node.into(), STATUS, Bincode::encode(&())?.into()).await?;
+        self.ask_status(&node.into()).await
+    }
+
+    #[compile_once]
+    async fn ask_status(&self, node: &Address) -> Result<NodeStatus, Status> {
+        let body = self.ask_one(node, STATUS, Bincode::encode(&())?.into()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
     /// Changes the membership. Requires the role `operator` or `member`.
+    #[compile_once]
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
         let body = Bincode::encode(change)?.into();
         let end = self.executor().deadline(self.timeout);
@@ -289,6 +298,7 @@ impl Client {
     /// Looks for a member that reaches a quorum, also behind a balancer. The next request goes
     /// there. Returns whether there is one.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn prefer_quorum(&self) -> bool {
         let search = (self.timeout / 3).min(QUORUM_SEARCH);
         self.find_quorum(self.executor().deadline(search)).await.is_ok()
@@ -296,6 +306,7 @@ impl Client {
 
     /// Creates a join token on the first node that issues certificates. Requires the role
     /// `operator`.
+    #[compile_once]
     pub async fn create_token(&self, request: &TokenRequest) -> Result<JoinToken, Status> {
         self.create_token_with(request, &Rights::default()).await
     }
@@ -303,6 +314,7 @@ impl Client {
     /// Like [`create_token`](Self::create_token), for a certificate with these rights. Only the
     /// role `client` can have limits. An issuing node before 0.1.2 refuses them with
     /// [`Code::Unimplemented`].
+    #[compile_once]
     pub async fn create_token_with(
         &self,
         request: &TokenRequest,
@@ -320,18 +332,21 @@ impl Client {
     }
 
     /// Returns the join tokens of the first node that issues certificates.
+    #[compile_once]
     pub async fn tokens(&self) -> Result<Vec<TokenSummary>, Status> {
         self.ask_typed(LIST_TOKENS, &(), RetryRule::ReadOnly).await
     }
 
     /// Revokes a join token by its short name. Returns whether the token existed. Requires the role
     /// `operator`.
+    #[compile_once]
     pub async fn revoke_token(&self, id: &str) -> Result<bool, Status> {
         self.ask_typed(REVOKE_TOKEN, &id, RetryRule::Idempotent).await
     }
 
     /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster receives
     /// only the hash of the secret. Requires the role `operator`.
+    #[compile_once]
     pub async fn create_http_token(
         &self,
         request: &HttpTokenRequest,
@@ -342,12 +357,14 @@ impl Client {
     }
 
     /// Returns the tokens of the HTTP gateway, also expired ones. Requires the role `operator`.
+    #[compile_once]
     pub async fn http_tokens(&self) -> Result<Vec<HttpToken>, Status> {
         self.ask_typed(http_tokens::LIST, &(), RetryRule::ReadOnly).await
     }
 
     /// Revokes the HTTP token with this id. Returns whether it existed. Requires the role
     /// `operator`.
+    #[compile_once]
     pub async fn revoke_http_token(&self, id: u64) -> Result<bool, Status> {
         self.ask_typed(http_tokens::REVOKE, &id, RetryRule::OnlyIfNotExecuted).await
     }
@@ -361,6 +378,7 @@ impl Client {
     /// [`Code::Unavailable`] means that this call has revoked nothing. [`Code::Unknown`] and
     /// [`Code::DeadlineExceeded`] mean that the revocation may have been made. It is safe to repeat
     /// the call.
+    #[compile_once]
     pub async fn revoke(&self, request: &RevokeRequest) -> Result<(), Status> {
         self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
     }
@@ -368,6 +386,7 @@ impl Client {
     /// Gives a signed revocation to a receiver or a share of any role. Refuses a node of a cluster,
     /// where a revocation can end the quorum.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn revoke_at(&self, peer: &Address, request: &RevokeRequest) -> Result<(), Status> {
         let status: NodeStatus = self.rpc.call(peer.clone(), STATUS, &(), self.timeout).await?;
         if !status.members.is_empty() {
@@ -378,23 +397,27 @@ impl Client {
     }
 
     /// Returns the revocations that are in force and durable on the first node that answers.
+    #[compile_once]
     pub async fn revoked(&self) -> Result<Vec<RevokedSummary>, Status> {
         self.ask_typed(LIST_REVOKED, &(), RetryRule::ReadOnly).await
     }
 
     /// Returns the certificates that the first issuing node has issued: those of `node`, or all of
     /// them.
+    #[compile_once]
     pub async fn issued(&self, node: Option<NodeId>) -> Result<IssuedList, Status> {
         self.ask_typed(LIST_ISSUED, &node, RetryRule::ReadOnly).await
     }
 
     /// Returns the rights of those [issued](Self::issued) certificates that have limits, by their
     /// hash.
+    #[compile_once]
     pub async fn issued_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
         self.ask_rights(ISSUED_RIGHTS).await
     }
 
     /// Returns the rights of those [tokens](Self::tokens) that have limits, by their short name.
+    #[compile_once]
     pub async fn token_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
         self.ask_rights(TOKEN_RIGHTS).await
     }
@@ -421,7 +444,15 @@ impl Client {
         node: impl Into<Address>,
         issuer: Option<Address>,
     ) -> Result<String, Status> {
-        let node = node.into();
+        self.ask_to_rotate(node.into(), issuer).await
+    }
+
+    #[compile_once]
+    async fn ask_to_rotate(
+        &self,
+        node: Address,
+        issuer: Option<Address>,
+    ) -> Result<String, Status> {
         let end = self.executor().deadline(self.timeout);
         let connected = self.executor().timeout(self.timeout, self.endpoint.connect(&node)).await;
         let unreachable = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested();
@@ -464,6 +495,7 @@ impl Client {
     /// Closes the connections of this client, and ends its calls, watches and renewals. Idempotent.
     /// A dropped wait for a lock, or a lock that is [released on
     /// drop](crate::kv::Lock::release_on_drop), first gets up to a second.
+    #[compile_once]
     pub async fn close(&self) {
         self.executor().timeout(CLOSE_DELAY, self.closing.closed()).await;
         self.is_closed.send_replace(true);
@@ -585,6 +617,7 @@ impl Client {
     }
 
     /// Sends a request that changes nothing to one node only.
+    #[compile_once]
     pub(crate) async fn ask_one(
         &self,
         node: &Address,

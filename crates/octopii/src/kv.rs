@@ -26,6 +26,7 @@ mod transaction;
 mod watch;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 pub use octopii_raft::internal::TokenRefusal;
 pub use octopii_raft::internal::watch::WatchStats;
 pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
@@ -160,6 +161,7 @@ impl Kv {
         }
     }
 
+    #[compile_once]
     async fn propose(&self, command: &KvCommand) -> Result<KvReply, Status> {
         decode(&self.propose_encoded(command.encode()).await?)
     }
@@ -179,6 +181,7 @@ impl Kv {
         }
     }
 
+    #[compile_once]
     async fn query(&self, query: &KvQuery) -> Result<KvReply, Status> {
         self.query_encoded(query.encode()).await
     }

@@ -30,6 +30,7 @@ pub use octopii_transfer::{RunningTransfer, TransferStats, TransferTotals};
 pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
 
 use futures_util::future::join;
+use octopii_macros::compile_once;
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
 use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
 use octopii_wal::Stats as LogStats;
@@ -142,6 +143,7 @@ pub enum NotReady {
 impl OctopiiNode {
     /// Returns the figures of this node. Sends no requests, and waits at most a second for the
     /// disk. Cancel-safe.
+    #[compile_once]
     pub async fn metrics(&self) -> Metrics {
         let parts = &self.parts;
         let disk = self.disk_metrics().await;
@@ -199,6 +201,7 @@ impl OctopiiNode {
     /// read, which takes at most `limit`. Cancel-safe.
     ///
     /// A node with a full disk is ready, because it still serves reads and deletions.
+    #[compile_once]
     pub async fn check_ready(&self, limit: Duration) -> Result<(), NotReady> {
         if self.parts.server.is_draining() {
             return Err(NotReady::ShuttingDown);

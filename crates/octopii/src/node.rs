@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_raft::internal::watch::{Feed, Publisher};
 use octopii_raft::{
     BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus,
@@ -176,6 +177,7 @@ impl OctopiiNode {
     /// connections continue. The old certificate remains valid until it is revoked.
     ///
     /// If the future is dropped, the change either completes or does not happen.
+    #[compile_once]
     pub async fn rotate_identity(
         &self,
         issuer: Option<Address>,
@@ -226,6 +228,7 @@ impl OctopiiNode {
     ///
     /// Does not change the membership of consensus; see [`remove_member`](Self::remove_member).
     /// Dropping the future does not cancel the revocation.
+    #[compile_once]
     pub async fn revoke(&self, revocation: &Revocation) -> Result<(), RevokeError> {
         self.parts.endpoint.revoke(revocation).await
     }
@@ -238,6 +241,7 @@ impl OctopiiNode {
     /// Reads this node's identity from its file again, and uses it for new connections. Returns
     /// whether it has changed. If the future is dropped, the node uses either identity: call this
     /// again.
+    #[compile_once]
     pub async fn reload_identity(&self) -> Result<bool, RotateError> {
         self.parts.rotation.reload().await
     }
@@ -357,6 +361,7 @@ impl OctopiiNode {
     /// handler of this node can therefore call it. Step 1 then waits for that handler and
     /// interrupts it, so its caller gets no answer. To answer, let the handler spawn the shutdown
     /// on the [`executor`](Self::executor).
+    #[compile_once]
     pub async fn shutdown(&self) {
         let node = self.clone();
         let stopping = async move {

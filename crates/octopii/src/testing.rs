@@ -7,6 +7,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use tempfile::TempDir;
 
 use crate::replicated::Replica;
@@ -76,6 +77,7 @@ pub struct Cluster {
 /// })
 /// # }
 /// ```
+#[compile_once]
 pub async fn cluster(count: usize, runtime: &OctopiiRuntime) -> Result<Cluster, StartError> {
     let configs = configs(count);
     let mut nodes = Vec::with_capacity(count);

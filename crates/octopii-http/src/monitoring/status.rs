@@ -12,8 +12,7 @@ use futures_util::future::{join, join_all};
 use octopii::internal::{Report, Survey, Verdict};
 use octopii::metrics::{ConsensusMetrics, Event, Histogram, ReleaseMetrics, RunningTransfer};
 use octopii::raft::NodeStatus;
-use octopii::{Address, NodeId, OctopiiNode};
-use serde::de::DeserializeOwned;
+use octopii::{Address, NodeId, OctopiiNode, Peer, Status};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -41,8 +40,8 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
         let id = member.id;
         let addr = &member.addr;
         let (status, report) = join(
-            ask::<NodeStatus>(node, id, addr, "octopii.status"),
-            ask::<Report>(node, id, addr, "octopii.health"),
+            ask(node, id, addr, Peer::member_status),
+            ask(node, id, addr, Peer::member_report),
         )
         .await;
         (status.filter(|it| it.node_id == id), report.filter(|it| it.node_id == id))
@@ -80,11 +79,11 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
 }
 
 /// Returns the answer of another member, or `None` if it does not answer in time.
-async fn ask<T: DeserializeOwned + Send + 'static>(
+async fn ask<T>(
     node: &OctopiiNode,
     id: NodeId,
     addr: &Address,
-    method: &str,
+    question: impl AsyncFnOnce(&Peer, Duration) -> Result<T, Status>,
 ) -> Option<T> {
     let round_trip = node
         .connections()
@@ -95,7 +94,7 @@ async fn ask<T: DeserializeOwned + Send + 'static>(
     let limit = MEMBER_TIMEOUT + 2 * round_trip.unwrap_or_default();
     let asking = async {
         let peer = node.connect(addr.clone()).await.ok()?;
-        peer.call::<_, T>(method, &(), limit).await.ok()
+        question(&peer, limit).await.ok()
     };
     timeout(limit, asking).await.ok()?
 }

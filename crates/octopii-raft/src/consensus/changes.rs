@@ -1,5 +1,6 @@
 //! Changes of the members and of the leader.
 
+use octopii_macros::compile_once;
 use octopii_transport::{Address, NodeId};
 
 use super::Consensus;
@@ -68,6 +69,7 @@ impl Consensus {
         self.change(Change::TransferLeader { to }).await
     }
 
+    #[compile_once]
     async fn change(&self, change: Change) -> Result<(), ConsensusError> {
         let node_id = self.inner.node_id;
         let removes_this_node = matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == node_id);

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 
 use super::{Consensus, SHUTTING_DOWN};
 use crate::error::ConsensusError;
@@ -17,6 +18,7 @@ impl Consensus {
     /// Returns the index of a committed entry, or `None` if the cluster version is too low to use
     /// it. Unless the entry `is_confirmed` by a majority, it can be of any age.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn position(&self, is_confirmed: bool) -> Result<Option<u64>, ConsensusError> {
         let inner = Arc::clone(&self.inner);
         let mut index = self.inner.leader.known_commit();
@@ -47,6 +49,7 @@ impl Consensus {
     /// position before it sent any copy. The inner result is in the log, so it holds for all
     /// copies. An outer error says nothing about the others.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn propose_after(
         &self,
         seen: u64,
@@ -57,6 +60,7 @@ impl Consensus {
 
     /// Like [`propose_after`](Self::propose_after), for the typed command of a client.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn propose_typed_after(
         &self,
         seen: Option<u64>,

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use octopii_macros::compile_once;
 use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -95,6 +96,7 @@ impl Consensus {
     /// After [`check_commit`](Self::check_commit), the result also shows which members still store
     /// entries.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn survey(&self) -> Result<Survey, ConsensusError> {
         let inner = Arc::clone(&self.inner);
         let surveyed = self.run(async move {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Consensus, Inner, SHUTTING_DOWN};
@@ -19,6 +20,7 @@ impl Consensus {
     ///
     /// Succeeds if the cluster then uses the newest formats and types of this program. Otherwise,
     /// returns [`ConsensusError::Refused`] with a member that lacks them or does not answer.
+    #[compile_once]
     pub async fn upgrade(&self) -> Result<(), ConsensusError> {
         let inner = Arc::clone(&self.inner);
         let upgraded = self.run(async move {
@@ -41,6 +43,7 @@ impl Consensus {
     /// Proposes a command that the [`TypedMachine`](crate::internal::TypedMachine) has encoded for
     /// the agreed types.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn propose_typed(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
         self.submit(
             Command { is_typed: true, ..Command::new(ProposalId::default(), command) },

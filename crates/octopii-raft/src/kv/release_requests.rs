@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use octopii_macros::compile_once;
 use octopii_vfs::RealVfs;
 use octopii_wal::WriteAheadLog;
 use tokio::sync::watch;
@@ -47,6 +48,7 @@ impl Consensus {
 
     /// Applies a change to the release `name`, and returns its revision. Beside members of 0.1.2,
     /// the change takes the form that they know, if it has one.
+    #[compile_once]
     pub async fn change_release(&self, name: &str, change: Change) -> Result<u64, ConsensusError> {
         self.require_releases()?;
         self.require_version(version::FOURTH, "releases need 0.1.2").await?;
@@ -65,6 +67,7 @@ impl Consensus {
 
     /// Returns the revision of this node with its record for `name`, or with all records. They can
     /// be outdated.
+    #[compile_once]
     pub async fn stored_releases(
         &self,
         name: Option<&str>,
@@ -80,6 +83,7 @@ impl Consensus {
 
     /// Returns the release `name` or all releases from one state of this node, which can be
     /// outdated.
+    #[compile_once]
     pub async fn stored_details(
         &self,
         name: Option<&str>,

@@ -7,6 +7,8 @@
 
 use std::io;
 
+use octopii_macros::compile_once;
+
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
 use crate::kv::access::owners::{self, Owner};
@@ -29,6 +31,7 @@ impl Consensus {
     }
 
     /// With an `owner`, renews only its leases.
+    #[compile_once]
     pub(super) async fn renew_leases_of(
         &self,
         owner: Option<Owner>,

@@ -6,6 +6,7 @@ pub(super) mod guard;
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes};
+use octopii_macros::compile_once;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::Digest;
 use octopii_transport::{NodeId, Right, Rights};
@@ -64,6 +65,7 @@ impl StoreCaller {
 
     /// Checks a command, and returns what to propose for it. Pass the reply to
     /// [`reply`](Self::reply).
+    #[compile_once]
     pub async fn command(&self, command: Bytes) -> Result<Bytes, Status> {
         self.rights.check(Right::Write)?;
         if !self.has_prefixes()? && !self.owns_leases() {
@@ -89,6 +91,7 @@ impl StoreCaller {
     }
 
     /// Like [`command`](Self::command), for a command that a client has numbered.
+    #[compile_once]
     pub async fn numbered(&self, numbered: Bytes) -> Result<Bytes, Status> {
         if !self.rights.is_limited() {
             return Ok(numbered);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use octopii_macros::compile_once;
 
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
@@ -71,6 +72,7 @@ impl Consensus {
 
     /// Like [`list_keys`](Self::list_keys), but reads at most `limit` keys.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn list_first_keys(
         &self,
         keys: KeyRange,
@@ -97,6 +99,7 @@ impl Consensus {
     ///
     /// The node keeps nothing for a watcher between two calls, so a slow one costs the others
     /// nothing.
+    #[compile_once]
     pub async fn watch_keys(
         &self,
         keys: &KeyRange,

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_vfs::Vfs;
 use serde::de::DeserializeOwned;
 
@@ -48,6 +49,7 @@ impl Consensus {
     /// Safe to repeat.
     ///
     /// Fails with [`ConsensusError::Refused`] if a member runs 0.1.0.
+    #[compile_once]
     pub async fn create_http_token(
         &self,
         token: HttpToken,
@@ -63,11 +65,13 @@ impl Consensus {
     }
 
     /// Removes the token with this id, and returns whether it existed.
+    #[compile_once]
     pub async fn revoke_http_token(&self, id: u64) -> Result<bool, ConsensusError> {
         self.propose_access(&AccessCommand::Revoke(id)).await
     }
 
     /// Returns all tokens, linearizably.
+    #[compile_once]
     pub async fn http_tokens(&self) -> Result<Vec<HttpToken>, ConsensusError> {
         self.current_revision().await?;
         self.stored_http_tokens().await
@@ -75,12 +79,14 @@ impl Consensus {
 
     /// Returns all tokens from the state of this node, which can be outdated.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn stored_http_tokens(&self) -> Result<Vec<HttpToken>, ConsensusError> {
         self.read_access(tokens::list).await
     }
 
     /// Returns the token with this hash from the state of this node, which can be outdated. The
     /// token may have expired.
+    #[compile_once]
     pub async fn find_http_token(
         &self,
         hash: [u8; 32],
@@ -93,6 +99,7 @@ impl Consensus {
 
     /// Returns the id of the token that owns a lease, from the state of this node. The owner never
     /// changes.
+    #[compile_once]
     pub async fn lease_owner(&self, lease: u64) -> Result<Option<u64>, ConsensusError> {
         self.require_store()?;
         let owner =
@@ -105,6 +112,7 @@ impl Consensus {
     ///
     /// For at least five minutes, a command with the same `idempotency` returns the same reply and
     /// changes nothing.
+    #[compile_once]
     pub async fn propose_for_token(
         &self,
         token: u64,

@@ -56,9 +56,7 @@ impl Attempt<'_> {
     ) -> Result<(Connection, Option<Arc<Agreement>>, Option<Bytes>), Status> {
         let endpoint = &self.client.endpoint;
         let connected = match endpoint.connect(addr).await {
-            Ok(doubted) if self.avoids(&doubted) => {
-                endpoint.resolve_doubt(&doubted, addr).boxed().await
-            }
+            Ok(doubted) if self.avoids(&doubted) => endpoint.resolve_doubt(&doubted, addr).await,
             connected => connected,
         };
         let connection = connected.map_err(|error| dial_status(endpoint, &error))?;

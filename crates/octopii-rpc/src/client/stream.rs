@@ -9,6 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
+use octopii_macros::compile_once;
 use octopii_transport::{Executor, SendStream, StreamError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +22,8 @@ use super::open::Opened;
 use super::typed::{Agreement, CallTypes, TypedRequest};
 use super::unary::Outbound;
 use super::{CallOptions, Client, malformed};
-use crate::reflection::explore;
+use crate::codec::Writable;
+use crate::reflection::{ProbeFn, explore};
 use crate::wire::INLINE;
 use crate::wire::body::Format;
 use crate::{Code, Encoding, Shape, Status};
@@ -46,22 +48,9 @@ impl Client {
         Req: Serialize + Sync + ?Sized,
         Resp: DeserializeOwned,
     {
-        let options = options.into();
-        let encoded = options.encoding.encode(&request);
-        let body = self.first_body(options.encoding, &encoded)?;
-        let typed = TypedRequest { value: &request, bincode: &encoded };
-        let (mut sender, responses) = self
-            .open_typed::<(), Resp>(
-                addr.into(),
-                method,
-                Shape::ServerStream,
-                body,
-                options,
-                Some(typed),
-            )
-            .await?;
-        sender.inner.end();
-        Ok(responses)
+        let opening =
+            self.open_server_stream(addr.into(), method, &request, explore::<Resp>, options.into());
+        Ok(opening.await?.decoding())
     }
 
     /// Calls a method with a stream of requests and one response. Dropping the future cancels the
@@ -76,16 +65,8 @@ impl Client {
         Req: Serialize + Sync,
         Resp: DeserializeOwned,
     {
-        let (sender, responses) = self
-            .open_typed(
-                addr.into(),
-                method,
-                Shape::ClientStream,
-                &Bytes::new(),
-                options.into(),
-                None,
-            )
-            .await?;
+        let (sender, responses) =
+            self.open_typed(addr.into(), method, Shape::ClientStream, options.into()).await?;
         Ok(Upload { sender, responses })
     }
 
@@ -103,46 +84,72 @@ impl Client {
         Req: Serialize + Sync,
         Resp: DeserializeOwned,
     {
-        self.open_typed(
-            addr.into(),
-            method,
-            Shape::Bidirectional,
-            &Bytes::new(),
-            options.into(),
-            None,
-        )
-        .await
+        self.open_typed(addr.into(), method, Shape::Bidirectional, options.into()).await
     }
 
+    #[compile_once]
+    async fn open_server_stream(
+        &self,
+        servers: Servers,
+        method: &str,
+        request: &(dyn Writable + Sync),
+        response: ProbeFn,
+        options: CallOptions,
+    ) -> Result<RawResponses, Status> {
+        let encoded = options.encoding.encode(request);
+        let body = self.first_body(options.encoding, &encoded)?;
+        let typed = TypedRequest { value: request, bincode: &encoded };
+        let types = CallTypes { request: Some(typed), response };
+
+        let opening = self.open_halves(servers, method, Shape::ServerStream, body, types, options);
+        let (mut sender, responses) = opening.await?;
+        sender.end();
+        Ok(responses)
+    }
+
+    /// Opens a call with a stream of requests.
     async fn open_typed<Req, Resp: DeserializeOwned>(
         &self,
         servers: Servers,
         method: &str,
         shape: Shape,
-        body: &Bytes,
         options: CallOptions,
-        request: Option<TypedRequest<'_>>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status> {
+        let types = CallTypes { request: None, response: explore::<Resp> };
+        let (sender, responses) =
+            self.open_halves(servers, method, shape, &Bytes::new(), types, options).await?;
+        Ok((Sender { inner: sender, encoded: PhantomData }, responses.decoding()))
+    }
+
+    #[compile_once]
+    async fn open_halves(
+        &self,
+        servers: Servers,
+        method: &str,
+        shape: Shape,
+        body: &Bytes,
+        types: CallTypes<'_>,
+        options: CallOptions,
+    ) -> Result<(RawSender, RawResponses), Status> {
         let encoding = options.encoding;
-        let types =
-            self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
+        let types = self.checks(encoding).then_some(types);
         let call = Outbound { servers: &servers, method, request: body, types };
         let Opened { send, responses, end, lease, agreement, inquiry } =
             self.open_raw(call, shape, options).await?;
-        let executor = self.endpoint.executor().clone();
-        let sender =
-            RawSender { send, batch: BytesMut::new(), broken: false, executor, end, lease };
+
         let reader = agreement.as_ref().and_then(|agreement| agreement.reader);
-        Ok((
-            Sender { inner: sender, agreement, encoding, encoded: PhantomData },
-            Responses {
-                inner: responses,
-                format: self.response_format(encoding, reader),
-                inquiry,
-                reducing: None,
-                decoded: PhantomData,
-            },
-        ))
+        let sender = RawSender {
+            send,
+            agreement,
+            encoding,
+            batch: BytesMut::new(),
+            broken: false,
+            executor: self.endpoint.executor().clone(),
+            end,
+            lease,
+        };
+        let format = self.response_format(encoding, reader);
+        Ok((sender, RawResponses { bodies: responses, format, inquiry, reducing: None }))
     }
 }
 
@@ -155,11 +162,7 @@ impl Client {
 /// Unread responses stay in the flow-control windows of the connection, so a slow reader slows the
 /// handler down.
 pub struct Responses<T> {
-    inner: BoxStream<'static, Result<Bytes, Status>>,
-    format: Format,
-    inquiry: Option<Box<Inquiry>>,
-    /// The inquiry about the next response.
-    reducing: Option<BoxFuture<'static, Result<Bytes, Status>>>,
+    inner: RawResponses,
     decoded: PhantomData<fn() -> T>,
 }
 
@@ -183,20 +186,21 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
         mut self: Pin<&mut Self>,
         cx: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<T, Status>>> {
+        let raw = &mut self.inner;
         loop {
-            if let Some(reducing) = &mut self.reducing {
+            if let Some(reducing) = &mut raw.reducing {
                 let reduced = ready!(reducing.as_mut().poll(cx));
-                self.reducing = None;
+                raw.reducing = None;
                 return Poll::Ready(Some(
-                    self.format.decode(&reduced?).map_err(|error| malformed(&error)),
+                    raw.format.decode(&reduced?).map_err(|error| malformed(&error)),
                 ));
             }
-            let Some(body) = ready!(self.inner.poll_next_unpin(cx)?) else {
+            let Some(body) = ready!(raw.bodies.poll_next_unpin(cx)?) else {
                 return Poll::Ready(None);
             };
-            match (self.format.decode(&body), &self.inquiry) {
+            match (raw.format.decode(&body), &raw.inquiry) {
                 (Err(error), Some(inquiry)) => {
-                    self.reducing = Some(inquiry.clone().reduce(body, error));
+                    raw.reducing = Some(inquiry.clone().reduce(body, error));
                 }
                 (decoded, _) => {
                     return Poll::Ready(Some(decoded.map_err(|error| malformed(&error))));
@@ -212,9 +216,6 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
 /// stream that looks complete.
 pub struct Sender<T> {
     inner: RawSender,
-    /// `None` if the requests need no check.
-    agreement: Option<Arc<Agreement>>,
-    encoding: Encoding,
     encoded: PhantomData<fn(T)>,
 }
 
@@ -241,11 +242,7 @@ impl<T: Serialize> Sender<T> {
     /// [`send`](Self::send). [`flush`](Self::flush) and [`finish`](Self::finish) send the buffered
     /// requests.
     pub async fn feed(&mut self, request: &T) -> Result<(), Status> {
-        let encoded = self.encoding.encode(request);
-        let body = match &self.agreement {
-            Some(terms) if terms.needs_names(request, &encoded)? => terms.named(request)?,
-            _ => encoded?,
-        };
+        let body = self.inner.encode(request)?;
         self.inner.feed(body).await
     }
 
@@ -303,11 +300,28 @@ impl<Req: Serialize, Resp: DeserializeOwned> Upload<Req, Resp> {
     }
 }
 
+struct RawResponses {
+    bodies: BoxStream<'static, Result<Bytes, Status>>,
+    format: Format,
+    inquiry: Option<Box<Inquiry>>,
+    /// The inquiry about the next response.
+    reducing: Option<BoxFuture<'static, Result<Bytes, Status>>>,
+}
+
+impl RawResponses {
+    fn decoding<T>(self) -> Responses<T> {
+        Responses { inner: self, decoded: PhantomData }
+    }
+}
+
 /// Number of buffered bytes at which small requests are written.
 const BATCH: usize = 32 << 10;
 
 struct RawSender {
     send: SendStream,
+    /// `None` if the requests need no check.
+    agreement: Option<Arc<Agreement>>,
+    encoding: Encoding,
     batch: BytesMut,
     /// A write may be incomplete. Nothing may follow it, and above all not the regular end of the
     /// stream.
@@ -318,6 +332,14 @@ struct RawSender {
 }
 
 impl RawSender {
+    fn encode(&self, request: &dyn Writable) -> Result<Bytes, Status> {
+        let encoded = self.encoding.encode(request);
+        match &self.agreement {
+            Some(terms) if terms.needs_names(request, &encoded)? => terms.named(request),
+            _ => Ok(encoded?),
+        }
+    }
+
     async fn feed(&mut self, body: Bytes) -> Result<(), Status> {
         let len = u32::try_from(body.len()).map_err(|_| {
             Status::new(Code::InvalidArgument, "a request has at most 4 GiB; send it as a chunk")
@@ -348,6 +370,7 @@ impl RawSender {
     }
 
     /// Writes the buffered requests, and then `behind`.
+    #[compile_once]
     async fn write(&mut self, behind: Bytes) -> Result<(), Status> {
         let mut parts = [self.batch.split().freeze(), behind];
         let left = self.end.saturating_duration_since(self.executor.now());

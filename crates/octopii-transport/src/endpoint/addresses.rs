@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use octopii_macros::compile_once;
+
 use super::Endpoint;
 use crate::pool::Dialer;
 use crate::socket::tunnels::is_carried;
@@ -41,6 +43,7 @@ impl Endpoint {
     /// [`connect`](Self::connect) now leads to one. Streams on `asked` continue. Dropping the
     /// future ends the search.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn find_other(&self, asked: &Connection) -> bool {
         let shared = Arc::clone(&self.shared);
         let asked = asked.clone();

@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use octopii_macros::compile_once;
+
 use super::Endpoint;
 use crate::{Address, ConnectError, Connection};
 
@@ -20,6 +22,7 @@ impl Endpoint {
     /// Waits until the peer of a connection [in doubt](Connection::is_in_doubt) answers there, or
     /// `address` accepts a new connection. Concurrent callers dial one at a time. Cancel-safe.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn resolve_doubt(
         &self,
         doubted: &Connection,

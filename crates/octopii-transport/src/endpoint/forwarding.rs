@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, select};
+use octopii_macros::compile_once;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 
@@ -43,6 +44,7 @@ impl Endpoint {
     /// Connects to the member `node` at its `address`, or else [through](Self::connect_through) the
     /// member at `via`. If both fail, returns the error of the address. Cancel-safe.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn connect_either_way(
         &self,
         via: &Address,

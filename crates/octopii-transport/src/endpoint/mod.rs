@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -255,8 +256,7 @@ impl Endpoint {
         if let Some(connection) = self.shared.pool.live(addr) {
             return Ok(connection);
         }
-        let shared = Arc::clone(&self.shared);
-        self.dial(Box::pin(async move { shared.pool.connect(&shared, addr).await })).await
+        self.connect_ip(addr).await
     }
 
     /// Returns the addresses that [`connect`](Self::connect) would try, in its order. There is at
@@ -268,6 +268,7 @@ impl Endpoint {
 
     /// Like [`resolve`](Self::resolve), for a caller that can use more addresses.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn resolve_up_to(
         &self,
         limit: usize,
@@ -303,7 +304,11 @@ impl Endpoint {
     /// Streams on the old connection continue. There is no backoff, so the caller must limit its
     /// rate. Dropping the future ends the dial.
     pub async fn reconnect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
-        let address = address.into();
+        self.redial(address.into()).await
+    }
+
+    #[compile_once]
+    async fn redial(&self, address: Address) -> Result<Connection, ConnectError> {
         let shared = Arc::clone(&self.shared);
         let redial = async move {
             match address.ip() {
@@ -344,6 +349,13 @@ impl Endpoint {
         self.shared.pool.get_unchecked(addr)
     }
 
+    #[compile_once]
+    async fn connect_ip(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
+        let shared = Arc::clone(&self.shared);
+        self.dial(Box::pin(async move { shared.pool.connect(&shared, addr).await })).await
+    }
+
+    #[compile_once]
     async fn connect_host(
         &self,
         address: Address,
@@ -468,6 +480,7 @@ impl Endpoint {
     ///
     /// On success, the new revocations are in force and stored. Does nothing if this endpoint does
     /// not trust `authority`.
+    #[compile_once]
     pub async fn sign_again(
         &self,
         authority: &ClusterAuthority,
@@ -486,6 +499,7 @@ impl Endpoint {
         if again.is_empty() { Ok(()) } else { self.put_in_force(again).await }
     }
 
+    #[compile_once]
     async fn put_in_force(&self, revocations: Vec<Revocation>) -> Result<(), RevokeError> {
         let shared = Arc::clone(&self.shared);
         let revoking = async move {
@@ -585,6 +599,7 @@ impl Endpoint {
     /// Waits until every peer has confirmed the end of its connection, but at most `limit`, or
     /// 50 ms if `limit` is shorter. A peer that does not receive the last packet notices the end at
     /// its own idle timeout. Idempotent: later calls return at once.
+    #[compile_once]
     pub async fn close(&self, limit: Duration) {
         let shared = Arc::clone(&self.shared);
         let closing = async move {

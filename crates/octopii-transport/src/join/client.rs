@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use octopii_macros::compile_once;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -114,6 +115,7 @@ pub async fn join(
 }
 
 /// Like [`join()`], with a choice of the transport.
+#[compile_once]
 pub async fn join_over(
     transport: Transport,
     executor: &Executor,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -27,6 +28,7 @@ pub async fn join_with_ticket(
 }
 
 /// Like [`join_with_ticket`], with a choice of the transport.
+#[compile_once]
 pub async fn join_with_ticket_over(
     transport: Transport,
     executor: &Executor,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
+use octopii_macros::compile_once;
 use octopii_rpc::Advice;
 use octopii_rpc::internal::{caller_revoked, is_caller_revoked};
 use octopii_rpc::{Code, Status};
@@ -84,6 +85,7 @@ impl Client {
     /// Returns why the nodes refuse the certificate of this client, if none accepts it. Only for a
     /// message, because any peer can claim that. Takes up to 3 s.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn refusal(&self) -> Option<String> {
         // After failed dials, the next one waits up to 2 s.
         let mut connections =
@@ -195,7 +197,7 @@ impl Client {
         let may_repeat = is_harmless || rule != RetryRule::OnlyIfNotExecuted;
         match self.successor(connection) {
             Some(next) if may_repeat => {
-                let second = Box::pin(self.rpc.call_on(&next, method, body, left())).await;
+                let second = self.rpc.call_on(&next, method, body, left()).await;
                 if is_harmless { second } else { second.or(first) }
             }
             _ => first,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use octopii_macros::compile_once;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::Connection;
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ const SEARCH: Duration = Duration::from_secs(3);
 impl Client {
     /// Returns the members, according to the first node that answers.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn members(&self) -> Result<Vec<Member>, Status> {
         self.members_until(self.executor().deadline(self.timeout)).await
     }
@@ -27,6 +29,7 @@ impl Client {
     /// Connects to a member, and returns the address for calls. If the address of the member is out
     /// of reach, the node that has answered last forwards the connection.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn reach(&self, member: &Member) -> Result<SocketAddr, Status> {
         let connected =
             self.executor().timeout(self.timeout, Box::pin(self.connect_member(member))).await;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use octopii_macros::compile_once;
 use octopii_raft::internal::{HttpToken, staged_http_tokens, surviving_releases};
 use octopii_raft::{BackupVerifier, SnapshotError, Survivor, stage_backup};
 use octopii_rpc::{Code, Status};
@@ -37,6 +38,7 @@ impl Backup {
 
     /// Returns the next part. `None` means that the backup is complete, and that its checksum
     /// matches. Cancel-safe.
+    #[compile_once]
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let part = self.parts.next().await.transpose()?;
         match &part {
@@ -60,6 +62,7 @@ impl Backup {
 impl OctopiiNode {
     /// Starts a backup of the replicated state. The cluster continues to work meanwhile.
     /// Cancel-safe.
+    #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
         let read = convert(self.consensus().map_err(nested_query_status)?.backup().await)?;
         Ok(Backup::new(keep_alive(Box::new(self.parts.runtime.clone()), read)))
@@ -69,6 +72,7 @@ impl OctopiiNode {
 impl Client {
     /// Starts a backup of the replicated state. Requires the role `operator` or `member`.
     /// Cancel-safe.
+    #[compile_once]
     pub async fn backup(&self) -> Result<Backup, Status> {
         self.long_read(BACKUP, &()).await.map(Backup::new)
     }

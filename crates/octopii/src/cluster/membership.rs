@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_raft::ConsensusError;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
@@ -29,6 +30,7 @@ impl OctopiiNode {
     ///
     /// The members store the [advertised](crate::Settings::advertise) address of the node, or else
     /// the IP address that it calls from.
+    #[compile_once]
     pub async fn join_cluster(
         &self,
         members: &[Address],

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use octopii_macros::compile_once;
 use octopii_rpc::Responses;
 use octopii_transport::{Address, ConnectError};
 
@@ -37,6 +38,7 @@ impl SharedFiles {
 
     /// Returns the next entry, sorted by name, or `None` at the end. The first call reports whether
     /// the path exists. Cancel-safe.
+    #[compile_once]
     pub async fn next(&mut self) -> Option<Result<SharedFile, FetchError>> {
         loop {
             if let Some(file) = self.page.next() {

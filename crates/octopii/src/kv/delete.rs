@@ -3,6 +3,7 @@
 //! The client divides a large deletion. Each step is an ordinary transaction, so older members
 //! apply it too.
 
+use octopii_macros::compile_once;
 use octopii_raft::{KeyRange, KvQuery, KvResponse};
 use octopii_rpc::{Code, Status};
 
@@ -29,7 +30,11 @@ impl Kv {
     ///
     /// After an error or a cancellation, some keys can be gone. Call it again to remove the others.
     pub async fn delete_range(&self, keys: impl Into<KeyRange>) -> Result<Deleted, Status> {
-        let keys = keys.into();
+        self.delete_keys(keys.into()).await
+    }
+
+    #[compile_once]
+    async fn delete_keys(&self, keys: KeyRange) -> Result<Deleted, Status> {
         match self.transaction().delete_range(keys.clone()).commit().await {
             Ok(done) => {
                 return Ok(Deleted { revision: done.revision, deleted: done.deleted, steps: 1 });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_raft::ConsensusError;
 use octopii_raft::internal::{HttpToken, Idempotency};
 use octopii_rpc::Status;
@@ -43,6 +44,7 @@ impl OctopiiNode {
     ///
     /// The node answers from its own state, so a known token also works without a quorum. Before it
     /// returns `None`, it catches up with the cluster, because the token can be new.
+    #[compile_once]
     pub async fn find_http_token(&self, secret: &str) -> Result<Option<HttpToken>, Status> {
         let Ok(consensus) = self.consensus() else { return Ok(None) };
         if !is_secret(secret) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use octopii_raft::KvCommand;
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ impl Kv {
     ///
     /// Choose several seconds: no renewal is possible during an election. If the future is dropped,
     /// a lease that it has created ends after `ttl`.
+    #[compile_once]
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
         let asked = self.executor().now();
         Ok(Lease::keep(self, self.grant_lease(ttl).await?, ttl, asked))
@@ -35,6 +37,7 @@ impl Kv {
     ///
     /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1,
     /// they write nothing to disk.
+    #[compile_once]
     pub async fn renew_lease(&self, id: u64) -> Result<(), Status> {
         let kv = self.clone();
         let send = move |leases| async move { kv.renew_in_memory(leases).await };

@@ -5,6 +5,7 @@ use std::task::{Context, Poll};
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
+use octopii_macros::compile_once;
 use octopii_raft::{KeyRange, KvEntry, KvResponse};
 use octopii_rpc::{Code, Status};
 
@@ -26,7 +27,11 @@ impl Kv {
         keys: impl Into<KeyRange>,
         limit: usize,
     ) -> Result<List, Status> {
-        let keys = keys.into();
+        self.open_list(keys.into(), limit).await
+    }
+
+    #[compile_once]
+    async fn open_list(&self, keys: KeyRange, limit: usize) -> Result<List, Status> {
         let (revision, pages) = match &self.store {
             Store::Node(node) => {
                 let consensus = node.consensus().map_err(nested_query_status)?;

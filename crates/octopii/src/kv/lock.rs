@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use octopii_macros::compile_once;
 use octopii_raft::{LockCommand, LockState};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -137,6 +138,7 @@ impl Kv {
     /// Frees the lock `name` if the lease with this id holds it with this fencing token, and
     /// returns whether it did. The lease continues. A delayed call cannot free a later holding,
     /// because that has another token.
+    #[compile_once]
     pub async fn unlock(&self, name: &str, lease: u64, token: u64) -> Result<bool, Status> {
         let key = key_of(name);
         let Some(lock) = self.entry(&key).await?.1.filter(|lock| lock.modified == token) else {
@@ -154,6 +156,7 @@ impl Kv {
             .succeeded)
     }
 
+    #[compile_once]
     async fn wait_for_lock(
         &self,
         name: &str,
@@ -341,6 +344,7 @@ impl Lock {
     /// [`lost`](Self::lost) after your work has ended.
     ///
     /// An error says nothing about the work that you have done under the lock.
+    #[compile_once]
     pub async fn release_checked(self) -> Result<bool, Status> {
         let has_lasted = match self.lease.kv.entry(&self.key).await {
             // The cluster was formed anew.

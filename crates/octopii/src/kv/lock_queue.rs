@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_raft::{KeyRange, KvChange, KvCommand, LockCommand, LockLease, LockReply, LockState};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -78,6 +79,7 @@ impl Kv {
     }
 
     /// Asks for the lock with an existing lease.
+    #[compile_once]
     pub(super) async fn acquire(
         &self,
         name: &str,
@@ -97,6 +99,7 @@ impl Kv {
 
     /// Returns `None` if the cluster rejects the command. If an older member is not the cause, the
     /// requests of [`compete`](Self::compete) report it.
+    #[compile_once]
     pub(super) async fn ask_queue(
         &self,
         command: &LockCommand,
@@ -124,6 +127,7 @@ impl Kv {
 
     /// Waits as long as the lease of `reply` is in the queue, but only until `end`. Returns its
     /// last state.
+    #[compile_once]
     pub(super) async fn wait_in_queue(
         &self,
         name: &str,

@@ -8,16 +8,18 @@
 mod rise;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_raft::internal::{Cut, MAX_LAG, STILL_WORKING, Standing, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 
 use self::rise::Rise;
 use crate::service::health::{HEALTH, Report, earliest};
-use crate::service::{Member, NodeStatus, SURVEY};
-use crate::{Client, OctopiiNode};
+use crate::service::{Member, NodeStatus, STATUS, SURVEY};
+use crate::{Client, OctopiiNode, Peer};
 
 /// Maximum number of tokens, and of certificates, that get a warning of their own.
 const NAMED_TOKENS: usize = 5;
@@ -288,10 +290,27 @@ impl OctopiiNode {
     }
 }
 
+impl Peer {
+    /// Asks for the status of this peer, which is a member.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn member_status(&self, limit: Duration) -> Result<NodeStatus, Status> {
+        self.call(STATUS, &(), limit).await
+    }
+
+    /// Asks for the health report of this peer, which is a member.
+    #[doc(hidden)]
+    #[compile_once]
+    pub async fn member_report(&self, limit: Duration) -> Result<Report, Status> {
+        self.call(HEALTH, &(), limit).await
+    }
+}
+
 impl Client {
     /// Returns the report of one node. A node of an earlier release answers with
     /// [`Code::Unimplemented`].
     #[doc(hidden)]
+    #[compile_once]
     pub async fn report_of(&self, node: &Address) -> Result<Report, Status> {
         let body = self.ask_one(node, HEALTH, Bytes::new()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
@@ -300,6 +319,7 @@ impl Client {
     /// Lets one node survey the members. A node of an earlier release answers with
     /// [`Code::Unimplemented`].
     #[doc(hidden)]
+    #[compile_once]
     pub async fn survey_at(&self, node: &Address) -> Result<Survey, Status> {
         let body = self.ask_one(node, SURVEY, Bytes::new()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
+use octopii_macros::compile_once;
 use octopii_rpc::{Code, LocalCall, MethodInfo, ResponseStream, Status};
 use octopii_transfer::{Digest, Offer, ReceivedChunk, Refusal, TransferId};
 use octopii_transport::{NodeId, PeerIdentity, PeerRole};
@@ -110,6 +111,7 @@ impl Guest {
     }
 
     /// Lists a shared directory page by page, or all shares for the empty path. Cancel-safe.
+    #[compile_once]
     pub async fn list_shared(
         &self,
         path: String,
@@ -119,6 +121,7 @@ impl Guest {
 
     /// Opens a shared file. It counts as a fetch, so this can wait up to 20 s for a slot. Needs a
     /// tokio runtime. Cancel-safe.
+    #[compile_once]
     pub async fn open_shared(&self, path: String) -> Result<Download, Status> {
         self.node.parts.shares.download(self.peer, path).await
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_rpc::{Message, Status};
 use octopii_transport::{Address, ConnectError, Connection, NodeId};
 use parking_lot::Mutex;
@@ -102,6 +103,7 @@ impl Peer {
     /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order).
     /// Older nodes and silent ones count as no.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn takes_any_order(&self) -> bool {
         matches!(self.call(crate::service::ANY_ORDER, &(), Duration::from_secs(5)).await, Ok(true))
     }

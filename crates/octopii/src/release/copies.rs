@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use futures_util::future::{BoxFuture, join_all};
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
@@ -152,6 +153,7 @@ impl Releases {
             .await
     }
 
+    #[compile_once]
     async fn copy(
         &self,
         repository: &Repository,
@@ -186,6 +188,7 @@ impl Releases {
     /// Lets every member read its copy of a version, by default of all versions. Returns one
     /// finding for each version and member. A member withdraws a damaged copy, and gets it again
     /// from another one.
+    #[compile_once]
     pub async fn verify(&self, name: &str, version: Option<u64>) -> Result<Vec<Finding>, Status> {
         let (Known { record, .. }, view) = self.read(name, None, false).await?;
         let committed =

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::TransferPlan;
@@ -86,7 +87,10 @@ pub fn serve<F>(
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    let host = Arc::new(Host { node, sender, dir, site: OnceCell::new(), exec: hook(exec) });
+    router(Arc::new(Host { node, sender, dir, site: OnceCell::new(), exec: hook(exec) }))
+}
+
+fn router(host: Arc<Host>) -> Router {
     let mut router = Router::new();
     let other = Arc::clone(&host);
     router
@@ -101,6 +105,7 @@ where
 }
 
 /// Waits until the host with this node has completed a switch that it has begun, with its command.
+#[compile_once]
 pub async fn finish_switch(node: &OctopiiNode) {
     drop(node.parts.transfers.switching.lock().await);
 }
@@ -249,6 +254,7 @@ pub struct Sender {
 impl Sender {
     /// Reads the source. Of `plan`, the patterns, copied links, compression, rate limit, retries
     /// and progress count.
+    #[compile_once]
     pub async fn new(
         node: &OctopiiNode,
         source: &Path,
@@ -279,16 +285,13 @@ impl Sender {
     }
 
     /// Gives every host the version. Returns its number there, and the bytes that were sent.
+    #[compile_once]
     pub async fn upload(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
         let mut failures = 0;
         loop {
             let results = Box::pin(self.attempt(hosts)).await;
-            let mut errors = results.iter().filter_map(|result| result.as_ref().err()).peekable();
             failures += 1;
-            if errors.peek().is_none()
-                || !errors.all(is_transient)
-                || failures > self.upload.plan.retries()
-            {
+            if !are_worth_a_retry(&results) || failures > self.upload.plan.retries() {
                 return results;
             }
             self.node.executor().sleep(RETRY.pause(failures)).await;
@@ -327,11 +330,13 @@ impl Sender {
     }
 
     /// Lets a host switch and run its command. Returns false if it has done both before.
+    #[compile_once]
     pub async fn switch(&self, host: SocketAddr, version: u64) -> Result<bool, Status> {
         self.switch_to(host, version, self.upload.content).await
     }
 
     /// Returns where a host is, and where it can return to.
+    #[compile_once]
     pub async fn ways_back(&self, host: SocketAddr) -> Result<History, Status> {
         self.node.rpc().call(host, WAYS_BACK, &(), LOOK_TIMEOUT).await.map_err(|error| match error
             .code
@@ -345,6 +350,7 @@ impl Sender {
     }
 
     /// Lets a host return to an earlier version, and run its command.
+    #[compile_once]
     pub async fn go_back(&self, host: SocketAddr, way: WayBack) -> Result<(), Status> {
         self.switch_to(host, way.version, way.content).await.map(drop)
     }
@@ -366,4 +372,10 @@ impl Sender {
     ) -> Result<Option<Call>, Status> {
         Call::open(self.node.executor(), self.node.rpc(), host, WORK, &work).await
     }
+}
+
+/// Returns whether some hosts have failed, and all of them for a transient reason.
+fn are_worth_a_retry<T>(results: &[Result<T, Status>]) -> bool {
+    let mut errors = results.iter().filter_map(|result| result.as_ref().err()).peekable();
+    errors.peek().is_some() && errors.all(is_transient)
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Progress, Report};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
@@ -199,7 +200,7 @@ impl Follow {
         tokio::select! {
             biased;
             () = stop => {}
-            ended = Box::pin(self.run(&contact, &mut last)) => return ended.map(drop),
+            ended = self.run(&contact, &mut last) => return ended.map(drop),
         }
         if let Some(last) = last
             && !self.runs_once
@@ -207,7 +208,7 @@ impl Follow {
             let mut statement = last.borrow().clone();
             statement.report.has_stopped = true;
             let client = contact.releases().client;
-            let leaving = Box::pin(client.change_release(&self.name, statement.into_change(None)));
+            let leaving = client.change_release(&self.name, statement.into_change(None));
             if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
                 let warning = "the cluster has not confirmed the stop, so `--wait` can wait 30 s for this follower";
                 (self.on_event)(FollowEvent::Warning(warning.to_owned()));
@@ -216,6 +217,7 @@ impl Follow {
         Ok(())
     }
 
+    #[compile_once]
     async fn run(
         &self,
         contact: &Contact<'_>,

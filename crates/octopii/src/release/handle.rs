@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Ledger, Record, check_name};
 use octopii_rpc::Advice;
 use octopii_rpc::{Code, Status};
@@ -120,6 +121,7 @@ impl Releases {
 
     /// Returns the releases that the caller can read, without their followers. Only the current
     /// version and that of a rollout have their publisher and note.
+    #[compile_once]
     pub async fn list(&self) -> Result<Vec<Release>, Status> {
         let mut stored = self.client.read_releases(&Read::default()).await?.stored;
         let records = std::mem::take(&mut stored.records);
@@ -132,6 +134,7 @@ impl Releases {
 
     /// Returns a release with its followers, linearizably. It can have followers before its first
     /// version.
+    #[compile_once]
     pub async fn status(&self, name: &str) -> Result<Release, Status> {
         let (Known { record, ledger }, view) = self.read(name, None, true).await?;
         if record.versions.is_empty() && view.stored.followers.is_empty() {
@@ -141,12 +144,14 @@ impl Releases {
     }
 
     /// Removes a version. It must not be the current one.
+    #[compile_once]
     pub async fn remove_version(&self, name: &str, version: u64) -> Result<(), Status> {
         find(&self.record(name).await?, Some(version))?;
         self.client.change_release(name, Change::Remove(Some(version))).await.map(drop)
     }
 
     /// Removes a release with all its versions. Its followers keep their current version.
+    #[compile_once]
     pub async fn remove(&self, name: &str) -> Result<(), Status> {
         if self.record(name).await?.versions.is_empty() {
             return Err(no_release(name));
@@ -157,6 +162,7 @@ impl Releases {
     /// Lets the member `node` leave or be replaced, even if that loses versions. Returns those that
     /// have no other holder.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn give_up(&self, node: NodeId) -> Result<Vec<(String, u64)>, Status> {
         let all = self.list().await?;
         let mut lost = Vec::new();

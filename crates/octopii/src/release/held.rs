@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
@@ -49,6 +50,7 @@ impl Guest {
     /// `Unavailable` means that another member can have it. The caller checks the right to read it.
     /// Cancel-safe.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, Status> {
         let parts = &self.node.parts;
         let own = self.node.node_id();
@@ -91,6 +93,7 @@ impl Held {
 
     /// Checks the manifest against the record, and returns its entries page by page. A directory
     /// precedes its entries.
+    #[compile_once]
     pub async fn list(self) -> Result<BoxStream<'static, Result<Vec<Listed>, Status>>, Status> {
         let manifest = self.manifest.clone();
         let executor = self.executor.clone();
@@ -113,6 +116,7 @@ impl Held {
     }
 
     /// Opens a regular file. Follows no links, not even on the way.
+    #[compile_once]
     pub async fn file(self, path: Vec<u8>) -> Result<Download, Status> {
         let Self { version, manifest, files, executor, slot: _slot, .. } = self;
         let open = move |executor| {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transfer::{Transfer, TransferOptions};
@@ -55,6 +56,7 @@ impl Client {
         self.transfers.get_or_init(|| Transfers::install(&start(), &vfs, min_free_space)).clone()
     }
 
+    #[compile_once]
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
         let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
         let view = match self.ask_patiently(VIEW, read, hold).await {
@@ -67,6 +69,7 @@ impl Client {
     }
 
     /// Returns the revision of the change.
+    #[compile_once]
     pub(crate) async fn change_release(&self, name: &str, change: Change) -> Result<u64, Status> {
         // A late copy of any other change is rejected, or is harmless.
         let is_final = matches!(

@@ -1,5 +1,6 @@
 //! The orders that change the version of the followers: a switch, a rollout, and the way back.
 
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Action, Batch, Change, Order, RolloutState, Terms};
 use octopii_rpc::{Code, Status};
 
@@ -136,6 +137,7 @@ impl Releases {
     /// Like [`switch_to`](Self::switch_to), with options. For a rollout, it returns when that has
     /// begun, and [`wait`](Self::wait) returns its result. The version of a halted rollout
     /// continues, with the failed followers first.
+    #[compile_once]
     pub async fn switch_with(
         &self,
         name: &str,
@@ -166,6 +168,7 @@ impl Releases {
         self.go_back(name, SwitchOptions::default().interrupt()).await
     }
 
+    #[compile_once]
     async fn go_back(&self, name: &str, options: SwitchOptions) -> Result<u64, Status> {
         let mut known = self.known(name).await?;
         if known.ledger.open_rollout().is_some() {

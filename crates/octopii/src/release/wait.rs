@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Follower, Record, Report, Rollout, RolloutState, Standing};
 use octopii_rpc::{Code, Status};
 
@@ -35,6 +36,7 @@ impl Releases {
 
     /// Like [`wait`](Self::wait), but at least this number of `followers` must confirm. One that is
     /// down drops out of the status after 30 s, and `wait` alone would not miss it.
+    #[compile_once]
     pub async fn wait_expecting(
         &self,
         name: &str,

@@ -1,6 +1,7 @@
 //! The commands of a replicated type, from a client.
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use octopii_rpc::internal::find_lost_field;
 use octopii_rpc::{Code, Codec, CodecError, SelfDescribing, Status};
 use serde::Serialize;
@@ -17,6 +18,9 @@ use crate::client::Client;
 use crate::client::commands::CommandKind;
 use crate::client::failover::RetryRule;
 use crate::service::commands::AGREED_TYPES;
+
+/// Returns the part of a self-describing command that its type keeps.
+type Reencode = fn(&[u8]) -> Result<Vec<u8>, CodecError>;
 
 impl Client {
     /// Proposes a command to a cluster that replicates a `T`, and returns its reply. The guarantees
@@ -36,18 +40,19 @@ impl Client {
         let whole = SelfDescribing::encode(&command)?;
         let reencode =
             |bytes: &[u8]| SelfDescribing::encode(&SelfDescribing::decode::<T::Command>(bytes)?);
-        let reply = Box::pin(self.propose_named(T::VERSION, &whole, reencode)).await?;
+        let reply = self.propose_named(T::VERSION, &whole, reencode).await?;
         let decoded = typed_reply(&reply).and_then(decode_reply);
         decoded.map_err(|cause| {
             Status::new(Code::DataLoss, crate::ConsensusError::UnknownReply(cause).to_string())
         })
     }
 
+    #[compile_once]
     async fn propose_named(
         &self,
         version: u32,
         whole: &[u8],
-        reencode: fn(&[u8]) -> Result<Vec<u8>, CodecError>,
+        reencode: Reencode,
     ) -> Result<Bytes, Status> {
         let end = self.executor().deadline(self.timeout);
         let propose = |value: &[u8]| {

@@ -82,3 +82,11 @@ fn earlier_methods_and_variants_keep_their_meaning() {
     file.write_all_at(b"content", 0).unwrap();
     assert_eq!(file.content_from(2).unwrap(), Some(2..7));
 }
+
+/// A program can keep these futures in a type that must be `Sync`, such as the body of a response.
+#[expect(dead_code, reason = "it only has to compile")]
+fn waits_for_a_signal_are_send_and_sync(node: &OctopiiNode, lock: &octopii::kv::Lock) {
+    fn check(_: impl Future + Send + Sync) {}
+    check(node.joined());
+    check(lock.lost());
+}

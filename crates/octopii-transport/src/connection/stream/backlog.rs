@@ -5,6 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_macros::compile_once;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -72,6 +73,7 @@ pub(super) fn channel(offset: u64) -> (Feed, Backlog, Owner) {
 }
 
 impl Feed {
+    #[compile_once]
     pub(super) async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
         for part in data {
             while !part.is_empty() {

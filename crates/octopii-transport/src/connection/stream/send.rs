@@ -4,7 +4,7 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::FutureExt;
+use octopii_macros::compile_once;
 
 use super::backlog::{self, Backlog, Feed, Owner};
 use super::quic_send::QuicSend;
@@ -146,7 +146,7 @@ impl SendStream {
         self.divert_if_due(data);
         match &mut self.route {
             Route::Quic(quic) => quic.write_chunks(data).await,
-            Route::Task(feed) => feed.write_chunks(data).boxed().await,
+            Route::Task(feed) => feed.write_chunks(data).await,
         }
     }
 
@@ -227,10 +227,11 @@ impl SendStream {
     ///
     /// The application of the peer may not have read the data yet. A long stream can exceed the
     /// peer's buffers, and then waits for that application. Cancel-safe.
+    #[compile_once]
     pub async fn stopped(&mut self) -> Result<Option<u32>, StreamError> {
         match &mut self.route {
-            Route::Quic(quic) => quic.stopped().boxed().await,
-            Route::Task(feed) => feed.stopped().boxed().await,
+            Route::Quic(quic) => quic.stopped().await,
+            Route::Task(feed) => feed.stopped().await,
         }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use octopii_macros::compile_once;
 use octopii_transfer::{
     Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
     TransferOptions, TreeDestination, TreeOffer, TreePolicy,
@@ -165,6 +166,7 @@ impl Pairing {
 
     /// Like [`issue_advertised`](Self::issue_advertised), with settings for the node, such as
     /// `endpoint.tcp`.
+    #[compile_once]
     pub async fn issue_with(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -216,6 +218,7 @@ impl Pairing {
     }
 
     /// Like [`join`](Self::join), with settings for the node, such as `endpoint.transport`.
+    #[compile_once]
     pub async fn join_with(
         runtime: &OctopiiRuntime,
         ticket: &Ticket,
@@ -305,6 +308,7 @@ impl Pairing {
     ///
     /// Not cancel-safe: a dropped future can have taken the report of the end. The received files
     /// stay.
+    #[compile_once]
     pub async fn receive(&self) -> Result<u32, PairingError> {
         match self.role {
             Role::Issuer { patience } => loop {
@@ -343,6 +347,7 @@ impl Pairing {
     }
 
     /// Waits until the connection is closed, and none over another path has taken its place.
+    #[compile_once]
     async fn lost(&self, connected: &Connected) {
         let mut current = Some(connected.connection.clone());
         while let Some(connection) = current {
@@ -357,6 +362,7 @@ impl Pairing {
         }
     }
 
+    #[compile_once]
     async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
         tracing::warn!(
             "lost the connection to {}, and waiting for the next one: if the command there has ended, repeat it to continue",
@@ -365,13 +371,9 @@ impl Pairing {
         self.connect().await
     }
 
-    /// Waits for the next connection of the holder, or connects to the issuer. Boxed, so that the
-    /// callers of [`send`](Self::send) do not compile it again.
-    fn connect(&self) -> BoxFuture<'_, Result<Connected, PairingError>> {
-        Box::pin(self.meet())
-    }
-
-    async fn meet(&self) -> Result<Connected, PairingError> {
+    /// Waits for the next connection of the holder, or connects to the issuer.
+    #[compile_once]
+    async fn connect(&self) -> Result<Connected, PairingError> {
         match self.role {
             Role::Issuer { patience } => loop {
                 let (addr, message) = self.hear(patience).await?;
@@ -434,6 +436,7 @@ impl Pairing {
 
     /// Waits until the holder connects again although its connection is not lost yet, for example
     /// because its process was killed and started again.
+    #[compile_once]
     async fn replacement(&self, current: &Connected) -> Connected {
         let Role::Issuer { .. } = self.role else { return std::future::pending().await };
         loop {
@@ -476,6 +479,7 @@ impl Pairing {
     }
 
     /// Sends a message. Returns whether the other side has taken it.
+    #[compile_once]
     async fn say(&self, addr: SocketAddr, message: Message, limit: Duration) -> bool {
         match self.node.parts.messenger.send(addr, message.encode(), limit).await {
             Ok(()) => true,
