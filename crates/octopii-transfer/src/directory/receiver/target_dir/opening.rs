@@ -1,0 +1,413 @@
+//! Selects the name of a root, creates and locks it, and checks who owns it.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use octopii_vfs::{DirHandle, EntryKind, LockGuard, create_dir_all_durable};
+
+use super::Root;
+use crate::directory::path::{check_entry_name, is_own_name};
+use crate::directory::receiver::destination::TreeDestination;
+use crate::directory::receiver::place::kind::RootKind;
+use crate::directory::receiver::place::numbers::Numbers;
+use crate::directory::receiver::place::owner::{Owner, WriteRequest};
+use crate::directory::receiver::place::probe::Probe;
+use crate::directory::receiver::place::record::Record;
+use crate::directory::receiver::place::staging::Staging;
+use crate::directory::receiver::read_only_dir::ReadOnlyDir;
+use crate::receiver::policy::file_name::number_at;
+use crate::shared::Shared;
+use crate::{Existing, FailureCode, TransferError, display_path};
+
+impl Root {
+    /// Selects the name of the root, creates the root if necessary, and locks it. Blocks.
+    ///
+    /// In a dry run, this changes and locks nothing.
+    pub(crate) fn open(
+        shared: &Shared,
+        to: &TreeDestination,
+        claim: &WriteRequest,
+        kind: RootKind,
+    ) -> Result<Self, TransferError> {
+        if let Err(why) = check_entry_name(to.name.as_os_str().as_bytes()) {
+            let message =
+                format!("the directory's name cannot be used: {why}; send it under another name");
+            return Err(TransferError::unacceptable(FailureCode::BadName, message));
+        }
+
+        let vfs = &*shared.vfs;
+        let store = |doing, e| TransferError::store(doing, &to.dir, e);
+        if !claim.dry_run {
+            create_dir_all_durable(vfs, &to.dir).map_err(|e| store("creating directory", e))?;
+        }
+        let opened = vfs.canonicalize(&to.dir).and_then(|path| Ok((vfs.open_dir(&path)?, path)));
+        let (base, real_path) = opened.map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => {
+                let message =
+                    "the receiver has no directory for received directories yet: everything would be sent";
+                TransferError::unacceptable(FailureCode::Rejected, message)
+            }
+            _ => store("opening directory", e),
+        })?;
+
+        let base = match &kind {
+            RootKind::Shared(root) => {
+                root.open(base, &real_path).map_err(|e| store("opening directory", e))?
+            }
+            RootKind::Recorded | RootKind::Unrecorded => base,
+        };
+        let read_only = claim.dry_run.then(|| Arc::new(ReadOnlyDir::new(Arc::clone(&base))));
+        let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
+
+        let opening = Opening { shared, to, claim, base, real_path, kind };
+        let root = match &opening.kind {
+            RootKind::Shared(root) => opening.share(root.is_new())?,
+            RootKind::Recorded | RootKind::Unrecorded => opening.claim_name()?,
+        };
+        Ok(Self { read_only, ..root })
+    }
+}
+
+/// The search for a name that the sender may write to.
+struct Opening<'a> {
+    shared: &'a Shared,
+    to: &'a TreeDestination,
+    claim: &'a WriteRequest,
+    base: DirHandle,
+    /// Path of `base`, without symbolic links.
+    real_path: PathBuf,
+    kind: RootKind,
+}
+
+/// Whether the sender may write to a name.
+enum Access<T> {
+    Granted(T),
+    /// Contains the reason why the name belongs to something else.
+    Denied(&'static str),
+}
+
+/// What has a name in the base.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Nothing,
+    Directory,
+    Other,
+}
+
+impl Opening<'_> {
+    /// Uses the base itself as the root.
+    fn share(&self, is_new: bool) -> Result<Root, TransferError> {
+        let path = Path::new("");
+        let record = Record::new(&self.shared.vfs, None, &self.base, &self.real_path, path);
+        let root = self.root(path, is_new, record, None, Vec::new());
+        let is_entered = match root.staging.enter(path) {
+            Ok(_) => true,
+            // A directory that cannot be listed can be writable all the same.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => false,
+            Err(e) => return Err(TransferError::store("opening", &self.to.dir, e)),
+        };
+        root.syncs_each
+            .store(!is_entered || !root.base.is_file_system_sync_reliable(), Ordering::Relaxed);
+        Ok(root)
+    }
+
+    /// Locks the first name that the sender may write to: the wanted one, or one with a number.
+    fn claim_name(&self) -> Result<Root, TransferError> {
+        let Self { shared, to, claim, .. } = self;
+        let wanted = to.name.as_os_str();
+        let numbers = Numbers::new(
+            &*shared.vfs,
+            shared.options.state_dir.as_deref(),
+            &self.real_path.join(wanted),
+        );
+
+        let mut mismatch = None;
+        for n in numbers.candidates(claim) {
+            // The user expects a mirror under the name. A copy beside it would leave the old
+            // content in use.
+            let refusal = if claim.delete && !claim.is_fresh { mismatch } else { None };
+            match self.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
+                Access::Granted(root) => {
+                    if let Some(owner) = &root.owner {
+                        numbers.note(n, owner);
+                    }
+                    return Ok(root);
+                }
+                Access::Denied(why) => mismatch = mismatch.or(Some(why)),
+            }
+        }
+
+        let message = "all numbered names of the directory exist; send it under another name";
+        Err(TransferError::unacceptable(FailureCode::Rejected, message))
+    }
+
+    /// Opens the root under one name, and creates it if the name is free. `refusal` is set if the
+    /// root must not be created.
+    fn try_name(
+        &self,
+        path: &Path,
+        refusal: Option<&'static str>,
+    ) -> Result<Access<Root>, TransferError> {
+        let Self { shared, claim, base, real_path, .. } = self;
+        let state_dir = shared.options.state_dir.as_deref();
+        let mut record = Record::new(&shared.vfs, state_dir, base, real_path, path);
+
+        let found = self.inspect(path)?;
+        match found {
+            Found::Other => return Ok(Access::Denied("it is not a directory")),
+            Found::Directory => {
+                // The directory of another sender is not even locked.
+                if let Access::Denied(why) = self.check_owner(path, &mut record)? {
+                    return Ok(Access::Denied(why));
+                }
+            }
+            Found::Nothing => {
+                if let Some(why) = refusal {
+                    return Err(not_mirrored(&self.to.name, why));
+                }
+                if claim.dry_run {
+                    return Ok(Access::Granted(self.root(path, true, record, None, Vec::new())));
+                }
+                self.create(path, &mut record)?;
+            }
+        }
+
+        let locks = match self.lock(path, &record) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(busy()),
+            locks => locks.map_err(|e| self.failure("locking", path, e))?,
+        };
+
+        // Another transfer can have come before the lock, so the owner is checked again.
+        let fresh = found == Found::Nothing && is_empty(base, path);
+        let owner = if fresh {
+            self.is_recorded().then(|| Owner::new(claim))
+        } else {
+            match self.check_owner(path, &mut record)? {
+                Access::Granted(owner) => owner,
+                Access::Denied(why) => return Ok(Access::Denied(why)),
+            }
+        };
+
+        let mut root = self.root(path, fresh, record, owner, locks);
+        self.begin(&mut root, path)?;
+        Ok(Access::Granted(root))
+    }
+
+    /// Returns what has the name. Fails if that is no directory, and the policy allows no other
+    /// name.
+    fn inspect(&self, path: &Path) -> Result<Found, TransferError> {
+        let kind = match self.base.attributes(path) {
+            Ok(found) => found.kind,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
+            Err(e) => return Err(self.failure("looking at", path, e)),
+        };
+
+        match (kind, self.to.existing) {
+            (EntryKind::Directory, _) => Ok(Found::Directory),
+            (_, Existing::KeepBoth) => Ok(Found::Other),
+            (EntryKind::Link, Existing::Replace) => {
+                let message = "the name exists at the receiver as a symbolic link, which is never followed; send it \
+                               under the name of the link's target";
+                Err(TransferError::unacceptable(FailureCode::Exists, message))
+            }
+            (_, existing) => Err(existing.refusal()),
+        }
+    }
+
+    fn create(&self, path: &Path, record: &mut Record) -> Result<(), TransferError> {
+        if self.is_recorded() {
+            record.announce();
+        }
+        match self.base.create_dir(path) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Err(busy()),
+            created => created.map_err(|e| self.failure("creating", path, e)),
+        }
+    }
+
+    /// Prepares a locked root for its entries, and makes its name and its owner durable.
+    fn begin(&self, root: &mut Root, path: &Path) -> Result<(), TransferError> {
+        let base = &self.base;
+        let is_mount = root.staging.enter(path).map_err(|e| self.failure("opening", path, e))?;
+        root.syncs_each.store(!base.is_file_system_sync_reliable(), Ordering::Relaxed);
+        let found = base.attributes(path).map_err(|e| self.failure("looking at", path, e))?;
+        root.enter(path, &found).map_err(|e| self.failure("opening", path, e))?;
+        if self.claim.dry_run {
+            return Ok(());
+        }
+
+        root.write_owner().map_err(|e| self.failure("storing the owner of", path, e))?;
+        if !root.staging.continues_earlier() {
+            root.remove_beside();
+        }
+
+        // The parent has no news for a mount point. Without the right to read it, it cannot be
+        // synced.
+        if let Err(e) = base.sync_dir(Path::new(""))
+            && !is_mount
+            && e.kind() != io::ErrorKind::PermissionDenied
+        {
+            return Err(self.failure("syncing the directory of", path, e));
+        }
+
+        if root.needs_staging_dir() {
+            root.staging.begin();
+        }
+        Ok(())
+    }
+
+    fn root(
+        &self,
+        path: &Path,
+        fresh: bool,
+        record: Record,
+        owner: Option<Owner>,
+        locks: Vec<Box<dyn LockGuard>>,
+    ) -> Root {
+        let Self { shared, base, claim, .. } = self;
+        let beside = record.beside();
+        let earlier = if has_partial_files(base, &beside) { Some(beside) } else { None };
+        let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
+        let kind = self.kind.clone();
+        let staging =
+            Staging::new(shared, base, &self.real_path, path, is_incomplete, kind, claim.delete);
+        let staging = Arc::new(staging.continuing_in(earlier));
+
+        let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
+        Root {
+            base: Arc::clone(base),
+            base_path: self.to.dir.clone(),
+            path: path.to_owned(),
+            fresh,
+            probe: Probe::new(base, &staging, claim.dry_run),
+            staging,
+            warnings: Arc::default(),
+            syncs_each: Arc::default(),
+            record,
+            owner: if claim.dry_run { None } else { owner.map(started) },
+            locks: Arc::new(locks),
+            read_only: None,
+        }
+    }
+
+    /// Locks the directory. Also takes the lock of version 0.1.0, if that has received the
+    /// directory.
+    fn lock(&self, path: &Path, record: &Record) -> io::Result<Vec<Box<dyn LockGuard>>> {
+        if self.claim.dry_run {
+            return Ok(Vec::new());
+        }
+        let mut locks = Vec::from_iter(self.base.lock_dir(path)?);
+        let earlier = record.beside().join("lock");
+        if self.base.attributes(&earlier).is_ok() {
+            match self.shared.vfs.lock(&self.real_path.join(earlier)) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(e),
+                // Without a right to the parent, the lock of the directory has to do.
+                lock => locks.extend(lock),
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Checks that the sender may update the existing directory. Returns its record, if Octopii has
+    /// created it.
+    fn check_owner(
+        &self,
+        path: &Path,
+        record: &mut Record,
+    ) -> Result<Access<Option<Owner>>, TransferError> {
+        let Self { to, claim, base, .. } = self;
+        let found = record.find().map_err(|e| self.failure("looking at", path, e))?;
+        let own = match found {
+            Some(owner) => owner.check_sender(claim).map(|()| owner),
+            None => Err("the receiver has no record that it received it"),
+        };
+        if let Ok(owner) = own
+            && self.may_update(&owner)
+        {
+            return self.keep_owner(owner);
+        }
+
+        // A transfer can have crashed directly after it had created the root. An empty directory is
+        // also safe to use if another program created it.
+        let may_use_empty = claim.uses_empty || (found.is_none() && record.is_announced());
+        if may_use_empty && is_empty(base, path) {
+            return self.keep_owner(Owner::new(claim));
+        }
+
+        match to.existing {
+            Existing::Replace => Ok(Access::Granted(found.map(|earlier| self.take_over(earlier)))),
+            Existing::KeepBoth => Ok(Access::Denied(own.err().unwrap_or("it is complete"))),
+            Existing::Skip | Existing::Refuse => Err(to.existing.refusal()),
+        }
+    }
+
+    /// Returns whether the policy lets the sender write to a directory that it has sent itself.
+    fn may_update(&self, owner: &Owner) -> bool {
+        let allows_updates = match self.to.existing {
+            Existing::Replace => true,
+            Existing::KeepBoth => !self.claim.is_fresh,
+            Existing::Skip | Existing::Refuse => false,
+        };
+        // The sender repeats a complete transfer if it has lost the acknowledgement.
+        let is_repeated = owner.transfer == Some(self.claim.transfer);
+        allows_updates || !owner.complete || is_repeated
+    }
+
+    /// Returns the record of a directory that stays with the sender.
+    fn keep_owner(&self, owner: Owner) -> Result<Access<Option<Owner>>, TransferError> {
+        let Self { to, claim, .. } = self;
+        if owner.is_doubtful && claim.delete && to.existing != Existing::Replace {
+            let message = "the receiver's file system has no creation times, and the directory has changed, so it may \
+                be a new one: nothing is removed from it, unless the receiver uses `--existing replace`";
+            return Err(TransferError::unacceptable(FailureCode::Rejected, message));
+        }
+
+        let origin = if claim.origin.is_known() { claim.origin } else { owner.origin };
+        Ok(Access::Granted(Some(Owner { source: claim.source, origin, ..owner })))
+    }
+
+    /// Returns the record of another sender's directory, which this transfer replaces.
+    fn take_over(&self, earlier: Owner) -> Owner {
+        let claim = self.claim;
+        let node = claim.peer.node_id;
+        // Another node has sent the same named source, which stays with its first node.
+        if earlier.source == claim.source && earlier.node != node {
+            return earlier;
+        }
+        // The earlier source loses the directory. Otherwise, it could remove the new content under
+        // another policy.
+        Owner { source: claim.source, origin: claim.origin, node, ..earlier }
+    }
+
+    fn is_recorded(&self) -> bool {
+        matches!(self.kind, RootKind::Recorded)
+    }
+
+    fn failure(&self, doing: &'static str, path: &Path, error: io::Error) -> TransferError {
+        TransferError::store(doing, self.to.dir.join(path), error)
+    }
+}
+
+fn busy() -> TransferError {
+    let message = "this directory is being received by another transfer; try again later";
+    TransferError::unacceptable(FailureCode::Busy, message)
+}
+
+fn not_mirrored(name: &Path, why: &str) -> TransferError {
+    let message = format!(
+        "{} exists at the receiver, but {why}, so nothing was changed: send it under another name, or have the \
+         receiver use `--existing replace`",
+        display_path(name)
+    );
+    TransferError::unacceptable(FailureCode::Exists, message)
+}
+
+fn is_empty(base: &DirHandle, dir: &Path) -> bool {
+    base.list(dir).is_ok_and(|mut names| names.next().is_none())
+}
+
+fn has_partial_files(base: &DirHandle, dir: &Path) -> bool {
+    base.list(dir).is_ok_and(|mut names| names.any(|name| is_own_name(name.as_bytes())))
+}
