@@ -83,8 +83,6 @@ impl Route {
                 let session =
                     Session::open(&cx.runtime, hosts, output.ssh_events(), &mut stop, &|it| it)
                         .await?;
-                // The command can return without `finish`.
-                cx.nodes.push(session.node().clone());
                 let delivery = Delivery::new(session.node().clone(), session.peers(), output, stop);
                 Delivery { session: Some(session), ..delivery }
             }

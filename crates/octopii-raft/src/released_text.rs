@@ -30,3 +30,13 @@ pub(crate) fn is_normal_stop(reason: &str) -> bool {
 pub(crate) fn is_rejection(status: &Status, code: Code, sentence: &str) -> bool {
     status.code == code && status.message == sentence
 }
+
+/// Returns the cause alone. openraft puts the log entry and the Rust type of the error in front of
+/// it.
+pub(crate) fn cause(error: &impl std::fmt::Display) -> String {
+    let text = error.to_string();
+    match text.split_once("std::io::error::Error: ") {
+        Some((_, cause)) => cause.to_owned(),
+        None => text,
+    }
+}

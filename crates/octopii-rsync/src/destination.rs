@@ -416,7 +416,10 @@ impl Rules for Destination {
     }
 
     fn settle(&self, entry: u64, has_failed: bool) {
-        self.keep.lock().in_place.iter().for_each(|in_place| in_place.settle(entry));
+        if let Some(in_place) = &self.keep.lock().in_place {
+            in_place.settle(entry);
+        }
+
         let state = &mut *self.state.lock();
         if has_failed {
             state.waiting.remove(&entry);

@@ -56,8 +56,14 @@ pub(super) struct Job {
 /// The answer to a job, with the [`Receiver::file_name`] of the host.
 pub(super) type Answer = Result<Option<OsString>, Error>;
 
-/// The events that wait, and the latest answer with its number.
-type Queue = Mutex<(mpsc::Receiver<Event>, Option<u64>, Vec<Event>)>;
+/// The events on their way to the command.
+struct Queue {
+    waiting: mpsc::Receiver<Event>,
+    /// The number of the latest call.
+    latest: Option<u64>,
+    /// The answer to that call.
+    answer: Vec<Event>,
+}
 
 /// Gives the node of a host its job, and returns the `Answer` in JSON. `node` is set before the
 /// first call.
@@ -68,26 +74,30 @@ pub fn serve(
 ) -> (NodeBuilder, String) {
     let (queued, waiting) = mpsc::sync_channel(MAX_EVENTS);
     let events: Events = Arc::new(move |event: Event| {
-        queued.send(event.into_released()).unwrap_or_else(
-            |_| tracing::debug!(target: "octopii::rsync::host", "the command takes no more events"),
-        );
+        if queued.send(event.into_released()).is_err() {
+            tracing::debug!(target: "octopii::rsync::host", "the command takes no more events");
+        }
     });
     let (builder, sender, answer): (_, _, Answer) = match open(job, &events) {
         Ok((sender, None)) => (builder, Some(sender), Ok(None)),
         Ok((_, Some(receiver))) => (receiver.install(builder), None, Ok(receiver.file_name)),
         Err(refusal) => (builder, None, Err(refusal)),
     };
+
     let sender = Mutex::new(sender);
-    let queue = Arc::new(Mutex::new((waiting, None, Vec::new())));
+    let queue = Arc::new(Mutex::new(Queue { waiting, latest: None, answer: Vec::new() }));
     let mut router = Router::new();
     let own = Arc::clone(&node);
     let ending = Arc::clone(&events);
     router.register(END, move |_: Context, (): ()| end(own.wait().clone(), Arc::clone(&ending), 0));
+
     router.register(EVENTS, move |context: Context, number: u64| {
         let node = node.wait().clone();
         let queue = Arc::clone(&queue);
         let events = Arc::clone(&events);
-        if let Some((sender, own)) = sender.lock().take().map(|sender| (sender, node.clone())) {
+        // The first call starts a pull.
+        if let Some(sender) = sender.lock().take() {
+            let own = node.clone();
             node.executor().handle().spawn(async move {
                 let sent = sender.run(&own, context.remote_addr).await;
                 end(own, events, sent).await
@@ -150,8 +160,8 @@ async fn end(node: OctopiiNode, events: Events, sent: u64) -> Result<(), octopii
 }
 
 /// Blocks.
-fn take(queue: &Queue, number: u64) -> Vec<Event> {
-    let (waiting, latest, answer) = &mut *queue.lock();
+fn take(queue: &Mutex<Queue>, number: u64) -> Vec<Event> {
+    let Queue { waiting, latest, answer } = &mut *queue.lock();
     if latest.replace(number) != Some(number) {
         *answer = Vec::new();
         let mut names = 0;

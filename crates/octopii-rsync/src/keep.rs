@@ -120,7 +120,9 @@ impl Keep {
     /// Removes the expired hidden files outside the destination. Call it after the copy, which
     /// could continue them.
     pub(super) fn sweep(&self) {
-        self.elsewhere.iter().for_each(|elsewhere| elsewhere.release());
+        if let Some(elsewhere) = &self.elsewhere {
+            elsewhere.release();
+        }
         private_dir::sweep();
     }
 

@@ -49,7 +49,7 @@ const STABLE_CALLS: u64 = 120;
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// Owns what a run needs until its last write has ended. End it with [`close`](Self::close).
+/// Owns the local node and the temporary files of a run. End it with [`close`](Self::close).
 pub(super) struct Run<'a> {
     runtime: &'a OctopiiRuntime,
     ssh_events: ssh::Events,

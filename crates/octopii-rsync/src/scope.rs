@@ -223,10 +223,9 @@ impl Scope {
             return true;
         }
 
-        let is_in_content = path.parent().is_some_and(|dir| self.deletes_in(dir));
         // The last check records the name, so it must come last.
         let is_wanted = self.requested.is_named(path)
-            || is_in_content
+            || path.parent().is_some_and(|dir| self.deletes_in(dir))
             || (is_dir && self.requested.take_as_home(path));
         is_wanted && !self.common.excludes(Question::Hide, path, is_dir)
     }

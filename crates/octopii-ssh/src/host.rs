@@ -194,13 +194,17 @@ impl Host {
         let known = self.addr();
         let may_tunnel = matches!(logins.transport, Transport::Auto | Transport::Ssh);
         let is_tcp = logins.transport == Transport::Tcp;
-        let direct = match started.is_known && !known.is_some_and(|addr| tunnels.contains(addr)) {
-            true => tokio::select! {
+
+        // A host that has moved to its tunnel stays there.
+        let is_tunnelled = known.is_some_and(|addr| tunnels.contains(addr));
+        let direct = if started.is_known && !is_tunnelled {
+            tokio::select! {
                 biased;
                 found = self.dial(started.addr, known) => found,
                 blocked = pings.until_udp_is_blocked(), if may_tunnel => blocked.map(|()| None)?,
-            },
-            false => None,
+            }
+        } else {
+            None
         };
         let direct = direct.filter(|addr| self.claim(*addr));
         let addr = known.or(direct).unwrap_or_else(|| self.tunnel_address(started));
@@ -217,6 +221,7 @@ impl Host {
                 return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
             }
         }
+
         // A host must not answer for the sources of another one.
         let more = started.more.iter().flatten().take(self.request.more.len());
         let reached = Some(Reached {
@@ -224,6 +229,7 @@ impl Host {
             shared: [&started.shared].into_iter().chain(more).cloned().collect(),
         });
         self.state.send_replace(State { reached, loss: None });
+
         let mut throttle = Throttle::default();
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -251,15 +257,9 @@ impl Host {
     /// router, only the name of the host leads there. A host with a `known` address must keep it.
     async fn dial(&self, listens: SocketAddr, known: Option<SocketAddr>) -> Option<SocketAddr> {
         let mut dials = JoinSet::new();
-        let dial = |dials: &mut JoinSet<_>, addr| {
-            let peer = self.common.node.peer(addr);
-            let expected = self.node_id;
-            dials.spawn(async move {
-                peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr)
-            });
-        };
+        dials.spawn(self.try_address(known.unwrap_or(listens)));
+
         let (found, mut resolved) = oneshot::channel::<Vec<SocketAddr>>();
-        dial(&mut dials, known.unwrap_or(listens));
         if known.is_none() {
             let program = self.common.logins.program.clone();
             let target = self.target.clone();
@@ -281,13 +281,14 @@ impl Host {
         } else {
             drop(found);
         }
+
         let mut is_resolved = false;
         loop {
             tokio::select! {
                 others = &mut resolved, if !is_resolved => {
                     is_resolved = true;
                     for addr in others.into_iter().flatten().filter(|addr| *addr != listens) {
-                        dial(&mut dials, addr);
+                        dials.spawn(self.try_address(addr));
                     }
                 }
                 Some(ended) = dials.join_next() => if let Ok(Some(addr)) = ended {
@@ -296,6 +297,13 @@ impl Host {
                 else => return None,
             }
         }
+    }
+
+    /// Returns `addr` if the remote side answers there, and no other node.
+    fn try_address(&self, addr: SocketAddr) -> impl Future<Output = Option<SocketAddr>> + use<> {
+        let peer = self.common.node.peer(addr);
+        let expected = self.node_id;
+        async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) }
     }
 
     /// Reserves `addr` for this host, unless another host has it. Hosts at two sites can have the

@@ -10,8 +10,9 @@
 //! **This crate has no API.** It is a part of the `octopii` command, and any version can change any
 //! of its items.
 //!
-//! It prints nothing: a session reports typed events, and fails with typed errors. Its log messages
-//! have targets below `octopii::ssh`, because users name these in `OCTOPII_LOG`.
+//! It prints nothing: a session reports typed events, and fails with typed errors. Warnings for the
+//! user are log messages with the target `octopii::advice`. The other log messages have targets
+//! below `octopii::ssh`, because users name these in `OCTOPII_LOG`.
 
 #![expect(clippy::disallowed_methods, reason = "real processes and hosts are never simulated")]
 

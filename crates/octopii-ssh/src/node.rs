@@ -28,7 +28,7 @@ const RELAY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A running node with its data directory. End it with [`close`](Self::close).
 pub struct TemporaryNode {
     node: OctopiiNode,
-    _data_dir: Option<TempDir>,
+    data_dir: Option<TempDir>,
 }
 
 impl TemporaryNode {
@@ -39,7 +39,12 @@ impl TemporaryNode {
 
     /// Shuts the node down, and then removes its directory.
     pub fn close(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move { self.node().shutdown().await })
+        let Self { node, data_dir } = self;
+        Box::pin(async move {
+            node.shutdown().await;
+            drop(node);
+            drop(data_dir);
+        })
     }
 }
 
@@ -93,7 +98,7 @@ pub(super) async fn start(
     let builder =
         builder.receive(INBOX, Refuse(NOT_REQUESTED)).receive_trees(INBOX, Refuse(NOT_REQUESTED));
     let node = permit(builder)?.start(runtime).await.map_err(Error::failed)?;
-    Ok(TemporaryNode { node, _data_dir: needs_dir.then_some(dir) })
+    Ok(TemporaryNode { node, data_dir: needs_dir.then_some(dir) })
 }
 
 /// Opens a new connection through a tunnel, within `limit`.

@@ -22,6 +22,7 @@ use super::channel;
 use super::event::{Event, Events};
 use super::message::{REMOTE_OUTPUT, WARNING};
 use super::paths::advice::ADVICE;
+use super::released_text;
 
 /// Environment variable with a ticket. That is a secret, so ssh does not inherit it.
 pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
@@ -29,15 +30,6 @@ pub const TICKET_VARIABLE: &str = "OCTOPII_TICKET";
 /// Turn off the settings for interactive logins, as scp does.
 const OPENSSH_OPTIONS: [&str; 5] =
     ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
-
-/// Messages of OpenSSH that an answer of the user can avoid. Its exit code is the same for every
-/// error.
-const NEEDS_ANSWER: [&str; 3] =
-    ["Permission denied", "Host key verification failed", "authentication failures"];
-
-/// Messages of programs that have taken a whole line for the name of a program. Not all of them
-/// exit as a shell does.
-const NOT_STARTED: [&str; 3] = ["executable file", "no such file or directory", "name too long"];
 
 /// Maximum number and length of the kept lines of standard error.
 const MAX_LINES: usize = 40;
@@ -230,7 +222,7 @@ impl Drop for Process {
 impl Ending {
     /// Returns whether the login could succeed if it may ask the user.
     pub(super) fn needs_answer(&self) -> bool {
-        NEEDS_ANSWER.iter().any(|words| self.messages.contains(words))
+        released_text::needs_answer(&self.messages)
     }
 
     pub(super) fn code(&self) -> Option<i32> {
@@ -239,9 +231,7 @@ impl Ending {
 
     /// Returns whether the program may have failed because it has no shell for the line.
     pub(super) fn may_lack_shell(&self) -> bool {
-        let messages = self.messages.to_lowercase();
-        matches!(self.code(), Some(126 | 127))
-            || NOT_STARTED.iter().any(|words| messages.contains(words))
+        matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)
     }
 
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.
@@ -287,7 +277,7 @@ async fn read_messages(
         if messages.lines.len() == MAX_LINES {
             messages.lines.pop_front();
         }
-        let is_noise = line.is_empty() || line.starts_with("Warning: Permanently added");
+        let is_noise = line.is_empty() || released_text::is_new_host_key(&line);
         if !is_noise && messages.lines.back() != Some(&line) {
             messages.lines.push_back(line);
         }

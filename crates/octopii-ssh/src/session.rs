@@ -34,8 +34,14 @@ pub struct Session {
     local: TemporaryNode,
     common: Arc<Common>,
     /// The hosts that the node has reached.
-    hosts: Vec<(HostPath, Reached, watch::Receiver<State>)>,
+    hosts: Vec<ReachedHost>,
     tasks: JoinSet<()>,
+}
+
+struct ReachedHost {
+    target: HostPath,
+    reached: Reached,
+    state: watch::Receiver<State>,
 }
 
 impl Session {
@@ -126,7 +132,7 @@ impl Session {
             let State { reached, loss } = settled.map(|state| state.clone()).unwrap_or_default();
             if let Some(reached) = reached {
                 (self.common.events)(Event::Ready { host: &target, addr: reached.addr });
-                self.hosts.push((target, reached, state));
+                self.hosts.push(ReachedHost { target, reached, state });
                 continue;
             }
             let failure =
@@ -137,13 +143,14 @@ impl Session {
             (self.common.events)(Event::Failed { host: &target, error: &failure });
             failures.push(failure);
         }
-        match failures.len() == all {
-            true if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) => {
-                Err(Error::unreachable("no host could be reached"))
-            }
-            true => Err(Error::failed("no host is ready for the transfer")),
-            false => Ok(()),
+
+        if failures.len() < all {
+            return Ok(());
         }
+        if failures.iter().all(|failure| failure.kind() == ErrorKind::Unreachable) {
+            return Err(Error::unreachable("no host could be reached"));
+        }
+        Err(Error::failed("no host is ready for the transfer"))
     }
 
     /// Returns the local node.
@@ -153,50 +160,46 @@ impl Session {
 
     /// Returns the hosts that the node has reached.
     pub fn peers(&self) -> Vec<(String, Address)> {
-        self.hosts
-            .iter()
-            .map(|(target, reached, _)| (target.to_string(), reached.addr.into()))
-            .collect()
+        self.hosts.iter().map(|host| (host.target.to_string(), host.reached.addr.into())).collect()
     }
 
     /// Returns the address of the first host.
     pub fn addr(&self) -> SocketAddr {
-        self.hosts[0].1.addr
+        self.hosts[0].reached.addr
     }
 
     /// Returns the paths with which the node fetches or lists the shares of the first host. There
     /// is at least one.
     pub fn shared(&self) -> Vec<String> {
-        self.hosts[0].1.shared.clone()
+        self.hosts[0].reached.shared.clone()
     }
 
     /// Returns whether the first host has no ssh connection now.
     pub fn is_lost(&self) -> bool {
-        self.hosts[0].2.borrow().loss.is_some()
+        self.hosts[0].state.borrow().loss.is_some()
     }
 
     /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has
     /// given it up.
     pub fn is_restored(&self, addr: SocketAddr) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            let Some((.., state)) = self.hosts.iter().find(|(_, reached, _)| reached.addr == addr)
-            else {
+            let Some(host) = self.hosts.iter().find(|host| host.reached.addr == addr) else {
                 return false;
             };
-            state.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
+            host.state.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
         })
     }
 
     /// Returns the host, if the node has reached exactly one.
     pub fn only_host(&self) -> Option<&HostPath> {
-        let [(target, ..)] = &self.hosts[..] else { return None };
+        let [ReachedHost { target, .. }] = &self.hosts[..] else { return None };
         Some(target)
     }
 
     /// Returns why the only host has no ssh connection now. The error of a transfer is then only a
     /// consequence, so report this one instead.
     pub fn loss(&self) -> Option<Error> {
-        let [(target, _, state)] = &self.hosts[..] else { return None };
+        let [ReachedHost { target, state, .. }] = &self.hosts[..] else { return None };
         let loss = state.borrow().loss.clone()?;
         Some(Error::new(loss.kind(), format!("{target}: {loss}; repeat the command to continue")))
     }

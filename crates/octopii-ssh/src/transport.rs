@@ -7,7 +7,7 @@ use octopii::network;
 /// The value of `--transport` or `OCTOPII_TRANSPORT`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Transport {
-    /// UDP if it works, and otherwise the ssh connection.
+    /// UDP if it works. Otherwise, the ssh connection to a host, or TCP to a node.
     #[default]
     Auto,
     /// Only UDP.

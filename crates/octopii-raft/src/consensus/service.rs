@@ -19,7 +19,6 @@ use crate::consensus::background::dead_leader::DeadLeader;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::Timers;
-use crate::consensus::status::cause;
 use crate::consensus::survey::{self, MemberView};
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
@@ -32,6 +31,7 @@ use crate::network::message::{
 use crate::network::removal::Removal;
 use crate::protocol::types::TypeConfig;
 use crate::protocol::wire::{self, WireVote};
+use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
 
 /// State that all request handlers share.

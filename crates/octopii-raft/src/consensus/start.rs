@@ -38,7 +38,6 @@ use crate::consensus::service::Service;
 use crate::consensus::start::earlier_cluster::stop_second_cluster;
 use crate::consensus::start::open::Storage;
 use crate::consensus::start::recovery::SnapshotRecovery;
-use crate::consensus::status;
 use crate::core::{Raft, catch_core_panic, shutdown};
 use crate::error::{SnapshotError, StartError};
 use crate::log::incarnation::ensure_incarnation;
@@ -51,6 +50,7 @@ use crate::network::removal::Removal;
 use crate::protocol::muting::{mute, polled_with};
 use crate::protocol::proposal::Proposer;
 use crate::protocol::types::TypeConfig;
+use crate::released_text;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
 use crate::stats;
@@ -346,5 +346,5 @@ fn background_tasks(
 
 #[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
 fn invalid_state(error: Fatal<TypeConfig>) -> StartError {
-    StartError::InvalidState(status::cause(&error))
+    StartError::InvalidState(released_text::cause(&error))
 }

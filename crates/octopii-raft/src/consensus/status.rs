@@ -5,6 +5,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::core::Raft;
+use crate::released_text::cause;
 
 /// Role of a node in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,14 +118,6 @@ pub(crate) fn status(raft: &Raft, is_removed: bool, cluster_version: u32) -> Sta
             })
             .collect(),
     }
-}
-
-/// Returns the cause alone. openraft puts the log entry and the Rust type of the error in front of
-/// it.
-pub(crate) fn cause(error: &impl std::fmt::Display) -> String {
-    let text = error.to_string();
-    text.split_once("std::io::error::Error: ")
-        .map_or_else(|| text.clone(), |(_, cause)| cause.to_owned())
 }
 
 pub(crate) fn peer_progress(raft: &Raft) -> Vec<PeerProgress> {

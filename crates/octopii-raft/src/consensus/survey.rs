@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Consensus, SHUTTING_DOWN};
 use crate::consensus::request::working_members::MAX_LAG;
-use crate::consensus::status::{cause, peer_progress};
+use crate::consensus::status::peer_progress;
 use crate::error::ConsensusError;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
@@ -26,6 +26,7 @@ use crate::network::message::{self, VersionReply};
 use crate::protocol::member::Member;
 use crate::protocol::version;
 use crate::protocol::wire::WireVote;
+use crate::released_text::cause;
 use crate::standing::{Cut, Standing};
 
 /// Pause before a probe is repeated. The first one can fail on a connection from before a restart.

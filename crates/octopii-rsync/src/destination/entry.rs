@@ -28,7 +28,7 @@ pub(super) struct Entry<'a> {
     pub(super) occupant: Option<Status>,
 }
 
-/// What the rules need from the running transfer: a [`EntryPlace`], or a stand-in in tests.
+/// What the rules need from the running transfer: an [`EntryPlace`], or a stand-in in tests.
 pub(super) trait Lookup {
     fn base(&self) -> &DirHandle;
     fn has_digest(&self, dir: &DirHandle, path: &Path) -> bool;

@@ -46,6 +46,7 @@ fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> Result<Option<Path
         if real == Path::new("/proc") {
             return Ok(None);
         }
+
         // The caller meets any error again.
         let Some(link) = real.symlink_metadata().ok().filter(|found| found.is_symlink()) else {
             continue;
@@ -54,6 +55,7 @@ fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> Result<Option<Path
         if *links > MAX_LINKS {
             return Err(io::Error::from(Errno::LOOP).into());
         }
+
         let target = walk(real.with_file_name(""), &real.read_link()?, links)?;
         let owner = target.as_ref().and_then(|target| owner_of(target));
         // In a user namespace, `/dev/stdin` belongs to nobody.
@@ -61,6 +63,8 @@ fn walk(mut real: PathBuf, rest: &Path, links: &mut usize) -> Result<Option<Path
         if !is_of_system && owner != Some(link.uid()) {
             return Err(Obstacle::Foreign(ForeignLink { path: real, user: link.uid() }));
         }
+
+        // The owner must be that of the link whose target was read.
         let again = real.symlink_metadata()?;
         if (again.ino(), again.ctime_nsec()) != (link.ino(), link.ctime_nsec()) {
             return Err(replaced().into());

@@ -295,7 +295,9 @@ impl SendSession {
             // node, the receiver cannot have stored the chunk, and so can get another offer.
             if outcome.is_err() && connection.is_closed() && !content.is_relayed() {
                 let (transmitted, written) = totals();
-                self.attempt.lock().whole.take_if(|_| transmitted - before.0 < written - before.1);
+                if transmitted - before.0 < written - before.1 {
+                    self.attempt.lock().whole = None;
+                }
             }
             let refused = match outcome {
                 Err(TransferError::Refused { peer, refusal })

@@ -101,13 +101,13 @@ impl IssuedCertificate {
             .filter(|root| is_trusted(root))
             .ok_or(IdentityError::UntrustedIssuer)?;
         verify_issued(&self.certificate, issuer)?;
-        if !verify(
-            &public_key_of(issuer)?,
-            &endorsed(&self.certificate, &self.roots),
-            &self.endorsement,
-        ) {
+
+        let signed = endorsed(&self.certificate, &self.roots);
+        let is_endorsed = verify(&public_key_of(issuer)?, &signed, &self.endorsement);
+        if !is_endorsed {
             return Err(IdentityError::UntrustedIssuer);
         }
+
         let peer = peer_identity(&self.certificate)?;
         for root in &self.roots {
             if named_cluster(root)? != peer.cluster {

@@ -171,9 +171,12 @@ fn parse(body: &[u8]) -> Option<Ticket> {
     let (authority, rest) = rest.split_first_chunk()?;
     let (secret, rest) = rest.split_first_chunk()?;
     let (ipv4s, rest) = rest.split_at_checked(4 * usize::from(flags & IPV4S))?;
-    let (ipv4s, (ipv6s, [])) = (ipv4s.as_chunks::<4>().0, rest.as_chunks::<16>()) else {
+    let (ipv4s, _) = ipv4s.as_chunks::<4>();
+    let (ipv6s, trailing) = rest.as_chunks::<16>();
+    if !trailing.is_empty() {
         return None;
-    };
+    }
+
     let ipv4s = ipv4s.iter().map(|ip| IpAddr::from(Ipv4Addr::from(*ip)));
     let addresses: Vec<_> =
         ipv4s.chain(ipv6s.iter().map(|ip| Ipv6Addr::from(*ip).into())).collect();

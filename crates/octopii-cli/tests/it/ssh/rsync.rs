@@ -49,6 +49,18 @@ fn changes_are_printed_once_and_a_dry_run_makes_none() {
 }
 
 #[test]
+fn symlink_without_its_option_is_named_and_skipped() {
+    for (from, to) in WAYS {
+        let scene = scene();
+        symlink("index.html", scene.path("site/start")).unwrap();
+        let output = succeeded(&rsync(&scene, &format!("-r {from}site/ {to}www")));
+        assert_eq!(output, "skipping non-regular file \"start\"\n");
+        assert_eq!(scene.text("www/index.html"), "index");
+        assert!(scene.path("www/start").symlink_metadata().is_err());
+    }
+}
+
+#[test]
 fn exit_codes_are_those_of_rsync() {
     for (from, to) in WAYS {
         let scene = scene();

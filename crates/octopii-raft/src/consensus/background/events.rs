@@ -14,11 +14,11 @@ use openraft::errors::Fatal;
 use tokio::time::{Instant, timeout};
 
 use crate::config::RaftConfig;
-use crate::consensus::status;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::removal::Removal;
 use crate::protocol::types::{StoredMembership, TypeConfig};
+use crate::released_text;
 use crate::store::HOW_TO_REPAIR;
 
 type Metrics = openraft::RaftMetrics<TypeConfig>;
@@ -64,7 +64,7 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
     }
     let state = local.raft.metrics().borrow_watched().running_state.clone();
     if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
-        tracing::error!(target: "octopii::node", node = local.node_id, "consensus has stopped: {}", status::cause(&error));
+        tracing::error!(target: "octopii::node", node = local.node_id, "consensus has stopped: {}", released_text::cause(&error));
     }
 }
 

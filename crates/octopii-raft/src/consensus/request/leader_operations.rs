@@ -14,7 +14,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{MAX_LAG, check_majority};
-use crate::consensus::status::cause;
 use crate::core::catch_core_panic;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
@@ -24,6 +23,7 @@ use crate::protocol::member::Member;
 use crate::protocol::proposal::{Commands, Outcome};
 use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::protocol::wire;
+use crate::released_text::cause;
 
 /// Result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,7 +16,6 @@ use octopii_transport::NodeId;
 use parking_lot::Mutex;
 
 use crate::consensus::request::leader_operations::Attempt;
-use crate::consensus::status::cause;
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
@@ -24,6 +23,7 @@ use crate::network::member_client::Network;
 use crate::network::message;
 use crate::protocol::types::{LeaderId, StoredMembership, Vote, is_majority};
 use crate::protocol::wire::WireVote;
+use crate::released_text::cause;
 
 /// Time after which the leader asks all voters, instead of only the previous majority.
 const ASK_ALL_AFTER: Duration = Duration::from_millis(5);

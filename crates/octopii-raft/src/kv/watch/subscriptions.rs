@@ -227,7 +227,9 @@ impl Subscriptions {
         if std::mem::replace(&mut self.is_interrupted, status.is_some()) || status.is_some() {
             for watch in self.watches.values_mut() {
                 watch.interruption = status.cloned();
-                self.ready.extend(watch.waker.take_if(|_| status.is_some()));
+                if status.is_some() {
+                    self.ready.extend(watch.waker.take());
+                }
             }
         }
     }

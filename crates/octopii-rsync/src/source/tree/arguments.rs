@@ -1,7 +1,7 @@
 //! Gives each argument its place in the file list.
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,6 +16,13 @@ use crate::lists::RuleFiles;
 use crate::options::Options;
 use crate::scope::{self, Argument, Role};
 
+/// The directory of an argument.
+struct ArgumentDir {
+    base: Arc<Path>,
+    parent: Option<PathBuf>,
+    filter: Filter,
+}
+
 impl Tree {
     pub(in crate::source) fn new(
         options: &Options,
@@ -27,6 +34,7 @@ impl Tree {
                 Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {e}"))
             })?;
         }
+
         let rule_files = RuleFiles::new(options, Arc::clone(&report));
         let errors = Errors::new(options, report);
         let mut tree = Self {
@@ -39,95 +47,123 @@ impl Tree {
             rule_files,
             errors,
         };
+
         let filter = scope::filter(options)?;
         let mut order = 0;
-        let mut latest = None;
+        let mut latest: Option<ArgumentDir> = None;
         scope::arguments(options, sources, &mut |argument| {
-            order += 1;
-            let base = Path::new(".").join(&argument.base).components().collect::<PathBuf>();
+            let base: PathBuf = Path::new(".").join(&argument.base).components().collect();
             let parent = argument.name.parent().map(Path::to_owned);
-            // Long lists have many arguments in each directory.
-            latest.take_if(|(known, dir, _): &mut (Arc<Path>, _, _)| {
-                **known != *base || *dir != parent
+            // Long lists have many arguments in each directory, which share its base and rules.
+            latest.take_if(|dir| *dir.base != *base || dir.parent != parent);
+            let dir = latest.get_or_insert_with(|| ArgumentDir {
+                filter: filter.at(&base),
+                base: base.into(),
+                parent,
             });
-            let (base, _, filter) = latest
-                .get_or_insert_with(|| (base.as_path().into(), parent, filter.at(&base)))
-                .clone();
-            if let Err(Error { message: why, .. }) = tree.add(
-                &argument,
-                ArgumentPlace { order, base, role: argument.role, filter, id: None },
-            ) {
-                tree.errors.gap(why);
+
+            order += 1;
+            let place = ArgumentPlace {
+                order,
+                base: Arc::clone(&dir.base),
+                role: argument.role,
+                filter: dir.filter.clone(),
+                id: None,
+            };
+            if let Err(error) = tree.add(&argument, place) {
+                tree.errors.gap(error.message);
             }
         })?;
+
         tree.layers.get_mut().clear();
         Ok(tree)
     }
 
-    fn add(
-        &mut self,
-        Argument { name, implies_root, .. }: &Argument,
-        mut place: ArgumentPlace,
-    ) -> Result<(), Error> {
-        if *implies_root
-            && self.options.implied_dirs
-            && !self.has_root()
-            && place.base.is_dir()
-            && *name != Path::new("")
-            && !place.filter.excludes(Question::Hide, Path::new("."), true)
-        {
-            if self.options.dirs {
-                self.arguments += 1;
-                self.insert(Path::new(""), ArgumentPlace { role: Role::Implied, ..place.clone() });
-            } else {
-                self.errors.notice("skipping directory .".to_owned());
-            }
+    fn add(&mut self, argument: &Argument, mut place: ArgumentPlace) -> Result<(), Error> {
+        let name = &argument.name;
+        let is_root = *name == Path::new("");
+        if argument.implies_root && !is_root {
+            self.imply_root(&place);
         }
-        let options = &self.options;
-        let implied = name.ancestors().skip(1).collect::<Vec<_>>();
+
         let typed_rules = place.filter.clone();
-        if options.relative {
-            let above =
-                place.filter.scan_above(Path::new(""), &|path| self.rule_files.read(path))?;
-            place.filter = implied.iter().rev().try_fold(above, |filter, dir| {
-                filter.enter(dir, &|path| self.rule_files.read(path))
-            })?;
+        if self.options.relative {
+            place.filter = self.rules_above(name, &place.filter)?;
         }
+
         let found = match self.open_place(&Arc::new(place.clone()), name) {
-            Err(e) => {
-                let why = format!("cannot read the source {:?}: {e}", place.base.join(name));
-                if e.kind() != ErrorKind::NotFound || !place.base.is_dir() {
-                    return Err(Error::new(ExitCode::PARTIAL, why));
-                } else if !options.ignore_missing_args {
-                    self.errors.once(why);
-                }
-                return Ok(());
-            }
             Ok(found) => found,
+            Err(error) => return self.report_unreadable(&place.base, name, &error),
         };
-        let hides = |filter: &Filter| filter.excludes(Question::Hide, name, found.is_dir());
-        if *name != Path::new("") && hides(&place.filter) {
+
+        let options = &self.options;
+        let is_dir = found.is_dir();
+        if !is_root && place.filter.excludes(Question::Hide, name, is_dir) {
             // The rule files of a directory count only once that directory is in the list.
-            let is_listed =
-                options.implied_dirs && implied.len() > 1 && (options.dirs || !found.is_dir());
-            if is_listed && !hides(&typed_rules) {
+            let has_parents = name.ancestors().count() > 2;
+            let lists_parents = options.implied_dirs && has_parents && (options.dirs || !is_dir);
+            if lists_parents && !typed_rules.excludes(Question::Hide, name, is_dir) {
                 self.arguments += 1;
                 self.insert_above(name, &ArgumentPlace { filter: typed_rules, ..place });
             }
             return Ok(());
-        } else if found.is_dir() && !options.dirs {
-            let name = if *name == Path::new("") { Path::new(".") } else { name };
+        }
+
+        if is_dir && !options.dirs {
+            let name = if is_root { Path::new(".") } else { name };
             self.errors.notice(format!("skipping directory {}", display_path(name)));
             return Ok(());
-        } else if found.has_content && !options.relative {
+        }
+
+        if found.has_content && !options.relative {
             place.filter = place.filter.scan_above(name, &|path| self.rule_files.read(path))?;
         }
+        let id = found.has_content.then_some(found.status.attributes.id);
         self.arguments += 1;
         self.insert_above(name, &place);
-        self.insert(
-            name,
-            ArgumentPlace { id: found.has_content.then_some(found.status.attributes.id), ..place },
-        );
+        self.insert(name, ArgumentPlace { id, ..place });
+        Ok(())
+    }
+
+    /// Lists the base itself, for an argument that begins with it.
+    fn imply_root(&mut self, place: &ArgumentPlace) {
+        if !self.options.implied_dirs || self.has_root() || !place.base.is_dir() {
+            return;
+        }
+        if place.filter.excludes(Question::Hide, Path::new("."), true) {
+            return;
+        }
+
+        if self.options.dirs {
+            self.arguments += 1;
+            self.insert(Path::new(""), ArgumentPlace { role: Role::Implied, ..place.clone() });
+        } else {
+            self.errors.notice("skipping directory .".to_owned());
+        }
+    }
+
+    /// Adds the rule files of all directories above `name` to `filter`.
+    fn rules_above(&self, name: &Path, filter: &Filter) -> Result<Filter, Error> {
+        let mut filter = filter.scan_above(Path::new(""), &|path| self.rule_files.read(path))?;
+        let parents: Vec<_> = name.ancestors().skip(1).collect();
+        for dir in parents.into_iter().rev() {
+            filter = filter.enter(dir, &|path| self.rule_files.read(path))?;
+        }
+        Ok(filter)
+    }
+
+    /// Fails unless the argument is only missing. Any other cause can hide entries that exist, and
+    /// `--delete` must then not remove their copies.
+    fn report_unreadable(&self, base: &Path, name: &Path, error: &io::Error) -> Result<(), Error> {
+        let why = format!("cannot read the source {:?}: {error}", base.join(name));
+        let is_missing = error.kind() == ErrorKind::NotFound && base.is_dir();
+        if !is_missing {
+            return Err(Error::new(ExitCode::PARTIAL, why));
+        }
+
+        if !self.options.ignore_missing_args {
+            self.errors.once(why);
+        }
         Ok(())
     }
 

@@ -164,7 +164,9 @@ impl<'a> Run<'a> {
                 biased;
                 () = Command::ended(self.command.clone()) => {}
                 changed = executor.timeout(pause.min(LINK_CHECK), self.orders.changed()) => {
-                    self.next_pruning.take_if(|_| changed.is_some());
+                    if changed.is_some() {
+                        self.next_pruning = None;
+                    }
                 }
             }
         }
