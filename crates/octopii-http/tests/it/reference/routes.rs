@@ -56,7 +56,7 @@ fn reference_page_is_current() {
 
     let overview = Vec::from_iter(routes.iter().map(|(_, name, route)| {
         let anchor = name.to_lowercase().replace(['/', '{', '}'], "").replace(' ', "-");
-        [format!("[`{name}`](#{anchor})"), format!("{}.", text(&route["summary"]))]
+        [format!("[`{name}`](#{anchor})"), format!("{}.", prose(&route["summary"]))]
     }));
     let mut page = format!("{INTRODUCTION}{}", table(["route", "purpose"], &overview));
     for group in routes.chunk_by(|a, b| a.0 == b.0) {
@@ -81,7 +81,7 @@ fn describe_route(name: &str, route: &Value) -> String {
         let required = if parameter["required"] == true { ", required" } else { "" };
         let meaning = match text(&parameter["name"]) {
             "Idempotency-Key" => "Makes it safe to [repeat the request](http.md)".to_owned(),
-            _ => text(&parameter["description"]).replace('*', "`*`"),
+            _ => prose(&parameter["description"]).replace('*', "`*`"),
         };
         [
             format!("{place}`{}`", text(&parameter["name"])),
@@ -89,7 +89,7 @@ fn describe_route(name: &str, route: &Value) -> String {
             meaning,
         ]
     }));
-    let about = format!("{}. {}", text(&route["summary"]), text(&route["description"]));
+    let about = format!("{}. {}", prose(&route["summary"]), prose(&route["description"]));
     let mut page = format!(
         "### `{name}`\n\n{}\n\n{}",
         about.trim(),
@@ -103,7 +103,7 @@ fn describe_route(name: &str, route: &Value) -> String {
     {
         page += &format!(
             "- Status {status}. {}{}\n",
-            text(&response["description"]),
+            prose(&response["description"]),
             content(response)
         );
     }
@@ -123,8 +123,8 @@ fn content(message: &Value) -> String {
 
 fn describe_type((name, schema): (&str, &Value)) -> String {
     let mut page = format!("### {name}\n\n");
-    if let Some(about) = schema["description"].as_str() {
-        page += &format!("{about}\n\n");
+    if schema["description"].is_string() {
+        page += &format!("{}\n\n", prose(&schema["description"]));
     }
     if schema["oneOf"].is_array() {
         page.extend(items(&schema["oneOf"]).iter().map(|choice| format!("- {}\n", kind(choice))));
@@ -137,7 +137,7 @@ fn describe_type((name, schema): (&str, &Value)) -> String {
         let rows = Vec::from_iter(fields(&part["properties"]).into_iter().map(|(field, value)| {
             let optional = if is_required(part, field) { "" } else { ", optional" };
             let meaning =
-                items(&value["oneOf"]).iter().chain([value]).map(|it| text(&it["description"]));
+                items(&value["oneOf"]).iter().chain([value]).map(|it| prose(&it["description"]));
             [format!("`{field}`"), kind(value) + optional, meaning.collect()]
         }));
         page += &table(["field", "type", "meaning"], &rows);
@@ -196,4 +196,9 @@ fn items(array: &Value) -> &[Value] {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// Joins the lines of a doc comment, because a cell of a table has only one.
+fn prose(value: &Value) -> String {
+    text(value).replace('\n', " ")
 }
