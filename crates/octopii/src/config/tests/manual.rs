@@ -69,9 +69,10 @@ fn every_field_has_a_key() {
 fn examples_load() {
     let pages = pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs"));
     let blocks = pages.iter().flat_map(|page| page.split("```toml\n").skip(1));
-    let blocks = blocks
-        .filter_map(|rest| rest.split("```").next())
-        .filter(|block| !block.contains("[dependencies]"));
+    let is_for_cargo =
+        |block: &str| block.contains("[dependencies]") || block.contains("[profile.");
+    let blocks =
+        blocks.filter_map(|rest| rest.split("```").next()).filter(|block| !is_for_cargo(block));
     let loaded: Vec<_> =
         blocks.map(|block| read(block).unwrap_or_else(|e| panic!("{e}"))).collect();
     assert!(loaded.len() >= 2, "{} examples", loaded.len());
