@@ -40,6 +40,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::meeting::Expected;
 pub use self::memory::MemoryLink;
 pub(crate) use self::receiver::receive;
+use crate::socket::tunnels::Way;
 use crate::{Connection, Executor, Monitor, Tunnels};
 
 /// First byte of a control stream, and of a bulk connection.
@@ -122,18 +123,22 @@ impl Bulk {
         self.has_node_port.store(true, Relaxed);
     }
 
-    /// Returns the route to the peer of `connection`. TCP needs a direct path over UDP beside it.
+    /// Returns the route to the peer of `connection`. TCP needs a direct path over UDP beside it,
+    /// and a connection in an undecided tunnel can still get one.
     fn route(&self, connection: &Connection) -> BulkRoute {
-        let is_direct =
-            |tunnels: &Tunnels| !connection.is_tcp() && !tunnels.contains(connection.remote_addr());
         let route = self.route.lock().clone();
-        match route {
-            BulkRoute::Dial | BulkRoute::Listen
-                if !self.tunnels.as_ref().is_some_and(is_direct) =>
-            {
-                BulkRoute::Off
+        let needs_tcp = matches!(route, BulkRoute::Dial | BulkRoute::Listen);
+        if needs_tcp && self.way(connection) == Way::Tunnel { BulkRoute::Off } else { route }
+    }
+
+    /// Returns what carries `connection`. TCP and a simulated network count as tunnels.
+    fn way(&self, connection: &Connection) -> Way {
+        let addr = connection.remote_addr();
+        match &self.tunnels {
+            Some(tunnels) if !connection.is_tcp() => {
+                tunnels.switch(addr).map_or(Way::Udp(addr), |switch| switch.way())
             }
-            route => route,
+            _ => Way::Tunnel,
         }
     }
 

@@ -8,7 +8,9 @@ pub use octopii_transfer::internal::{
     CopyLinks, MIXED, OWN_COPY, ViewError, is_unsafe_link, rules,
 };
 pub use octopii_transport::RevocationStore;
-pub use octopii_transport::internal::{BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, pipe};
+pub use octopii_transport::internal::{
+    BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, Probe, ProbeToken, Way, pipe,
+};
 pub use octopii_vfs::internal::{
     ContentKind, check_creatable, classify_content, create_dir_durable, real_path,
 };

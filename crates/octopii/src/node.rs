@@ -190,6 +190,13 @@ impl OctopiiNode {
         self.parts.endpoint.identity()
     }
 
+    /// Waits until a [`shutdown`](Self::shutdown) has ended all calls and transfers, and begins to
+    /// close the connections. Cancel-safe.
+    #[doc(hidden)]
+    pub fn disconnecting(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.parts.endpoint.closed()
+    }
+
     /// Replaces the route that the settings have selected for bulk connections.
     #[doc(hidden)]
     pub fn set_bulk_route(&self, route: octopii_transport::internal::BulkRoute) {

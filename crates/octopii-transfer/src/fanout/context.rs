@@ -108,7 +108,10 @@ impl DistributionContext {
     pub(super) fn relay_addr(&self, connection: &Connection) -> Option<SocketAddr> {
         let addr = self.endpoint.dialable_addr(connection)?;
         // On another machine, a loopback address leads to that machine.
-        let are_all_local = || self.peers.iter().all(|peer| peer.addr.ip().is_loopback());
+        let is_local = |peer: &RelayPeer| {
+            self.endpoint.public_addr(peer.addr).is_some_and(|addr| addr.ip().is_loopback())
+        };
+        let are_all_local = || self.peers.iter().all(is_local);
         (!addr.ip().is_loopback() || are_all_local()).then_some(addr)
     }
 

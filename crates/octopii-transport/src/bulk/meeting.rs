@@ -23,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::control::Port;
 use super::{Bulk, BulkRoute, FIRST_BYTE, Secret};
 use crate::Connection;
+use crate::socket::tunnels::Way;
 use crate::socket::{canonical, tcp, with_port};
 
 /// Connections at a temporary port that have not sent a token yet. A further one closes the oldest.
@@ -76,7 +77,11 @@ impl Meeting {
         connection: &Connection,
         secret: &Secret,
         role: Role,
-    ) -> Self {
+    ) -> io::Result<Self> {
+        let Way::Udp(remote) = bulk.way(connection) else {
+            return Err(io::Error::other("the path is not direct"));
+        };
+
         let (arrived, arrivals) = mpsc::channel(MAX_HANDSHAKES);
         let other = match role {
             Role::Sender => Role::Receiver,
@@ -85,7 +90,7 @@ impl Meeting {
         let mut meeting = Self {
             bulk: Arc::clone(bulk),
             local: local_addr(bulk.bind, connection),
-            remote: connection.remote_addr(),
+            remote,
             own_token: token(secret, role),
             peer_token: token(secret, other),
             port: Port::None,
@@ -101,7 +106,7 @@ impl Meeting {
         {
             tracing::debug!("cannot listen for a bulk connection: {error}");
         }
-        meeting
+        Ok(meeting)
     }
 
     pub(super) fn port(&self) -> Port {

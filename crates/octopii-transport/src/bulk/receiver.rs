@@ -99,7 +99,8 @@ impl Receiver<'_> {
                 link.claim(secret).map(Reader::Memory).ok_or_else(unexpected)
             }
             BulkRoute::Dial | BulkRoute::Listen => {
-                let mut meeting = Meeting::open(self.bulk, self.connection, secret, Role::Receiver);
+                let mut meeting =
+                    Meeting::open(self.bulk, self.connection, secret, Role::Receiver)?;
                 meeting.dial(port)?;
                 Message::Answer { port: meeting.port() }.write(reports).await?;
                 let handshake = Handshake::beside(self.connection);

@@ -99,6 +99,9 @@ impl Diverter for Sender {
         if self.is_forced {
             return true;
         }
+        if !self.bulk.way(&self.connection).is_udp() {
+            return false;
+        }
         if self.expected_end.saturating_sub(offset) < MUCH_LEFT {
             return false;
         }
@@ -270,7 +273,7 @@ async fn establish(
             Writer::Memory(Some(queue))
         }
         BulkRoute::Dial | BulkRoute::Listen => {
-            let mut meeting = Meeting::open(&bulk, &connection, &secret, Role::Sender);
+            let mut meeting = Meeting::open(&bulk, &connection, &secret, Role::Sender)?;
             Message::Request { stream, secret, port: meeting.port() }.write(&mut orders).await?;
             let Message::Answer { port } = Message::read(&mut reports).await? else {
                 return Err(unexpected());

@@ -24,6 +24,7 @@ use quinn::congestion::{
 };
 use quinn_proto::RttEstimator;
 
+use crate::socket::tunnels::Switch;
 use crate::{Congestion, Tunnels};
 use acks::{AckRoom, Arrivals};
 use load::{LinkLoad, LoadMeter};
@@ -55,28 +56,18 @@ pub(crate) fn controller(
     mtu: u16,
     arrivals: &Arrivals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory {
-        algorithm,
-        mtu,
-        least_rtt: Duration::ZERO,
-        max_window: u64::MAX,
-        arrivals: arrivals.clone(),
-    })
+    Arc::new(Factory { algorithm, mtu, switch: None, arrivals: arrivals.clone() })
 }
 
-/// Returns the controller for connections in a tunnel. A tunnel loses nothing, so only the window
-/// keeps its queue short.
+/// Returns the controller for connections that begin in a tunnel. It follows the `switch` of that
+/// tunnel.
 pub(crate) fn tunnel_controller(
     algorithm: Congestion,
+    mtu: u16,
+    switch: Arc<Switch>,
     arrivals: &Arrivals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory {
-        algorithm,
-        mtu: Tunnels::MAX_DATAGRAM,
-        least_rtt: TUNNEL_RTT,
-        max_window: Tunnels::WINDOW as u64,
-        arrivals: arrivals.clone(),
-    })
+    Arc::new(Factory { algorithm, mtu, switch: Some(switch), arrivals: arrivals.clone() })
 }
 
 /// Returns the recent traffic of a connection.
@@ -121,11 +112,15 @@ struct Factory {
     algorithm: Congestion,
     /// Size of the largest datagram.
     mtu: u16,
-    /// The path counts as at least this long. If it is set, another protocol shares the path with
-    /// rivals.
-    least_rtt: Duration,
-    max_window: u64,
+    /// Present if the connection has begun in a tunnel.
+    switch: Option<Arc<Switch>>,
     arrivals: Arrivals,
+}
+
+impl Factory {
+    fn is_in_tunnel(&self) -> bool {
+        self.switch.as_ref().is_some_and(|switch| !switch.way().is_udp())
+    }
 }
 
 impl ControllerFactory for Factory {
@@ -147,6 +142,7 @@ impl ControllerFactory for Factory {
             other_writes: Arc::default(),
             counted_since: now,
             was_busy: false,
+            is_in_tunnel: self.is_in_tunnel(),
             factory: self,
         })
     }
@@ -172,6 +168,8 @@ struct PathController {
     counted_since: Instant,
     /// Whether the previous period had [`BUSY_WRITES`].
     was_busy: bool,
+    /// Whether a tunnel carried the connection at the latest acknowledgements.
+    is_in_tunnel: bool,
 }
 
 impl PathController {
@@ -211,13 +209,11 @@ impl Controller for PathController {
     ) {
         self.meter.acknowledged(now, sent, bytes, app_limited);
         self.probe.set_rtt(rtt.get());
-        let least_rtt = self.factory.least_rtt;
+        let least_rtt = if self.is_in_tunnel { TUNNEL_RTT } else { Duration::ZERO };
         let step = self.rivals.step();
-        self.rivals.acknowledged(
-            now,
-            sent,
-            !app_limited && self.path.is_steady() && least_rtt.is_zero(),
-        );
+        // In a tunnel, another protocol shares the path with the rivals.
+        let may_test = !app_limited && self.path.is_steady() && !self.is_in_tunnel;
+        self.rivals.acknowledged(now, sent, may_test);
         if step == Some(Step::Pause) && self.rivals.step().is_none() {
             // A new slow start finds the fair share in seconds. CUBIC would take minutes with a
             // long queue.
@@ -243,6 +239,7 @@ impl Controller for PathController {
             self.counted_since = now;
             self.was_busy = self.other_writes.swap(0, Relaxed) >= BUSY_WRITES;
         }
+        self.is_in_tunnel = self.factory.is_in_tunnel();
         self.limit = self.limit();
         self.probe.set_in_flight(in_flight);
         self.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
@@ -256,6 +253,10 @@ impl Controller for PathController {
         lost_bytes: u64,
     ) {
         self.probe.lost(lost_bytes);
+        // Packets on the new path overtake those on the earlier one. That is no congestion.
+        if self.factory.switch.as_ref().is_some_and(|switch| switch.has_moved_since(sent)) {
+            return;
+        }
         if is_persistent || !self.losses.covers(lost_bytes) {
             self.path.congested();
             self.limit = self.limit();
@@ -269,7 +270,11 @@ impl Controller for PathController {
     }
 
     fn window(&self) -> u64 {
-        let window = self.inner.window().min(self.limit).min(self.factory.max_window);
+        let mut window = self.inner.window().min(self.limit);
+        if self.is_in_tunnel {
+            // A tunnel loses nothing, so only the window keeps its queue short.
+            window = window.min(Tunnels::WINDOW as u64);
+        }
         let window = self.acks.extend(window, self.probe.in_flight(), self.mtu);
         self.probe.extend(window, self.mtu, || tokio::time::Instant::now().into_std())
     }

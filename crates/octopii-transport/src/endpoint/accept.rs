@@ -28,7 +28,7 @@ use crate::join::is_join_request;
 use crate::pool::Dialer;
 use crate::socket::canonical;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
-use crate::socket::tunnels::is_carried;
+use crate::socket::tunnels::{Way, is_carried};
 use crate::{ConnectError, Connection, PeerRole, bulk};
 
 /// Error code for refused streams, and for connections with a certificate that names no node of the
@@ -166,17 +166,17 @@ async fn accept_connection(
 ) {
     let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
     let identity = Arc::clone(&shared.credentials().identity);
-    let accepted = if shared.has_tunnel(incoming.remote_address()) {
-        incoming.accept_with(Arc::clone(&shared.credentials().in_tunnel))
-    } else {
-        incoming.accept()
+    let accepted = match shared.tunnel_config(incoming.remote_address()) {
+        Some(config) => incoming.accept_with(Arc::new(config)),
+        None => incoming.accept(),
     };
     let connecting = match accepted {
         Ok(connecting) => connecting,
         Err(e) => return tracing::debug!(%remote, "connection attempt ended: {e}"),
     };
-    let quic = match timeout(shared.options.limits.handshake_timeout, connecting).await {
-        Ok(Ok(quic)) => quic,
+    let shaking = complete_handshake(&shared, connecting, remote);
+    let (quic, welcomed) = match timeout(shared.options.limits.handshake_timeout, shaking).await {
+        Ok(Ok(completed)) => completed,
         Ok(Err(e)) => return tracing::debug!(%remote, "handshake failed: {e}"),
         Err(_) => return tracing::debug!(%remote, "handshake timed out"),
     };
@@ -216,7 +216,13 @@ async fn accept_connection(
         }
     }
 
-    let welcoming = timeout(shared.options.limits.handshake_timeout, welcome(&quic, &shared));
+    let welcoming = async {
+        match welcomed {
+            Some(own) => Ok(own),
+            None => welcome(&quic, &shared).await,
+        }
+    };
+    let welcoming = timeout(shared.options.limits.handshake_timeout, welcoming);
     let own = match welcoming.await.unwrap_or(Err(quinn::ConnectionError::TimedOut)) {
         Ok(own) => own,
         Err(e) => {
@@ -226,6 +232,34 @@ async fn accept_connection(
     };
     shared.executor.spawn(adopt(Arc::clone(&shared), remote, connection.clone(), own));
     serve_streams(shared, connection).await;
+}
+
+/// Waits until TLS has verified the peer. Also returns the stream of the welcome, if that has left
+/// already.
+///
+/// In an undecided tunnel, the welcome leaves with the first answer, which saves the peer a round
+/// trip. That peer has just issued both certificates, so it needs no confirmation of its own.
+async fn complete_handshake(
+    shared: &Shared,
+    connecting: quinn::Connecting,
+    remote: SocketAddr,
+) -> Result<(quinn::Connection, Option<quinn::SendStream>), quinn::ConnectionError> {
+    let switch = shared.tunnels.as_ref().and_then(|tunnels| tunnels.switch(remote));
+    if switch.is_none_or(|switch| switch.way() != Way::Undecided) {
+        return Ok((connecting.await?, None));
+    }
+    let (quic, completion) = match connecting.into_0rtt() {
+        Ok(early) => early,
+        Err(connecting) => return Ok((connecting.await?, None)),
+    };
+
+    let own = welcome(&quic, shared).await?;
+    // This also ends if the handshake fails.
+    completion.await;
+    match quic.close_reason() {
+        Some(reason) => Err(reason),
+        None => Ok((quic, Some(own))),
+    }
 }
 
 /// Waits for the welcome of the dialling side. Then adds the connection to the pool, for calls in

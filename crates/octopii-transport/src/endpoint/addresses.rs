@@ -77,6 +77,13 @@ impl Endpoint {
         tcp.map_or(remote, |tcp| with_port(remote, tcp.listens))
     }
 
+    /// Returns where other nodes can dial the peer that this node dials at `addr`. That differs if
+    /// `addr` only stands for a tunnel.
+    #[doc(hidden)]
+    pub fn public_addr(&self, addr: SocketAddr) -> Option<SocketAddr> {
+        self.shared.tunnels.as_ref().map_or(Some(addr), |tunnels| tunnels.public_addr(addr))
+    }
+
     /// Returns the address at which a third node can dial the peer of `connection`, or `None` if
     /// the peer has none.
     #[doc(hidden)]
@@ -87,7 +94,7 @@ impl Endpoint {
             return None;
         }
         if state.dialled {
-            return Some(remote);
+            return self.public_addr(remote);
         }
         // An address that has worked for this node also holds behind address translation.
         let is_dialled_twin = |other: &Connection| {

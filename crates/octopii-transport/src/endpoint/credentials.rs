@@ -2,6 +2,7 @@
 //! replaces all of them at once.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
@@ -9,15 +10,19 @@ use crate::congestion::acks::Arrivals;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
+use crate::socket::tunnels::{Switch, Way};
 use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
+
+/// Precision of MTU discovery in a tunnel, in bytes, and the pause between two searches.
+const DISCOVERY_STEP: u16 = 50;
+const DISCOVERY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]
 pub(super) struct Credentials {
     pub(super) identity: Arc<Identity>,
     pub(super) client: quinn::ClientConfig,
-    /// For connections that begin in a tunnel.
-    pub(super) in_tunnel: Arc<quinn::ServerConfig>,
+    server: quinn::ServerConfig,
     /// For connections from a temporary port. They can leave the machine, even if the endpoint is
     /// on loopback.
     pub(super) from_temporary_port: Arc<TransportConfig>,
@@ -45,16 +50,29 @@ impl Credentials {
             Some(_) => Some(JoinServer::config(identity, options.limits.handshake_timeout, mtu)?),
             None => None,
         };
-        let mut in_tunnel = server.clone();
-        in_tunnel.transport_config(Arc::new(tunnel_config(options, arrivals))).migration(false);
         let credentials = Self {
             identity: Arc::new(identity.clone()),
             client,
-            in_tunnel: Arc::new(in_tunnel),
+            server: server.clone(),
             from_temporary_port: Arc::new(temporary_port_config(options, arrivals)),
             join,
         };
         Ok((credentials, server))
+    }
+
+    /// Returns the configuration for a connection that begins in the tunnel of `switch`. A dial
+    /// uses only its transport settings.
+    pub(super) fn in_tunnel(
+        &self,
+        options: &EndpointOptions,
+        switch: Arc<Switch>,
+        arrivals: &Arrivals,
+    ) -> quinn::ServerConfig {
+        let mut server = self.server.clone();
+        // Over UDP, a router can give the peer another port.
+        server.migration(switch.way() == Way::Undecided);
+        server.transport_config(Arc::new(tunnel_config(options, switch, arrivals)));
+        server
     }
 }
 
@@ -65,17 +83,35 @@ fn temporary_port_config(options: &EndpointOptions, arrivals: &Arrivals) -> Tran
     config
 }
 
-fn tunnel_config(options: &EndpointOptions, arrivals: &Arrivals) -> TransportConfig {
-    let mtu = Tunnels::MAX_DATAGRAM;
+/// Returns the settings for a connection that begins in a tunnel.
+fn tunnel_config(
+    options: &EndpointOptions,
+    switch: Arc<Switch>,
+    arrivals: &Arrivals,
+) -> TransportConfig {
+    let may_move = switch.way() == Way::Undecided;
+    let mtu = if may_move { Profile::Lan.mtu() } else { Tunnels::MAX_DATAGRAM };
     let mut config = transport_config(options, mtu, arrivals);
-    config
-        .initial_mtu(mtu)
-        .min_mtu(mtu)
-        .mtu_discovery_config(None)
+
+    // Only MTU discovery can change the size of the datagrams of a running connection. The socket
+    // drops its large probes until the connection is sure to stay in the tunnel. Discovery also
+    // restores the size after losses. A minimum size would do that too, but quinn pads the
+    // handshake to it.
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery
+        .upper_bound(Tunnels::MAX_DATAGRAM)
+        .minimum_change(DISCOVERY_STEP)
+        .interval(DISCOVERY_PAUSE)
+        .black_hole_cooldown(DISCOVERY_PAUSE);
+    config.mtu_discovery_config(Some(discovery));
+
+    if !may_move {
         // Ten of these datagrams are most of the smallest window, so the peer acknowledges every
         // second one.
-        .ack_frequency_config(None)
-        .congestion_controller_factory(congestion::tunnel_controller(options.congestion, arrivals));
+        config.initial_mtu(mtu).ack_frequency_config(None);
+    }
+    let controller = congestion::tunnel_controller(options.congestion, mtu, switch, arrivals);
+    config.congestion_controller_factory(controller);
     config
 }
 

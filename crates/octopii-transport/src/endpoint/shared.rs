@@ -135,7 +135,7 @@ impl Shared {
         }
         let end = self.executor.deadline(limit.max(LAST_PACKET));
         loop {
-            open.retain(|connection| connection.quic().stats().frame_rx.connection_close == 0);
+            open.retain(|connection| !self.has_ended(connection));
             if open.is_empty() || Instant::now() >= end {
                 break;
             }
@@ -151,8 +151,24 @@ impl Shared {
             .is_some_and(|it| it.id() == connection.id())
     }
 
-    pub(super) fn has_tunnel(&self, addr: SocketAddr) -> bool {
+    fn has_tunnel(&self, addr: SocketAddr) -> bool {
         self.tunnels.as_ref().is_some_and(|tunnels| tunnels.contains(addr))
+    }
+
+    /// Returns the configuration for a new connection to or from `addr`, if it begins in a tunnel.
+    pub(super) fn tunnel_config(&self, addr: SocketAddr) -> Option<quinn::ServerConfig> {
+        let switch = self.tunnels.as_ref()?.switch(addr)?;
+        if switch.way().is_udp() {
+            return None;
+        }
+        Some(self.credentials().in_tunnel(&self.options, switch, &self.port.arrivals))
+    }
+
+    /// Returns whether a closed connection needs no further wait for its peer.
+    fn has_ended(&self, connection: &Connection) -> bool {
+        let is_confirmed = connection.quic().stats().frame_rx.connection_close > 0;
+        let addr = connection.remote_addr();
+        is_confirmed || self.tunnels.as_ref().is_some_and(|tunnels| tunnels.has_ended(addr))
     }
 
     /// Returns what can carry a new connection to `addr`. A tunnel takes the place of UDP.

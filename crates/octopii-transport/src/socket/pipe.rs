@@ -81,7 +81,7 @@ impl Pipe {
 
     /// Returns a future that moves frames until the other side closes the stream, or sends nothing
     /// for `silence`. `inspect` sees each received frame. The pipe accepts frames from this call
-    /// on.
+    /// on, if not since [`restart`](Self::restart).
     pub fn connect(
         &self,
         mut frames: Frames<impl AsyncRead + Unpin>,
@@ -89,7 +89,7 @@ impl Pipe {
         silence: Duration,
         mut inspect: impl FnMut(Kind, &[u8]) -> io::Result<()>,
     ) -> impl Future<Output = io::Result<()>> {
-        *self.outgoing.lock() = Some(Vec::new());
+        self.outgoing.lock().get_or_insert_default();
         let reading = async move {
             while let Some((kind, body)) = frames.next(silence).await? {
                 inspect(kind, &body)?;
@@ -119,6 +119,23 @@ impl Pipe {
             };
             *self.outgoing.lock() = None;
             ended
+        }
+    }
+
+    /// Drops the frames for an earlier stream, and accepts frames for the next one.
+    pub fn restart(&self) {
+        *self.outgoing.lock() = Some(Vec::new());
+    }
+
+    /// Waits for frames after a [`restart`](Self::restart), and takes them. For a caller that
+    /// writes them to the stream before [`connect`](Self::connect). Cancel-safe.
+    pub async fn take_frames(&self) -> Vec<u8> {
+        loop {
+            self.has_outgoing.notified().await;
+            let frames = self.outgoing.lock().as_mut().map(std::mem::take).unwrap_or_default();
+            if !frames.is_empty() {
+                return frames;
+            }
         }
     }
 

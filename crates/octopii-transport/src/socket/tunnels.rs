@@ -6,19 +6,30 @@
 //!
 //! The window is the backpressure of a tunnel. Its queue is longer than the window, so it drops
 //! nothing. A socket that blocks would stop the connections to all other hosts too.
+//!
+//! A connection can also begin in a tunnel, and move to UDP once [`probes`] have shown that UDP
+//! works. [`switch`] has the state for that.
+
+mod combined;
+mod probes;
+mod switch;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Wake, Waker};
 
 use parking_lot::Mutex;
-use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, UdpPoller};
+use quinn::AsyncUdpSocket;
+use tokio::sync::mpsc;
 
-use super::{DatagramSocket, MAX_RECEIVE_BYTES, canonical};
+use self::combined::Combined;
+use self::probes::ProbeReaders;
+pub use self::probes::{Probe, ProbeToken};
+pub(crate) use self::switch::Switch;
+pub use self::switch::Way;
+use super::{DatagramSocket, canonical};
 
 /// Paths to single peers that replace UDP, such as ssh connections. Clones refer to the same
 /// tunnels.
@@ -35,12 +46,27 @@ pub struct Tunnels(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    sockets: BTreeMap<SocketAddr, (Arc<dyn DatagramSocket>, Waker)>,
+    tunnels: BTreeMap<SocketAddr, Tunnel>,
+    /// For each UDP address of a tunnel's peer, the address of that tunnel.
+    udp_sources: BTreeMap<SocketAddr, SocketAddr>,
+    probe_readers: ProbeReaders,
+    /// The socket of the endpoint. Only the endpoint keeps its port open.
+    socket: Weak<Combined>,
     /// The tunnels that can have a datagram. They take turns, and idle ones cost no time.
     ready: VecDeque<SocketAddr>,
     /// Wakes the endpoint.
     receiver: Option<Waker>,
     has_received_udp: bool,
+}
+
+#[derive(Debug)]
+struct Tunnel {
+    socket: Arc<dyn DatagramSocket>,
+    signal: Waker,
+    switch: Arc<Switch>,
+    /// Where other nodes can dial the peer.
+    public_addr: Option<SocketAddr>,
+    has_ended: bool,
 }
 
 /// Marks one tunnel as ready.
@@ -69,19 +95,16 @@ impl Tunnels {
     ///
     /// A connection that this endpoint has dialled continues in the tunnel, with its streams.
     pub fn open(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>) {
-        let signal = Waker::from(Arc::new(Signal(canonical(addr), Arc::downgrade(&self.0))));
-        // Dropping a socket can wake its signal, which needs the lock.
-        let _replaced = self.0.lock().sockets.insert(canonical(addr), (socket, signal.clone()));
-        signal.wake();
+        self.open_with(addr, socket, Way::Tunnel);
     }
 
     pub(crate) fn close(&self, addr: SocketAddr) {
-        let _closed = self.0.lock().sockets.remove(&addr);
+        let _closed = self.0.lock().tunnels.remove(&addr);
     }
 
     /// Returns whether the peer at `addr` has a tunnel.
     pub fn contains(&self, addr: SocketAddr) -> bool {
-        self.0.lock().sockets.contains_key(&canonical(addr))
+        self.0.lock().tunnels.contains_key(&canonical(addr))
     }
 
     /// Returns whether any datagram has arrived over UDP, outside the tunnels. Its sender is not
@@ -98,7 +121,100 @@ impl Tunnels {
         largest: u16,
     ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let is_ipv6 = udp.local_addr()?.is_ipv6();
-        Ok(Arc::new(Combined { udp, tunnels: self.clone(), is_ipv6, largest }))
+        let combined = Arc::new(Combined { udp, tunnels: self.clone(), is_ipv6, largest });
+        self.0.lock().socket = Arc::downgrade(&combined);
+        Ok(combined)
+    }
+}
+
+/// For tunnels that can give way to UDP. Each `addr` is that of a tunnel.
+impl Tunnels {
+    /// Opens a tunnel like [`open`](Self::open), with this way.
+    #[doc(hidden)]
+    pub fn open_with(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>, way: Way) {
+        let addr = canonical(addr);
+        let signal = Waker::from(Arc::new(Signal(addr, Arc::downgrade(&self.0))));
+        let tunnel = Tunnel {
+            socket,
+            signal: signal.clone(),
+            switch: Arc::new(Switch::new(way)),
+            public_addr: Some(addr),
+            has_ended: false,
+        };
+
+        let mut state = self.0.lock();
+        state.udp_sources.retain(|_, owner| *owner != addr);
+        let _replaced = state.tunnels.insert(addr, tunnel);
+        // Dropping a socket can wake its signal, which needs the lock.
+        drop(state);
+        signal.wake();
+    }
+
+    /// Sends the datagrams for `addr` this way from now on. Running connections continue.
+    #[doc(hidden)]
+    pub fn set_way(&self, addr: SocketAddr, way: Way) {
+        if let Way::Udp(source) = way {
+            self.add_udp_source(addr, source);
+        }
+        if let Some(switch) = self.switch(addr) {
+            switch.set(way);
+        }
+    }
+
+    /// Treats the datagrams from `source` as those of the peer at `addr`. The first one ends
+    /// [`Way::Undecided`].
+    #[doc(hidden)]
+    pub fn add_udp_source(&self, addr: SocketAddr, source: SocketAddr) {
+        self.0.lock().udp_sources.insert(canonical(source), canonical(addr));
+    }
+
+    /// Sets the address at which other nodes can dial the peer. By default, that is `addr`.
+    #[doc(hidden)]
+    pub fn set_public_addr(&self, addr: SocketAddr, public_addr: Option<SocketAddr>) {
+        if let Some(tunnel) = self.0.lock().tunnels.get_mut(&canonical(addr)) {
+            tunnel.public_addr = public_addr;
+        }
+    }
+
+    /// Notes that the peer is gone, so a closing endpoint does not wait for it.
+    #[doc(hidden)]
+    pub fn mark_ended(&self, addr: SocketAddr) {
+        if let Some(tunnel) = self.0.lock().tunnels.get_mut(&canonical(addr)) {
+            tunnel.has_ended = true;
+        }
+    }
+
+    /// Returns the probes that arrive with `token` from now on.
+    #[doc(hidden)]
+    pub fn expect_probes(&self, token: ProbeToken) -> mpsc::Receiver<Probe> {
+        self.0.lock().probe_readers.add(token)
+    }
+
+    /// Sends a probe from the UDP port of the endpoint. An error counts as a lost datagram.
+    #[doc(hidden)]
+    pub fn send_probe(&self, kind: u8, token: &ProbeToken, to: SocketAddr) {
+        let Some(socket) = self.0.lock().socket.upgrade() else { return };
+        if let Err(e) = socket.send_plain(&[&[kind][..], token].concat(), to) {
+            tracing::debug!("cannot send a probe to {to}: {e}");
+        }
+    }
+
+    pub(crate) fn switch(&self, addr: SocketAddr) -> Option<Arc<Switch>> {
+        self.0.lock().tunnels.get(&canonical(addr)).map(|tunnel| Arc::clone(&tunnel.switch))
+    }
+
+    /// Returns where other nodes can dial the peer at `addr`, which needs no tunnel.
+    pub(crate) fn public_addr(&self, addr: SocketAddr) -> Option<SocketAddr> {
+        self.0.lock().tunnels.get(&canonical(addr)).map_or(Some(addr), |it| it.public_addr)
+    }
+
+    pub(crate) fn has_ended(&self, addr: SocketAddr) -> bool {
+        self.0.lock().tunnels.get(&canonical(addr)).is_some_and(|tunnel| tunnel.has_ended)
+    }
+
+    fn socket_and_way(&self, addr: SocketAddr) -> Option<(Arc<dyn DatagramSocket>, Way)> {
+        let state = self.0.lock();
+        state.tunnels.get(&addr).map(|tunnel| (Arc::clone(&tunnel.socket), tunnel.switch.way()))
     }
 }
 
@@ -112,106 +228,4 @@ pub(crate) fn carried_address() -> SocketAddr {
 /// Returns whether `addr` is a [`carried_address`].
 pub(crate) fn is_carried(addr: SocketAddr) -> bool {
     canonical(addr).ip().is_multicast()
-}
-
-#[derive(Debug)]
-struct Combined {
-    udp: Arc<dyn AsyncUdpSocket>,
-    tunnels: Tunnels,
-    is_ipv6: bool,
-    largest: u16,
-}
-
-impl Combined {
-    /// Fills buffers from the tunnels. Returns their number.
-    fn receive_tunnelled(
-        &self,
-        cx: &mut Context<'_>,
-        bufs: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> io::Result<usize> {
-        let mut filled = 0;
-        let mut busy = None;
-        for _ in 0..bufs.len() {
-            let (addr, tunnel) = {
-                let mut state = self.tunnels.0.lock();
-                state.ready.extend(busy.take());
-                let Some(addr) = state.ready.pop_front() else {
-                    state.receiver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-                    return Ok(filled);
-                };
-                (addr, state.sockets.get(&addr).cloned())
-            };
-            if let Some((socket, signal)) = tunnel
-                && let Poll::Ready((len, _)) =
-                    socket.poll_recv(&mut Context::from_waker(&signal), &mut bufs[filled])?
-            {
-                busy = Some(addr);
-                // quinn compares addresses in the form in which the UDP socket reports them.
-                let addr = match addr {
-                    SocketAddr::V4(v4) if self.is_ipv6 => {
-                        (v4.ip().to_ipv6_mapped(), v4.port()).into()
-                    }
-                    addr => addr,
-                };
-                meta[filled] = RecvMeta { addr, len, stride: len, ecn: None, dst_ip: None };
-                filled += 1;
-            }
-        }
-        self.tunnels.0.lock().ready.extend(busy);
-        cx.waker().wake_by_ref();
-        Ok(filled)
-    }
-}
-
-impl AsyncUdpSocket for Combined {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Arc::clone(&self.udp).create_io_poller()
-    }
-
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let to = canonical(transmit.destination);
-        let Some((tunnel, _)) = self.tunnels.0.lock().sockets.get(&to).cloned() else {
-            // The last datagrams for a closed tunnel must not reach the network.
-            return if is_carried(to) { Ok(()) } else { self.udp.try_send(transmit) };
-        };
-        let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-        transmit.contents.chunks(size).try_for_each(|datagram| tunnel.try_send(datagram, to))
-    }
-
-    fn poll_recv(
-        &self,
-        cx: &mut Context<'_>,
-        bufs: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        // Busy tunnels leave half of the buffers to UDP.
-        let share = bufs.len().div_ceil(2);
-        let tunnelled = self.receive_tunnelled(cx, &mut bufs[..share], meta)?;
-        if tunnelled < bufs.len()
-            && let Poll::Ready(direct) =
-                self.udp.poll_recv(cx, &mut bufs[tunnelled..], &mut meta[tunnelled..])?
-        {
-            self.tunnels.0.lock().has_received_udp = true;
-            return Poll::Ready(Ok(tunnelled + direct));
-        }
-        if tunnelled == 0 { Poll::Pending } else { Poll::Ready(Ok(tunnelled)) }
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.udp.local_addr()
-    }
-
-    fn max_transmit_segments(&self) -> usize {
-        self.udp.max_transmit_segments()
-    }
-
-    fn max_receive_segments(&self) -> usize {
-        // quinn multiplies this by the size of the largest datagram, for each of its buffers.
-        MAX_RECEIVE_BYTES.div_ceil(self.largest.into())
-    }
-
-    fn may_fragment(&self) -> bool {
-        self.udp.may_fragment()
-    }
 }

@@ -1,10 +1,11 @@
-//! Connections begin in a tunnel, or move into one.
+//! Connections begin in a tunnel, move into one, or leave one.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use octopii_transport::internal::{Probe, Way};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind, Tunnels,
 };
@@ -21,6 +22,12 @@ struct End {
 }
 
 const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 22);
+
+/// The address of the client's tunnel, if that is not the real one of the server.
+const SERVER: SocketAddr = SocketAddr::new(CLIENT.ip(), 23);
+
+/// Size of the largest datagram that UDP carries on an Ethernet.
+const UDP_MTU: usize = 1452;
 
 impl DatagramSocket for End {
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -48,8 +55,15 @@ impl DatagramSocket for End {
 /// Returns a client and a server with their tunnels, and the client's end of the server's open
 /// tunnel.
 fn pair() -> ([(Endpoint, Tunnels); 2], Arc<End>) {
-    let (authority, executor) =
-        (ClusterAuthority::generate().unwrap(), Executor::new(Handle::current()));
+    pair_with(Way::Tunnel)
+}
+
+fn pair_with(way: Way) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
+    pair_of(&ClusterAuthority::generate().unwrap(), way)
+}
+
+fn pair_of(authority: &ClusterAuthority, way: Way) -> ([(Endpoint, Tunnels); 2], Arc<End>) {
+    let executor = Executor::new(Handle::current());
     let sides = [1, 2].map(|id| {
         let (identity, tunnels) = (authority.issue(id).unwrap(), Tunnels::default());
         let bound = Endpoint::bind_with_tunnels(
@@ -62,7 +76,7 @@ fn pair() -> ([(Endpoint, Tunnels); 2], Arc<End>) {
     });
     let ((up, from_client), (down, from_server)) = (unbounded_channel(), unbounded_channel());
     let end = |to, from| Arc::new(End { to, from: Mutex::new(from), sent: Mutex::default() });
-    sides[1].1.open(CLIENT, end(down, from_client));
+    sides[1].1.open_with(CLIENT, end(down, from_client), way);
     (sides, end(up, from_server))
 }
 
@@ -105,4 +119,118 @@ async fn a_stream_continues_when_its_connection_moves_into_a_tunnel() {
     assert_eq!(incoming.connection.remote_addr(), CLIENT);
     incoming.send.write_frame(b"and back").await.unwrap();
     assert_eq!(recv.read_frame(100).await.unwrap().unwrap(), &b"and back"[..]);
+}
+
+#[tokio::test]
+async fn the_handshake_in_a_tunnel_is_not_padded_to_its_datagrams() {
+    let ([(client, tunnels), (_server, _)], end) = pair();
+    tunnels.open(SERVER, end.clone());
+    let connection = client.connect(SERVER).await.unwrap();
+    let stats = connection.stats();
+    assert!(stats.bytes_sent < 8000 && stats.bytes_received < 8000, "{stats:?}");
+}
+
+/// The stream takes the tunnel, UDP, and the tunnel again.
+#[tokio::test]
+async fn a_stream_survives_changes_of_its_path_at_any_byte() {
+    let content: Vec<u8> = (0..1 << 20).map(|n: u32| (n % 251) as u8).collect();
+    for (to_udp, back) in [(0, 1), (1, 300_000), (70_001, 70_002), (500_000, 1 << 20)] {
+        let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
+        tunnels.open_with(SERVER, end.clone(), Way::Undecided);
+        server_tunnels.add_udp_source(CLIENT, client.local_addr());
+        let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
+        let connection = client.connect(SERVER).await.unwrap();
+        let (mut send, mut recv) = connection.open(StreamKind::Transfer).await.unwrap();
+        let mut incoming = acceptor.accept().await.unwrap();
+
+        let sending = async {
+            send.write_all(&content[..to_udp]).await.unwrap();
+            tunnels.set_way(SERVER, Way::Udp(server.local_addr()));
+            let in_tunnel = end.sent.lock().unwrap().clone();
+            assert!(in_tunnel.iter().all(|size| *size <= UDP_MTU), "{in_tunnel:?}");
+
+            send.write_all(&content[to_udp..back]).await.unwrap();
+            recv.read_frame(0).await.unwrap();
+            assert_eq!(end.sent.lock().unwrap().len(), in_tunnel.len());
+            assert!(tunnels.has_received_udp(), "the server has followed");
+
+            tunnels.set_way(SERVER, Way::Tunnel);
+            server_tunnels.set_way(CLIENT, Way::Tunnel);
+            send.write_all(&content[back..]).await.unwrap();
+        };
+        let receiving = async {
+            let mut received = vec![0; content.len()];
+            incoming.recv.read_exact(&mut received[..back]).await.unwrap();
+            incoming.send.write_frame(&[]).await.unwrap();
+            incoming.recv.read_exact(&mut received[back..]).await.unwrap();
+            received
+        };
+        let ((), received) = tokio::join!(sending, receiving);
+        assert!(received == content, "changes at {to_udp} and {back}");
+        assert_eq!(incoming.connection.remote_addr(), CLIENT);
+    }
+}
+
+#[tokio::test]
+async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
+    let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
+    tunnels.open_with(SERVER, end, Way::Undecided);
+    let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
+    let connection = client.connect(SERVER).await.unwrap();
+    let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
+    let mut incoming = acceptor.accept().await.unwrap();
+    let mut exchange = async || {
+        let content = [7; 50_000];
+        let (sent, received) =
+            tokio::join!(send.write_frame(&content), incoming.recv.read_frame(content.len()));
+        sent.unwrap();
+        received.unwrap().unwrap();
+    };
+
+    // The first search for the MTU ends meanwhile.
+    while usize::from(connection.stats().mtu) < 1400 {
+        exchange().await;
+    }
+    assert!(usize::from(connection.stats().mtu) <= UDP_MTU);
+
+    tunnels.set_way(SERVER, Way::Tunnel);
+    server_tunnels.set_way(CLIENT, Way::Tunnel);
+    let growing = async {
+        while connection.stats().mtu < 16_000 {
+            exchange().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), growing).await.unwrap();
+}
+
+/// The client has its welcome before the server has seen its certificate.
+#[tokio::test]
+async fn an_undecided_tunnel_serves_no_stream_of_a_refused_certificate() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let ([(client, tunnels), (server, _)], end) = pair_of(&authority, Way::Undecided);
+    let subject = octopii_transport::RevocationSubject::Node(client.node_id());
+    server.revoke(&authority.revoke(subject, 0).unwrap()).await.unwrap();
+    let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
+
+    tunnels.open_with(SERVER, end, Way::Undecided);
+    let refused = async {
+        let connection = client.connect(SERVER).await.ok()?;
+        let _stream = connection.open(StreamKind::Transfer).await;
+        connection.closed().await;
+        Some(())
+    };
+    tokio::select! {
+        biased;
+        _ = acceptor.accept() => panic!("the server has accepted a stream"),
+        _ = refused => assert!(server.has_refused(client.node_id())),
+    }
+}
+
+#[tokio::test]
+async fn only_probes_with_the_token_arrive() {
+    let ([(client, tunnels), (server, server_tunnels)], _) = pair_with(Way::Undecided);
+    let mut probes = server_tunnels.expect_probes([1; 16]);
+    tunnels.send_probe(5, &[2; 16], server.local_addr());
+    tunnels.send_probe(6, &[1; 16], server.local_addr());
+    assert_eq!(probes.recv().await, Some(Probe { kind: 6, from: client.local_addr() }));
 }
