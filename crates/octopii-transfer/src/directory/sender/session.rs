@@ -129,7 +129,7 @@ impl TreeSender {
         send.limit_backlog();
         send.expect_rate(self.plan.rate_limit);
         let (out, queued) = mpsc::channel(QUEUE);
-        let mut writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
+        let writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
             send,
             queued,
             Arc::clone(&self.pulse),
@@ -174,8 +174,8 @@ impl TreeSender {
         if !open.is_extended {
             self.explain_missing_removal();
         }
-        // The receiver has everything, so errors at the end of the stream do not matter.
-        let _ = timeout(Duration::from_secs(1), &mut writing).await;
+        // The receiver has everything, so the end of the stream needs neither a wait nor a check.
+        self.shared.executor.spawn(timeout(Duration::from_secs(1), writing));
         Ok((name, digest))
     }
 
