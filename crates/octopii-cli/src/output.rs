@@ -2,6 +2,7 @@
 
 pub(crate) mod command_line;
 pub(crate) mod log;
+mod path_line;
 pub(crate) mod progress;
 mod screen;
 pub(crate) mod ssh;
@@ -215,6 +216,11 @@ impl Output {
     }
 
     fn print(self, line: impl Display) {
+        path_line::release();
+        self.print_now(line);
+    }
+
+    fn print_now(self, line: impl Display) {
         match self {
             Self { is_quiet: true, .. } => {}
             Self { is_aside: true, .. } => STDERR.line(line),

@@ -116,6 +116,7 @@ fn over_ssh(
         transport,
         data_port: args.data_port.unwrap_or(0),
         retries,
+        is_watch: transfer.is_some_and(|args| args.watch),
     }
 }
 

@@ -12,7 +12,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use octopii::rpc::{Bincode, Codec, Context, Router};
@@ -30,11 +30,15 @@ use super::options::Options;
 /// Returns the next events for a growing number, and the same ones again for the same number.
 pub(super) const EVENTS: &str = "rsync.events";
 
-/// Tells a receiving host that the transfer has ended.
+/// Tells a receiving host that the transfer has ended. It knows that of a copy without failures.
 pub(super) const END: &str = "rsync.end";
 
 /// Time for which a call waits for the first event.
 pub(super) const WAIT: Duration = Duration::from_millis(500);
+
+/// Time for which the answer of a receiving host waits for the last event. That event usually
+/// follows the others at once, and would otherwise need a further round trip.
+const LINGER: Duration = Duration::from_millis(20);
 
 /// Maximum number of events that wait for the command, and of the bytes of names in one answer.
 const MAX_EVENTS: usize = 8192;
@@ -80,10 +84,15 @@ pub fn serve(
     });
     let (builder, sender, answer): (_, _, Answer) = match open(job, &events) {
         Ok((sender, None)) => (builder, Some(sender), Ok(None)),
-        Ok((_, Some(receiver))) => (receiver.install(builder), None, Ok(receiver.file_name)),
+        Ok((_, Some(mut receiver))) => {
+            receiver.ending = Some(Arc::clone(&events));
+            (receiver.install(builder), None, Ok(receiver.file_name))
+        }
         Err(refusal) => (builder, None, Err(refusal)),
     };
 
+    // The events of a sender must arrive before the files that they describe.
+    let linger = if sender.is_some() { Duration::ZERO } else { LINGER };
     let sender = Mutex::new(sender);
     let queue = Arc::new(Mutex::new(Queue { waiting, latest: None, answer: Vec::new() }));
     let mut router = Router::new();
@@ -103,7 +112,7 @@ pub fn serve(
                 end(own, events, sent).await
             });
         }
-        async move { Ok(node.executor().blocking(move || take(&queue, number)).await) }
+        async move { Ok(node.executor().blocking(move || take(&queue, number, linger)).await) }
     });
     (builder.router(router), serde_json::json!(answer).to_string())
 }
@@ -160,14 +169,15 @@ async fn end(node: OctopiiNode, events: Events, sent: u64) -> Result<(), octopii
 }
 
 /// Blocks.
-fn take(queue: &Mutex<Queue>, number: u64) -> Vec<Event> {
+fn take(queue: &Mutex<Queue>, number: u64, linger: Duration) -> Vec<Event> {
     let Queue { waiting, latest, answer } = &mut *queue.lock();
     if latest.replace(number) != Some(number) {
         *answer = Vec::new();
         let mut names = 0;
-        for event in
-            waiting.recv_timeout(WAIT).into_iter().chain(waiting.try_iter()).take(MAX_EVENTS)
-        {
+        let mut end = Instant::now() + WAIT;
+        while let Ok(event) = waiting.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            end = end.min(Instant::now() + linger);
+            let is_last = matches!(event, Event::End(_));
             names += match &event {
                 Event::Change(Change::Item(item)) => item.path.len() + item.link.len(),
                 Event::Change(
@@ -177,7 +187,7 @@ fn take(queue: &Mutex<Queue>, number: u64) -> Vec<Event> {
                 _ => 0,
             };
             answer.push(event);
-            if names > MAX_NAMES {
+            if is_last || names > MAX_NAMES || answer.len() == MAX_EVENTS {
                 break;
             }
         }

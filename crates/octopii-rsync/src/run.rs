@@ -18,6 +18,7 @@ use octopii_ssh::internal::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
+use tokio::sync::Notify;
 
 use super::change::Change;
 use super::destination;
@@ -115,7 +116,11 @@ impl<'a> Run<'a> {
         };
 
         let hosts = plan_login(host, &sender, destination, is_pull)?;
-        let ssh_events = Arc::clone(&self.ssh_events);
+        let ssh_events = if options.quiet {
+            without_progress(&self.ssh_events)
+        } else {
+            Arc::clone(&self.ssh_events)
+        };
         let session = Session::open(self.runtime, &hosts, ssh_events, &mut stop, &prepare).await?;
         let outcome = match copy_with_host(&session, &hosts, sender, receiver, &mut stop).await {
             Err(error) if error.code != ExitCode::INTERRUPTED => {
@@ -133,6 +138,15 @@ impl<'a> Run<'a> {
         }
         drop(self.scratch);
     }
+}
+
+fn without_progress(events: &ssh::Events) -> ssh::Events {
+    let events = Arc::clone(events);
+    Arc::new(move |event| {
+        if !matches!(event, ssh::Event::UploadProgress { .. }) {
+            events(event);
+        }
+    })
 }
 
 /// Returns the login to `host`, with the job for its end of the run.
@@ -170,6 +184,7 @@ fn plan_login(
         transport: transport()?,
         data_port: data_port()?,
         retries: sender.retries,
+        is_watch: false,
     })
 }
 
@@ -278,33 +293,71 @@ impl Host<'_> {
         receiver: Option<&Receiver>,
         events: &Events,
     ) -> Result<(), Error> {
-        let pushing = async {
-            let Some(sender) = sender else { return Ok(None) };
-            let sent = sender.run(self.session.node(), self.addr).await;
-            self.call::<_, ()>(END, &(), &mut 0).await.map(|()| Some(sent))
+        let sent = match sender {
+            Some(sender) => self.push(sender, events).await?,
+            None => {
+                let pulled = self.listen(&mut 0, receiver, events).await;
+                pulled.inspect_err(|_| self.session.node().abort_transfers())?
+            }
         };
+        events(Event::End(sent));
+        Ok(())
+    }
+
+    /// Sends, and passes the events of the host on. Returns the number of bytes that were sent.
+    async fn push(&self, sender: Sender, events: &Events) -> Result<u64, Error> {
+        let has_last_event = Notify::new();
+        let listening = async {
+            let mut number = 0;
+            loop {
+                if let Err(error) = self.listen(&mut number, None, events).await {
+                    return error;
+                }
+                // A sender that has missed its result repeats the transfer, which has events again.
+                has_last_event.notify_one();
+            }
+        };
+        let pushing = async {
+            let sent = sender.run(self.session.node(), self.addr).await;
+            // After a copy without failures, the host adds its last event by itself.
+            let mut losses = 0;
+            tokio::select! {
+                biased;
+                () = has_last_event.notified() => {}
+                Err(error) = self.call::<_, ()>(END, &(), &mut losses) => return Err(error),
+            }
+            Ok(sent)
+        };
+
         let mut pushing = pin!(pushing);
-        let ended = tokio::try_join!(&mut pushing, self.listen(receiver, events));
-        if ended.is_err() {
+        let outcome = tokio::select! {
+            biased;
+            pushed = &mut pushing => pushed,
+            error = listening => Err(error),
+        };
+        if outcome.is_err() {
             // Dropping the transfer first would cancel it, and the receiver would remove its
             // partial file.
             self.session.node().abort_transfers();
         }
-        let (pushed, pulled) = ended?;
-        events(Event::End(pushed.unwrap_or(pulled)));
-        Ok(())
+        outcome
     }
 
-    /// Returns the number in the last event. A pull has a `receiver`.
-    async fn listen(&self, receiver: Option<&Receiver>, events: &Events) -> Result<u64, Error> {
-        let mut number = 0u64;
+    /// Returns the number in the last event. `number` counts the calls. A pull has a `receiver`.
+    async fn listen(
+        &self,
+        number: &mut u64,
+        receiver: Option<&Receiver>,
+        events: &Events,
+    ) -> Result<u64, Error> {
         let mut failures = 0;
         let mut was_lost = false;
         let mut lacks_events = false;
         let mut has_failed = false;
         loop {
             let before = failures;
-            let answer = self.call::<_, Vec<Event>>(EVENTS, &number, &mut failures).await?;
+            let answer = self.call::<_, Vec<Event>>(EVENTS, &*number, &mut failures).await?;
+            *number += 1;
             if failures > before && receiver.is_none() {
                 was_lost = true;
                 lacks_events = true;
@@ -342,7 +395,6 @@ impl Host<'_> {
                 }
                 events(event);
             }
-            number += 1;
             if number.is_multiple_of(STABLE_CALLS) {
                 failures = 0;
             }

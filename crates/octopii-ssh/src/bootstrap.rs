@@ -1,19 +1,20 @@
 //! The script that finds or installs Octopii on a host, and this side of the dialogue with it.
 //!
-//! A constant script passes the login shell. Paths and keys follow in frames, so no shell needs
-//! quoting. Only `octopii rsync` lets `/bin/sh` on the host expand a path, with everything but its
-//! wildcards quoted.
+//! A script without any of the user's text passes the login shell. Paths and keys follow in frames,
+//! so no shell needs quoting. Only `octopii rsync` lets `/bin/sh` on the host expand a path, with
+//! everything but its wildcards quoted.
 
-use std::io::{self, Read};
+use std::io;
 use std::time::Duration;
 
+use octopii::transfer::Digest;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
-use super::binary::{Measured, open_own_binary};
 use super::message::{MARKER, Task};
 use super::transport::Transport;
+use super::upload::Upload;
 
 /// Maximum number of bytes that login scripts can print before a line of the script.
 const MAX_TEXT: u64 = 1 << 20;
@@ -33,17 +34,17 @@ const SCRIPT: &str = r#"
     for p in octopii "$HOME/.cargo/bin/octopii" "$HOME/.local/bin/octopii"; do
         fits "$p" && exec "$p" remote $v;
     done;
-    echo "$m: which";
-    read sha size || exit 1;
-    d=${XDG_CACHE_HOME:-$HOME/.cache}/octopii; p=$d/$sha; t=$p.$$;
+    d=${XDG_CACHE_HOME:-$HOME/.cache}/octopii; p=$d/$sha;
     [ -O "$d" ] && [ -O "$p" ] && fits "$p" && exec "$p" remote $v;
-    echo "$m: absent $(uname -sm)";
-    read upload || exit 1;
+    z=plain; [ "$({ echo z | gzip | gzip -d; } 2>/dev/null)" = z ] && z=gzip;
+    ask() { echo "$m: absent $z $(uname -sm)"; read sha size n || exit 1; };
+    unpack() { if [ $z = gzip ]; then gzip -d || cat >/dev/null; else cat; fi; };
+    ask; p=$d/$sha; t=$p.$$;
     e=; a=; clean() { rm -f "$t"; [ -z "$e" ] || rmdir "$e"; e=; }; trap clean EXIT; trap exit HUP TERM PIPE;
     holds() {
         echo exit >"$t" && chmod 700 "$t" && "$t" </dev/null || return;
-        [ -z "$a" ] || { echo "$m: absent $(uname -sm)"; read upload || exit 1; }; a=1;
-        head -c "$size" | { cat >"$t" || { cat >/dev/null; false; }; } && [ $(wc -c <"$t") = "$size" ];
+        [ -z "$a" ] || ask; a=1;
+        head -c "$n" | unpack | { cat >"$t" || { cat >/dev/null; false; }; } && [ $(wc -c <"$t") = "$size" ];
     };
     in_cache() {
         (umask 077; mkdir -p "$d") && [ -O "$d" ] && chmod 700 "$d" || return;
@@ -82,13 +83,20 @@ pub enum Launch {
     Program(String),
 }
 
-/// Returns the command for the login shell.
-pub(super) fn command(launch: &Launch, task: Task, transport: Transport) -> String {
+/// Returns the command for the login shell. With the `digest` of this program, the script finds an
+/// earlier upload without a question.
+pub(super) fn command(
+    launch: &Launch,
+    task: Task,
+    transport: Transport,
+    digest: Option<Digest>,
+) -> String {
     let protocol = task.protocol();
+    let script = script(transport, protocol, digest);
     match launch {
-        Launch::Script => format!("exec {}", script(transport, protocol)),
+        Launch::Script => format!("exec {script}"),
         Launch::Behind(words) => {
-            format!("{words} env {LOGIN_HOME}=\"$HOME\" {}", script(transport, protocol))
+            format!("{words} env {LOGIN_HOME}=\"$HOME\" {script}")
         }
         Launch::Program(line) => format!("{line} remote {protocol}"),
     }
@@ -104,12 +112,13 @@ pub(super) fn as_words(command: &str) -> [String; 4] {
     ["/bin/sh", "-c", &line, "octopii"].map(str::to_owned)
 }
 
-fn script(transport: Transport, protocol: u32) -> String {
+fn script(transport: Transport, protocol: u32, digest: Option<Digest>) -> String {
     // A remote side that does not know its address listens only on loopback, and the command does
     // not dial it.
     let hiding = if transport == Transport::Ssh { "unset SSH_CONNECTION; " } else { "" };
     let script: Vec<_> = SCRIPT.split_whitespace().collect();
-    format!("/bin/sh -c 'm={MARKER}; v={protocol}; {hiding}{}'", script.join(" "))
+    let digest = digest.map_or("unknown".to_owned(), |digest| digest.to_string());
+    format!("/bin/sh -c 'm={MARKER}; v={protocol}; sha={digest}; {hiding}{}'", script.join(" "))
 }
 
 /// A line of the script.
@@ -117,11 +126,14 @@ fn script(transport: Transport, protocol: u32) -> String {
 pub(super) enum Step {
     /// The remote side runs. Frames follow.
     Ready,
-    /// No suitable Octopii is installed. The script asks for the digest and the size of this one.
-    Which,
-    /// The binary is not in the cache either, or did not fit into the last place. The script waits
-    /// for it on this system, as `uname -sm` prints it.
-    Absent(String),
+    /// No suitable Octopii is installed or cached, or the upload did not fit into the last place.
+    /// The script waits for a program.
+    Absent {
+        /// As `uname -sm` prints it.
+        system: String,
+        /// Whether the script expects the program compressed.
+        has_gzip: bool,
+    },
 }
 
 /// The streams of the script.
@@ -150,16 +162,16 @@ impl Dialogue {
             let line = String::from_utf8_lossy(&bytes);
             match line.rsplit_once(&format!("{MARKER}: ")).map(|(_, step)| step) {
                 Some("ready\n") => return Ok(Step::Ready),
-                Some("which\n") => return Ok(Step::Which),
                 Some(step) if step.ends_with("\r\n") => {
                     return Err(io::Error::other(
                         "the login has a terminal, which alters data: turn it off",
                     ));
                 }
                 Some(step) if step.starts_with("absent ") => {
-                    return Ok(Step::Absent(
-                        step["absent ".len()..].trim().chars().take(100).collect(),
-                    ));
+                    let words = step["absent ".len()..].trim();
+                    let (form, system) = words.split_once(' ').unwrap_or((words, ""));
+                    let system = system.chars().take(100).collect();
+                    return Ok(Step::Absent { system, has_gzip: form == "gzip" });
                 }
                 _ if line.trim().is_empty() => {}
                 _ => last = line.trim().chars().take(200).collect(),
@@ -167,18 +179,21 @@ impl Dialogue {
         }
     }
 
-    /// Answers [`Step::Which`].
-    pub(super) async fn name(&mut self, binary: Measured) -> io::Result<()> {
-        self.stdin.write_all(format!("{} {}\n", binary.digest, binary.size).as_bytes()).await
-    }
+    /// Answers [`Step::Absent`]. `on_progress` gets the number of bytes that ssh has taken.
+    pub(super) async fn upload(
+        &mut self,
+        upload: &Upload,
+        on_progress: impl Fn(u64),
+    ) -> io::Result<()> {
+        let Upload { binary, content, .. } = upload;
+        let header = format!("{} {} {}\n", binary.digest, binary.size, content.len());
+        timeout(WRITE_TIMEOUT, self.stdin.write_all(header.as_bytes())).await??;
 
-    /// Answers [`Step::Absent`].
-    pub(super) async fn upload(&mut self) -> io::Result<()> {
-        // The kernel has this file in memory, because it was hashed just now.
-        let mut content = Read::chain(&b"upload\n"[..], open_own_binary()?);
-        let mut piece = vec![0; 64 << 10];
-        while let len @ 1.. = Read::read(&mut content, &mut piece)? {
-            timeout(WRITE_TIMEOUT, self.stdin.write_all(&piece[..len])).await??;
+        let mut sent = 0;
+        for piece in content.chunks(64 << 10) {
+            timeout(WRITE_TIMEOUT, self.stdin.write_all(piece)).await??;
+            sent += piece.len() as u64;
+            on_progress(sent);
         }
         Ok(())
     }
@@ -190,7 +205,7 @@ mod tests {
 
     #[test]
     fn every_login_shell_passes_the_script_unchanged() {
-        let command = script(Transport::Ssh, Task::plain_share().protocol());
+        let command = script(Transport::Ssh, Task::plain_share().protocol(), Some(Digest([7; 32])));
         let script = command.strip_prefix("/bin/sh -c '").unwrap().strip_suffix('\'').unwrap();
         assert!(!script.contains(['\'', '!', '\\', '\n']), "{script}");
         // A shell that echoes its command must not seem to be the script.

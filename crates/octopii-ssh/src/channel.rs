@@ -50,7 +50,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
         })
     }
 
-    pub(super) async fn send(&mut self, message: &Message) -> io::Result<()> {
+    /// Sends a message, and further encoded `frames` in the same write.
+    pub(super) async fn send(&mut self, message: &Message, frames: &[u8]) -> io::Result<()> {
         let mut encoded = Vec::new();
         if let Message::Start(request) = message {
             request
@@ -59,6 +60,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
                 .try_for_each(|it| pipe::encode(Kind::Job, it, &mut encoded))?;
         }
         pipe::encode(Kind::Message, &serde_json::to_vec(message)?, &mut encoded)?;
+        encoded.extend_from_slice(frames);
         self.writer.write_all(&encoded).await
     }
 

@@ -18,8 +18,16 @@ pub enum Event<'a> {
     LoggingIn,
     /// ssh has printed this line during a slow login. It may ask the user to do something.
     Prompt(&'a str),
-    /// The host has no suitable Octopii, so the upload of `binary` begins.
-    Uploading { login: &'a str, binary: Measured },
+    /// The host has no suitable Octopii, so the upload of `binary` begins. It takes `size` bytes,
+    /// which are fewer if it is compressed.
+    Uploading { login: &'a str, binary: Measured, size: u64 },
+    /// ssh has taken this number of bytes of the upload.
+    UploadProgress { login: &'a str, sent: u64, size: u64 },
+    /// The upload has succeeded or failed.
+    UploadEnded { login: &'a str },
+    /// The job begins in the ssh connection, while UDP is still being tested.
+    /// [`Routed`](Self::Routed) follows, unless the job ends first.
+    Undecided { host: &'a HostPath },
     /// The data of the host takes this route from now on.
     Routed { host: &'a HostPath, route: Route },
     /// The host is ready. The node knows it under `addr` for the whole session.
@@ -31,6 +39,8 @@ pub enum Event<'a> {
     /// The user's command on the host has printed a line. Unless `line` is empty, it begins with a
     /// space.
     Output { login: &'a str, line: &'a str },
+    /// The session begins to close.
+    Closing,
 }
 
 /// The way of the data between the command and a host.

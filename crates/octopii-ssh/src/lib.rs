@@ -2,7 +2,8 @@
 //!
 //! The command logs in to each host and starts `octopii remote` there, after an upload if
 //! necessary. It gives that *remote side* a certificate and one task. Both sides then run an
-//! ordinary node. Their datagrams travel over UDP, or in frames on the ssh connection.
+//! ordinary node. Their datagrams begin in frames on the ssh connection, and move to UDP if it
+//! works.
 //!
 //! The host listens and the command dials, because laptops are behind NAT. Hosts can relay to each
 //! other, but not send or read.
@@ -29,6 +30,7 @@ mod login;
 mod message;
 mod node;
 mod paths;
+mod probe;
 mod process;
 mod released_text;
 mod remote;
@@ -36,3 +38,5 @@ mod session;
 mod signals;
 mod throttle;
 mod transport;
+mod tunnel;
+mod upload;

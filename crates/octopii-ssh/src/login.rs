@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use octopii::network::Executor;
@@ -11,15 +12,17 @@ use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use super::address::{HostPath, names_file};
-use super::binary::{Measured, measure, open_own_binary, own_system};
+use super::binary::{own_digest, own_system};
 use super::bootstrap::{self, Dialogue, Launch, Step};
 use super::channel::{Channel, unexpected};
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events};
 use super::message::{Message, Request, Started, Task};
-use super::process::{Ending, Process, Program};
+use super::process::{Ending, HostSettings, Process, Program};
 use super::released_text::is_missing_path;
 use super::transport::Transport;
+use super::tunnel::Tunnel;
+use super::upload::Upload;
 
 /// Maximum number of logins in progress. By default, the sshd of a jump host refuses more than ten.
 const MAX_LOGINS: usize = 8;
@@ -72,17 +75,18 @@ pub struct Hosts {
     pub data_port: u16,
     /// Maximum number of consecutive logins that fail after a lost connection.
     pub retries: u32,
+    /// Whether the command keeps running, and mostly waits for changes.
+    pub is_watch: bool,
 }
 
 /// Logs in to the hosts of one command.
 pub(super) struct Logins {
     pub(super) program: Program,
     pub(super) transport: Transport,
+    launch: Launch,
+    task: Task,
     /// The command for the login shell.
-    command: String,
-    /// Whether the user has chosen how that command starts Octopii, as with
-    /// `--rsync-path='sudo rsync'`.
-    has_own_launch: bool,
+    command: OnceCell<String>,
     may_upload: bool,
     time_limit: Option<Duration>,
     events: Events,
@@ -90,7 +94,8 @@ pub(super) struct Logins {
     in_progress: Semaphore,
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
     terminal: Option<Mutex<()>>,
-    binary: OnceCell<Measured>,
+    /// The plain and the compressed program, as long as an upload uses them.
+    uploads: [Mutex<Weak<Upload>>; 2],
 }
 
 /// A running remote side.
@@ -98,6 +103,7 @@ pub(super) struct Login {
     pub(super) process: Process,
     pub(super) channel: Channel<BufReader<ChildStdout>, ChildStdin>,
     pub(super) started: Started,
+    pub(super) settings: HostSettings,
 }
 
 /// A login that has not reached the script.
@@ -130,32 +136,39 @@ impl Logins {
         Self {
             program,
             transport: hosts.transport,
-            command: bootstrap::command(&hosts.launch, hosts.task, hosts.transport),
-            has_own_launch: !matches!(hosts.launch, Launch::Script),
+            launch: hosts.launch.clone(),
+            task: hosts.task,
+            command: OnceCell::new(),
             may_upload: hosts.may_upload,
             time_limit: hosts.time_limit,
             events,
             executor,
             in_progress: Semaphore::new(MAX_LOGINS),
             terminal: takes_turns.then(Mutex::default),
-            binary: OnceCell::new(),
+            uploads: Default::default(),
         }
     }
 
-    /// Starts the remote side on `host` with `request`. Needs one ssh connection, or two if one of
-    /// several hosts asks a question. Version 0.1.1 can need a further one.
-    pub(super) async fn start(&self, host: &HostPath, request: Request) -> Result<Login, Error> {
+    /// Starts the remote side on `host` with `request`, and opens the `tunnel`. Needs one ssh
+    /// connection, or two if one of several hosts asks a question. Version 0.1.1 can need a further
+    /// one.
+    pub(super) async fn start(
+        &self,
+        host: &HostPath,
+        request: &Request,
+        tunnel: &mut Tunnel,
+    ) -> Result<Login, Error> {
         // Version 0.1.1 would create a directory at the full path of a file. It is first asked to
         // share such a path, which fails if the path is absent. Later versions take the task from
         // `Request::file` instead.
         let is_full_path =
             request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name));
         if !is_full_path {
-            return self.request(host, request).await;
+            return self.request(host, request.clone(), tunnel).await;
         }
 
         let sharing = Request { task: Task::plain_share(), ..request.clone() };
-        let login = match self.request(host, sharing).await {
+        let login = match self.request(host, sharing, tunnel).await {
             Err(error) if error.kind() == ErrorKind::MissingPath => {
                 return Err(Error::failed(format!("{error}; {NO_FULL_PATH}")));
             }
@@ -168,12 +181,18 @@ impl Logins {
 
         drop(login.channel);
         login.process.end().await;
-        self.request(host, request).await
+        self.request(host, request.clone(), tunnel).await
     }
 
-    async fn request(&self, host: &HostPath, request: Request) -> Result<Login, Error> {
+    async fn request(
+        &self,
+        host: &HostPath,
+        request: Request,
+        tunnel: &mut Tunnel,
+    ) -> Result<Login, Error> {
         let login = host.login();
-        let (process, mut dialogue, step) = self.log_in(&login).await?;
+        let (command, settings) = tokio::join!(self.command(), self.settings(&login));
+        let (process, mut dialogue, step) = self.log_in(&login, command, &settings).await?;
         process.clear_messages();
 
         if let Err(obstacle) = self.bootstrap(&login, &mut dialogue, step).await {
@@ -182,10 +201,13 @@ impl Logins {
         }
 
         let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
-        let sent = channel.send(&Message::Start(request)).await;
+        let first_frames = tunnel.open().await;
+        let sent = channel.send(&Message::Start(request), &first_frames).await;
         let answer = channel.receive(self.answer_timeout()).await;
         let error = match sent.and(answer) {
-            Ok(Message::Started(started)) => return Ok(Login { process, channel, started }),
+            Ok(Message::Started(started)) => {
+                return Ok(Login { process, channel, started, settings });
+            }
             Ok(Message::Failed(reason)) => {
                 drop(channel);
                 process.end().await;
@@ -196,6 +218,23 @@ impl Logins {
         };
         drop(channel);
         Err(self.give_up(&login, process, Obstacle::Io(error)).await)
+    }
+
+    /// Returns the command for the login shell.
+    async fn command(&self) -> &str {
+        let preparing = async || {
+            // A program that cannot be read still works with a host that has Octopii.
+            let digest = self.executor.blocking(own_digest).await.ok();
+            bootstrap::command(&self.launch, self.task, self.transport, digest)
+        };
+        self.command.get_or_init(preparing).await
+    }
+
+    async fn settings(&self, login: &str) -> HostSettings {
+        let program = self.program.clone();
+        let login = login.to_owned();
+        let reading = self.executor.blocking(move || program.settings(&login));
+        timeout(ANSWER_TIMEOUT, reading).await.ok().flatten().unwrap_or_default()
     }
 
     /// Ends a login whose streams the caller has closed, and explains why no remote side runs.
@@ -222,13 +261,18 @@ impl Logins {
     }
 
     /// Returns when the script has printed its first line.
-    async fn log_in(&self, login: &str) -> Result<(Process, Dialogue, Step), Error> {
+    async fn log_in(
+        &self,
+        login: &str,
+        command: &str,
+        settings: &HostSettings,
+    ) -> Result<(Process, Dialogue, Step), Error> {
         let _permit = self.in_progress.acquire().await.map_err(Error::failed)?;
         // Several hosts log in at once, without questions. Those that need an answer then take
         // turns.
-        let line = std::slice::from_ref(&self.command);
+        let line = &[command.to_owned()];
         let FailedLogin { failure, ending } =
-            match self.attempt(login, line, self.terminal.is_none()).await {
+            match self.attempt(login, line, self.terminal.is_none(), settings).await {
                 Ok(started) => return Ok(started),
                 Err(failed) => failed,
             };
@@ -236,10 +280,10 @@ impl Logins {
         let second = match (ending, &self.terminal) {
             (Some(ending), Some(terminal)) if ending.needs_answer() => {
                 let _turn = terminal.lock().await;
-                self.attempt(login, line, true).await
+                self.attempt(login, line, true, settings).await
             }
             (Some(ending), _) if !self.program.is_openssh() && ending.may_lack_shell() => {
-                self.attempt(login, &bootstrap::as_words(&self.command), true).await
+                self.attempt(login, &bootstrap::as_words(command), true, settings).await
             }
             _ => return Err(failure),
         };
@@ -254,14 +298,9 @@ impl Logins {
         login: &str,
         words: &[String],
         may_ask: bool,
+        settings: &HostSettings,
     ) -> Result<(Process, Dialogue, Step), FailedLogin> {
-        let program = self.program.clone();
-        let name = login.to_owned();
-        let persists = self.executor.blocking(move || program.setting(&name, "controlpersist"));
-        let persists =
-            timeout(ANSWER_TIMEOUT, persists).await.ok().flatten().is_some_and(|time| time != "no");
-
-        let spawned = self.program.spawn(login, words, may_ask, persists, &self.events);
+        let spawned = self.program.spawn(login, words, may_ask, settings.persists, &self.events);
         let (process, stdout, stdin) = spawned.map_err(|e| FailedLogin {
             failure: Error::failed(format!("cannot run ssh: {e}")),
             ending: None,
@@ -293,13 +332,15 @@ impl Logins {
     /// Returns the error for a program that has ended before the first line of the script.
     fn explain_login(&self, login: &str, ending: &Ending, error: &io::Error) -> Error {
         let reason = ending.reason(error);
+        // As with `--rsync-path='sudo rsync'`.
+        let has_own_launch = !matches!(self.launch, Launch::Script);
         match ending.code() {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Error::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
             )),
             // ssh reports its own failures with 255, so the login has worked.
-            Some(1..=254) if self.has_own_launch => Error::unreachable(format!(
+            Some(1..=254) if has_own_launch => Error::unreachable(format!(
                 "cannot start Octopii on {login}: {}; check that --rsync-path works there without a terminal",
                 reason.trim_end_matches('.')
             )),
@@ -332,26 +373,7 @@ impl Logins {
         dialogue: &mut Dialogue,
         first: Step,
     ) -> Result<(), Obstacle> {
-        if first == Step::Ready {
-            return Ok(());
-        }
-
-        let binary = self
-            .binary
-            .get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?)))
-            .await;
-        let binary =
-            *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
-        dialogue.name(binary).await?;
-        let system = match timeout(self.answer_timeout(), dialogue.next())
-            .await
-            .map_err(io::Error::from)??
-        {
-            Step::Ready => return Ok(()),
-            Step::Absent(system) => system,
-            Step::Which => return Err(unexpected().into()),
-        };
-
+        let Step::Absent { system, has_gzip } = first else { return Ok(()) };
         if system != own_system() {
             return Err(Obstacle::Missing(format!("this program does not run on {system}")));
         }
@@ -359,10 +381,17 @@ impl Logins {
             return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
         }
 
-        (self.events)(Event::Uploading { login, binary });
+        let upload = self.prepare_upload(has_gzip).await;
+        let upload =
+            upload.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
+        let size = upload.content.len() as u64;
+        (self.events)(Event::Uploading { login, binary: upload.binary, size });
+        let _ending = UploadGuard { events: &self.events, login };
+
+        let on_progress = |sent| (self.events)(Event::UploadProgress { login, sent, size });
         let uploading = async {
             for _ in 0..MAX_UPLOADS {
-                dialogue.upload().await?;
+                dialogue.upload(&upload, &on_progress).await?;
                 if timeout(LOGIN_TIMEOUT, dialogue.next()).await?? == Step::Ready {
                     return Ok(());
                 }
@@ -370,6 +399,29 @@ impl Logins {
             Err(unexpected())
         };
         uploading.await.map_err(Obstacle::Upload)
+    }
+
+    /// Returns this program for an upload. Simultaneous uploads share it.
+    async fn prepare_upload(&self, is_gzip: bool) -> io::Result<Arc<Upload>> {
+        let mut shared = self.uploads[usize::from(is_gzip)].lock().await;
+        if let Some(upload) = shared.upgrade() {
+            return Ok(upload);
+        }
+        let upload = Arc::new(self.executor.blocking(move || Upload::prepare(is_gzip)).await?);
+        *shared = Arc::downgrade(&upload);
+        Ok(upload)
+    }
+}
+
+/// Reports the end of an upload, also if a signal has stopped it.
+struct UploadGuard<'a> {
+    events: &'a Events,
+    login: &'a str,
+}
+
+impl Drop for UploadGuard<'_> {
+    fn drop(&mut self) {
+        (self.events)(Event::UploadEnded { login: self.login });
     }
 }
 

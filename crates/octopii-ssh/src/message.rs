@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii::NodeId;
-use octopii::internal::CopyLinks;
+use octopii::internal::{CopyLinks, ProbeToken};
 use serde::{Deserialize, Serialize};
 
 use super::throttle::Sending;
@@ -48,6 +48,11 @@ pub(super) enum Message {
     /// Asks for this number of bytes of padding. Only a host that reports its [`Sending`] knows
     /// this message.
     Pad(u32),
+    /// Asks for a probe to this port, at the address of the login. Only for a host that
+    /// [`moves`](Started::moves), like the next message.
+    Knock(u16),
+    /// The data uses the ssh connection from now on.
+    Stay,
 }
 
 /// First message of the command.
@@ -80,6 +85,9 @@ pub(super) struct Request {
     /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
     #[serde(default)]
     pub(super) items: u64,
+    /// Token of the probes that test UDP. Without one, a connection that begins in the tunnel stays
+    /// there. Version 0.1.3 ignores it.
+    pub(super) probe: Option<ProbeToken>,
     /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has
     /// frames of its own.
     #[serde(skip)]
@@ -170,6 +178,10 @@ pub(super) struct Started {
     /// The same for as many of the further paths as the host shares, in their order. `None` from
     /// version 0.1.1.
     pub(super) more: Option<Vec<String>>,
+    /// Whether the remote side answers probes, and can move a connection from ssh to UDP. Version
+    /// 0.1.3 cannot.
+    #[serde(default)]
+    pub(super) moves: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

@@ -101,22 +101,15 @@ pub(super) async fn start(
     Ok(TemporaryNode { node, data_dir: needs_dir.then_some(dir) })
 }
 
-/// Opens a new connection through a tunnel, within `limit`.
-pub(super) async fn connect(
-    node: &OctopiiNode,
-    addr: SocketAddr,
-    limit: Duration,
-) -> io::Result<()> {
-    let connecting = async {
-        loop {
-            match node.peer(addr).reconnect().await {
-                // The dial can wait behind the data of an older connection.
-                Err(octopii::network::ConnectError::Unreachable(_)) => {}
-                outcome => return outcome.map(drop).map_err(io::Error::other),
-            }
+/// Opens a new connection through a tunnel. The caller limits the time.
+pub(super) async fn connect(node: &OctopiiNode, addr: SocketAddr) -> io::Result<()> {
+    loop {
+        match node.peer(addr).reconnect().await {
+            // The dial can wait behind the data of an older connection.
+            Err(octopii::network::ConnectError::Unreachable(_)) => {}
+            outcome => return outcome.map(drop).map_err(io::Error::other),
         }
-    };
-    tokio::time::timeout(limit, connecting).await?
+    }
 }
 
 /// Creates a temporary directory for this user alone, in the first place that has room for a few

@@ -52,6 +52,16 @@ const LAST_WARNINGS: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone)]
 pub(super) struct Program(pub(super) OsString);
 
+/// The settings of ssh for one host. The default is for a program whose settings are unknown.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct HostSettings {
+    pub(super) host_name: Option<String>,
+    /// Whether a connection that ssh opens for sharing continues in the background.
+    pub(super) persists: bool,
+    /// Whether ssh itself connects to the host, without a jump host or a proxy command.
+    pub(super) is_direct: bool,
+}
+
 /// A running login. Dropping it ends the program, unless the host has ended the session.
 ///
 /// It stays in the process group of this command, so that it can ask questions on the terminal.
@@ -142,17 +152,13 @@ impl Program {
         ))
     }
 
-    /// Returns a setting that the configuration of OpenSSH has for a host. Connects to nothing.
-    /// Blocks.
-    pub(super) fn setting(&self, login: &str, key: &str) -> Option<String> {
+    /// Returns what the configuration of OpenSSH says about a host. Connects to nothing. Blocks.
+    pub(super) fn settings(&self, login: &str) -> Option<HostSettings> {
         if !self.is_openssh() {
             return None;
         }
-        let settings =
-            self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
-        String::from_utf8_lossy(&settings)
-            .lines()
-            .find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(' ')?.to_owned()))
+        let printed = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
+        Some(HostSettings::parse(&String::from_utf8_lossy(&printed)))
     }
 
     fn command(&self) -> std::process::Command {
@@ -160,6 +166,22 @@ impl Program {
         let mut command = std::process::Command::new("/bin/sh");
         command.arg("-c").arg(line).arg("sh").env_remove(TICKET_VARIABLE);
         command
+    }
+}
+
+impl HostSettings {
+    /// Reads the output of `ssh -G`.
+    fn parse(printed: &str) -> Self {
+        let value = |key| printed.lines().find_map(|line| line.strip_prefix(key));
+        let host_name = value("hostname ");
+        let has_proxy = ["proxyjump ", "proxycommand "]
+            .into_iter()
+            .any(|key| value(key).is_some_and(|proxy| proxy != "none"));
+        Self {
+            host_name: host_name.map(str::to_owned),
+            persists: value("controlpersist ").is_some_and(|time| time != "no"),
+            is_direct: host_name.is_some() && !has_proxy,
+        }
     }
 }
 
@@ -280,6 +302,24 @@ async fn read_messages(
         let is_noise = line.is_empty() || released_text::is_new_host_key(&line);
         if !is_noise && messages.lines.back() != Some(&line) {
             messages.lines.push_back(line);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_configuration_without_a_proxy_is_direct() {
+        for (printed, is_direct) in [
+            ("user ann\nhostname web1\nproxyusefdpass no\n", true),
+            ("hostname web1\nproxycommand none\n", true),
+            ("hostname web1\nproxyjump gate\n", false),
+            ("hostname web1\nproxycommand nc %h %p\n", false),
+            ("usage: ssh host command\n", false),
+        ] {
+            assert_eq!(HostSettings::parse(printed).is_direct, is_direct, "{printed}");
         }
     }
 }

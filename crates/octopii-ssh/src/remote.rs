@@ -3,6 +3,7 @@
 mod destination;
 mod inbox;
 mod jobs;
+mod probes;
 mod shares;
 mod task;
 
@@ -15,13 +16,15 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use octopii::internal::pipe::Pipe;
-use octopii::internal::{direct, sweep_after_success};
+use octopii::internal::{Way, direct, sweep_after_success};
 use octopii::network::Tunnels;
 use octopii::transfer::{Digest, display_path};
-use octopii::{OctopiiNode, OctopiiRuntime};
+use octopii::{NodeId, OctopiiNode, OctopiiRuntime};
 use tokio::net::unix::pipe::{Receiver, Sender};
+use tokio::task::JoinSet;
 
 pub use self::jobs::{AfterSwitch, Jobs};
+use self::probes::Knocker;
 use super::binary::{measure, open_own_binary};
 use super::channel::{Channel, enlarge, pad, queue, unexpected};
 use super::error::Error;
@@ -74,7 +77,7 @@ pub fn serve<'a>(
             Ok(started) => started,
             Err(error) => {
                 let refusal = Message::Failed(error.to_string());
-                return channel.send(&refusal).await.map_err(Error::failed);
+                return channel.send(&refusal, &[]).await.map_err(Error::failed);
             }
         };
 
@@ -105,28 +108,38 @@ async fn attend(
     stop: Stop,
 ) -> io::Result<()> {
     let pipe = Arc::new(Pipe::default());
-    let client: IpAddr = if started.addr.is_ipv4() {
+    let loopback: IpAddr = if started.addr.is_ipv4() {
         Ipv4Addr::LOCALHOST.into()
     } else {
         Ipv6Addr::LOCALHOST.into()
     };
-    tunnels.open(SocketAddr::new(client, TUNNEL_PORT), Arc::<Pipe>::clone(&pipe));
-    channel.send(&Message::Started(started)).await?;
+    let command = SocketAddr::new(loopback, TUNNEL_PORT);
+    let way = if request.probe.is_some() { Way::Undecided } else { Way::Tunnel };
+    tunnels.open_with(command, Arc::<Pipe>::clone(&pipe), way);
 
-    let command = request.client;
+    let mut answering = JoinSet::new();
+    let mut knocker = None;
+    if let Some(token) = request.probe {
+        let probes = tunnels.expect_probes(token);
+        let task = probes::answer(tunnels.clone(), command, token, probes);
+        answering.spawn_on(task, node.executor().handle());
+        knocker = task::client_address().map(|ip| Knocker::new(tunnels.clone(), token, ip));
+    }
+    channel.send(&Message::Started(started), &[]).await?;
+
     let silence = request.silence();
-    let measured = node.clone();
+    let mut responder = Responder {
+        node: node.clone(),
+        tunnels,
+        pipe: Arc::clone(&pipe),
+        command,
+        command_id: request.client,
+        knocker,
+    };
     let serving = node.executor().run(async move {
-        let answer = |message| match message {
-            Message::Ping(number) => {
-                let sending = Some(Sending::measure(&measured, command));
-                let pong = Pong { number, has_received_udp: tunnels.has_received_udp(), sending };
-                queue(&pipe, &Message::Pong(pong))
-            }
-            Message::Pad(len) => pad(&pipe, len),
-            _ => Err(unexpected()),
-        };
-        channel.carry(&pipe, silence, answer).await
+        let ended = channel.carry(&pipe, silence, |message| responder.handle(message)).await;
+        responder.end();
+        ended
     });
     let ended = tokio::select! {
         // The command of a release outlives its sender. It has a time limit.
@@ -141,6 +154,50 @@ async fn attend(
         sweep_after_success(node, request.items.max(1)).await;
     }
     ended
+}
+
+/// Handles the messages of the command.
+struct Responder {
+    node: OctopiiNode,
+    tunnels: Tunnels,
+    pipe: Arc<Pipe>,
+    /// The address of the command's tunnel.
+    command: SocketAddr,
+    command_id: NodeId,
+    knocker: Option<Knocker>,
+}
+
+impl Responder {
+    fn handle(&mut self, message: Message) -> io::Result<()> {
+        match message {
+            Message::Ping(number) => {
+                let pong = Pong {
+                    number,
+                    has_received_udp: self.tunnels.has_received_udp(),
+                    sending: Some(Sending::measure(&self.node, self.command_id)),
+                };
+                queue(&self.pipe, &Message::Pong(pong))?;
+            }
+            Message::Pad(len) => pad(&self.pipe, len)?,
+            Message::Knock(port) => {
+                if let Some(knocker) = &mut self.knocker {
+                    knocker.knock(port);
+                }
+            }
+            Message::Stay => {
+                self.knocker = None;
+                self.tunnels.set_way(self.command, Way::Tunnel);
+            }
+            _ => return Err(unexpected()),
+        }
+        Ok(())
+    }
+
+    /// Ends the connections of the command, which has gone with its ssh connection.
+    fn end(self) {
+        self.tunnels.mark_ended(self.command);
+        self.node.peer(self.command).disconnect();
+    }
 }
 
 fn verify_upload(expected: Digest) -> io::Result<()> {

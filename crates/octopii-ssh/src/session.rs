@@ -3,6 +3,7 @@
 //! Only the certificates for ssh ignore the clock. They are valid from 1970 to 9999, so the
 //! standard verifier and older hosts accept them.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,11 +18,12 @@ use octopii::{Address, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::address::HostPath;
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events};
-use super::host::{Common, Host, Reached, State};
+use super::host::{Common, Host, Phase, Reached, State};
 use super::login::{Hosts, Logins};
 use super::message::Request;
 use super::node::{self, Network, TemporaryNode};
@@ -93,10 +95,11 @@ impl Session {
             logins: Logins::new(hosts, Arc::clone(&events), executor.clone()),
             node: local.node().clone(),
             tunnels,
-            owners: Default::default(),
             events,
             retries: hosts.retries,
-            is_closing: watch::Sender::new(false),
+            has_one_host: hosts.paths.len() == 1,
+            is_watch: hosts.is_watch,
+            phase: watch::Sender::new(Phase::Running),
         });
         let mut session = Self { local, common, hosts: Vec::new(), tasks: JoinSet::new() };
 
@@ -207,10 +210,21 @@ impl Session {
     /// Stops the node, and waits until the remote sides and their logins have ended.
     pub fn close(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // The hosts confirm the end of their connections, perhaps through their tunnels.
-            self.local.close().await;
-            self.common.is_closing.send_replace(true);
-            self.tasks.join_all().await;
+            let Self { local, common, tasks, .. } = self;
+            common.phase.send_replace(Phase::Draining);
+            (common.events)(Event::Closing);
+
+            let finishing = async {
+                common.node.disconnecting().await;
+                // A host must still learn of a cancelled transfer, to remove its partial file.
+                let stats = common.node.transfer_service().stats();
+                if stats.sent.failed == 0 && stats.received.failed == 0 {
+                    common.phase.send_replace(Phase::Finished);
+                }
+            };
+            tokio::join!(local.close(), finishing);
+            common.phase.send_replace(Phase::Closed);
+            tasks.join_all().await;
         })
     }
 }
@@ -243,6 +257,7 @@ impl Hosts {
             bulk: self.transport == Transport::Auto,
             silence: Some(self.silence.as_secs().try_into().unwrap_or(u32::MAX)),
             items: self.items,
+            probe: None,
             job: self.job.clone(),
         }
     }
@@ -273,7 +288,8 @@ pub fn start_alone<'a>(
         let local = node::start(runtime, identity, network, &permit).await?;
 
         local.node().set_bulk_route(BulkRoute::Memory(MemoryLink::default()));
-        if let Err(error) = node::connect(local.node(), own, silence).await {
+        let connected = timeout(silence, node::connect(local.node(), own)).await;
+        if let Err(error) = connected.map_err(io::Error::from).flatten() {
             local.close().await;
             return Err(Error::failed(error));
         }

@@ -8,12 +8,15 @@ use crate::args::help;
 use crate::context::Context;
 use crate::exit::{Failure, forbid};
 use crate::output::log::{LAST_WAIT, STDERR};
+use crate::output::progress::Bars;
 use crate::output::{write, write_error};
 
 pub(crate) async fn run(cx: &Context, words: Vec<OsString>) -> Result<(), Failure> {
     forbid(cx.output.is_json(), "rsync has no --json: use --out-format")?;
 
-    let text = match rsync::run(&cx.runtime, &words, &OwnStreams, cx.output.ssh_events()).await {
+    // The output is that of rsync. A bar leaves nothing behind, and explains a slow first run.
+    let ssh_events = cx.output.ssh_events_with_bars(Bars::new(cx.output.quiet(false)));
+    let text = match rsync::run(&cx.runtime, &words, &OwnStreams, ssh_events).await {
         Ending::Code(code) => return Failure::reported(code),
         Ending::Help => help::of_own_parser("rsync", &rsync::usage()),
         Ending::Version => rsync::version(env!("OCTOPII_VERSION")),

@@ -114,6 +114,11 @@ impl Bar {
         });
     }
 
+    /// Shows a line of text below the bar.
+    pub(crate) fn set_note(&self, note: String) {
+        screen::draw(|| self.bar.set_message(note));
+    }
+
     /// Excludes the bytes before `position` from the rate.
     pub(crate) fn start_at(&self, position: u64) {
         screen::draw(|| {

@@ -1,32 +1,48 @@
 //! Prints the events of a session with ssh hosts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use octopii_ssh::internal::{Event, Events, HostPath, Route};
+use octopii_ssh::internal::{Event, Events, Measured};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::log::{HAS_LOGIN, STDERR};
+use super::progress::{Bar, Bars};
 use super::warnings::WARNINGS;
-use super::{Output, bytes};
+use super::{Output, bytes, path_line};
+
+/// The progress bars of the running uploads.
+struct Uploads {
+    bars: Bars,
+    by_login: Mutex<BTreeMap<String, Bar>>,
+}
 
 impl Output {
     /// Returns the callback that prints the events of a session.
     pub(crate) fn ssh_events(self) -> Events {
-        Arc::new(move |event| print(self, event))
+        self.ssh_events_with_bars(Bars::new(self))
+    }
+
+    /// Like [`ssh_events`](Self::ssh_events), but shows uploads on these bars.
+    pub(crate) fn ssh_events_with_bars(self, bars: Bars) -> Events {
+        let uploads = Uploads { bars, by_login: Mutex::default() };
+        Arc::new(move |event| print(self, &uploads, event))
     }
 }
 
-fn print(output: Output, event: Event<'_>) {
+fn print(output: Output, uploads: &Uploads, event: Event<'_>) {
     match event {
         Event::LoggingIn => HAS_LOGIN.store(true, Ordering::Relaxed),
         Event::Prompt(line) if output.interactive() => STDERR.line(line),
         Event::Prompt(_) => {}
-        Event::Uploading { login, binary } => output.result(
-            format_args!("{login}  has no suitable Octopii: uploading this one ({})", bytes(binary.size)),
-            &json!({ "event": "upload", "host": login, "bytes": binary.size, "sha256": binary.digest.to_string() }),
-        ),
-        Event::Routed { host, route } => print_route(output, host, route),
+        Event::Uploading { login, binary, size } => print_upload(output, login, binary, size),
+        Event::UploadProgress { login, sent, size } => uploads.show(login, sent, size),
+        Event::UploadEnded { login } => uploads.clear(login),
+        Event::Undecided { host } => path_line::hold(output, host.to_string()),
+        Event::Routed { host, route } => path_line::print(output, host.to_string(), route),
+        Event::Closing => path_line::close(),
         Event::Ready { host, addr } => WARNINGS.lock().name_host(addr, host.login()),
         Event::Failed { host, error } => {
             let object =
@@ -42,16 +58,38 @@ fn print(output: Output, event: Event<'_>) {
     }
 }
 
-fn print_route(output: Output, host: &HostPath, route: Route) {
-    let (via, news) = match route {
-        Route::Udp(addr) => ("udp", format!("connected over UDP, to {addr}")),
-        Route::Tcp(addr) => ("tcp", format!("connected over TCP, to {addr}")),
-        Route::Ssh => ("ssh", "connected through ssh, without UDP".into()),
-        Route::SshAfterLoss => ("ssh", "UDP no longer gets through: continuing through ssh".into()),
-        Route::SshAfterThrottle => ("ssh", "UDP is throttled: continuing through ssh".into()),
-    };
+fn print_upload(output: Output, login: &str, binary: Measured, size: u64) {
+    let mut amount = bytes(binary.size);
+    if size != binary.size {
+        amount = format!("{amount}, compressed to {}", bytes(size));
+    }
+    let object = json!({
+        "event": "upload",
+        "host": login,
+        "bytes": binary.size,
+        "sent_bytes": size,
+        "sha256": binary.digest.to_string(),
+    });
     output.result(
-        format_args!("{host}  {news}"),
-        &json!({ "event": "path", "peer": host.to_string(), "via": via }),
+        format_args!("{login}  has no suitable Octopii: uploading this one ({amount})"),
+        &object,
     );
+}
+
+impl Uploads {
+    fn show(&self, login: &str, sent: u64, size: u64) {
+        let mut by_login = self.by_login.lock();
+        let bar = by_login.entry(login.to_owned()).or_insert_with(|| {
+            let bar = self.bars.add(login);
+            bar.set_note(format!("uploading Octopii ({}), once for this version", bytes(size)));
+            bar
+        });
+        bar.set(sent, size, "");
+    }
+
+    fn clear(&self, login: &str) {
+        if let Some(bar) = self.by_login.lock().remove(login) {
+            bar.clear();
+        }
+    }
 }

@@ -10,6 +10,7 @@ mod overlap;
 mod progress_events;
 mod resuming;
 mod rsync;
+mod starting;
 mod stopping;
 mod telling;
 
@@ -321,6 +322,8 @@ fn an_upload_that_does_not_fit_is_repeated_in_the_next_place() {
 fn a_damaged_upload_is_not_kept() {
     let scene = Scene::new(&["web1"]);
     scene.put_program("bin/octopii", "exit 2");
+    // The checksum of gzip would find the damage first.
+    scene.put_program("bin/gzip", "exit 127");
     // The last bytes of a program describe its sections, so it still runs.
     scene.put_program("bin/head", "dd bs=64k count=$(($2 - 1)) iflag=count_bytes,fullblock status=none; printf x; dd bs=1 count=1 of=/dev/null status=none");
     failed(&scene.run(&["send", "site", "web1:"]), 1, "the uploaded file is damaged");

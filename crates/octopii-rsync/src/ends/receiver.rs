@@ -13,7 +13,7 @@ use octopii::transfer::{
 use octopii::{NodeBuilder, TransferError};
 use parking_lot::Mutex;
 
-use super::{Events, LONGEST_WAIT, LocalSource, ONE_DIRECTORY, ONE_FILE, changes};
+use super::{Event, Events, LONGEST_WAIT, LocalSource, ONE_DIRECTORY, ONE_FILE, changes};
 use crate::destination::{Destination, FIRST_PASS};
 use crate::error::{Error, ExitCode};
 use crate::lists::RuleFiles;
@@ -37,6 +37,9 @@ pub(crate) struct Receiver {
     /// The name that a single file gets, unless the destination is a directory.
     pub(crate) file_name: Option<OsString>,
     pub(crate) local_source: LocalSource,
+    /// On a host, gets the last event after a copy without failures. No further transfer follows
+    /// such a copy.
+    pub(crate) ending: Option<Events>,
 }
 
 impl Receiver {
@@ -58,6 +61,7 @@ impl Receiver {
         }
 
         Ok(Self {
+            ending: None,
             directory,
             parent,
             has_existed: path.exists(),
@@ -114,13 +118,21 @@ impl TreePolicy for Receiver {
     }
 
     fn received(&self, tree: ReceivedTree) {
-        if tree.offer.meta != FIRST_PASS {
-            let failed = tree.report.failed;
+        let is_copy = tree.offer.meta != FIRST_PASS;
+        let failed = tree.report.failed;
+        if is_copy {
             *self.defect.lock() = (failed > 0).then(|| {
                 Error::new(ExitCode::PARTIAL, format!("{failed} entries were not copied"))
             });
         }
         self.chosen().end(true);
+
+        if let Some(events) = &self.ending
+            && is_copy
+            && failed == 0
+        {
+            events(Event::End(0));
+        }
     }
 
     fn failed(&self, _: &TreeOffer, _: &TransferError) {

@@ -100,6 +100,7 @@ pub(super) async fn start(
         is_known: login_ip.is_some(),
         shared: answers.next().unwrap_or_default(),
         more: Some(answers.collect()),
+        moves: true,
     };
     Ok((local, started))
 }
@@ -133,10 +134,21 @@ impl Assignment<'_> {
 /// Returns the address at which sshd has accepted the login, if this process can bind it. The node
 /// listens on no other address, except loopback.
 fn login_address() -> Option<IpAddr> {
-    // The address and port of the client come first, and then those of the server.
-    let connection = std::env::var("SSH_CONNECTION").ok()?;
-    let ip = connection.split(' ').nth(2)?.parse::<IpAddr>().ok()?.to_canonical();
+    let ip = address_of_sshd(2)?;
     UdpSocket::bind((ip, 0)).is_ok().then_some(ip)
+}
+
+/// Returns the address from which the login came.
+pub(super) fn client_address() -> Option<IpAddr> {
+    address_of_sshd(0)
+}
+
+/// Returns a word of `SSH_CONNECTION`. The address and port of the client come first, and then
+/// those of the server.
+fn address_of_sshd(position: usize) -> Option<IpAddr> {
+    let connection = std::env::var("SSH_CONNECTION").ok()?;
+    let ip: IpAddr = connection.split(' ').nth(position)?.parse().ok()?;
+    Some(ip.to_canonical())
 }
 
 /// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.

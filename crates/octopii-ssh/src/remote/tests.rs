@@ -67,6 +67,7 @@ impl Scene {
             bulk: false,
             silence: None,
             items: 1,
+            probe: None,
             identity,
             client: CLIENT,
             port: 0,

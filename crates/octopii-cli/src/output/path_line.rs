@@ -1,0 +1,110 @@
+//! The line that names the path to an ssh host.
+//!
+//! A job begins while UDP is still being tested. Its line waits for that test, so that most jobs
+//! have only one. But scripts expect the path before the first result, and nothing after the last.
+
+use std::time::Duration;
+
+use octopii_ssh::internal::Route;
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::Output;
+
+/// Time for which the line about a late move to UDP is held back. A job that has printed its last
+/// result closes long before.
+const LATE_MOVE_DELAY: Duration = Duration::from_millis(500);
+
+/// Only a command with one host begins before its path is chosen.
+static STATE: Mutex<State> = Mutex::new(State { held: None, has_named_ssh: false });
+
+struct State {
+    /// Is printed before the next result.
+    held: Option<Line>,
+    /// Whether a result has forced the line out before the choice.
+    has_named_ssh: bool,
+}
+
+struct Line {
+    output: Output,
+    host: String,
+    route: Route,
+    /// Whether an earlier line has named ssh.
+    is_move: bool,
+}
+
+/// Notes that the job has begun in the ssh connection.
+pub(super) fn hold(output: Output, host: String) {
+    let held = Some(Line { output, host, route: Route::Ssh, is_move: false });
+    *STATE.lock() = State { held, has_named_ssh: false };
+}
+
+/// Prints the line that was held back, because a result follows.
+pub(super) fn release() {
+    // The lock keeps the results of other threads behind the line.
+    let mut state = STATE.lock();
+    if let Some(line) = state.held.take() {
+        state.has_named_ssh = !line.is_move;
+        line.print();
+    }
+}
+
+/// Prints a choice or a change of the path.
+pub(super) fn print(output: Output, host: String, route: Route) {
+    let mut state = STATE.lock();
+    state.held = None;
+    let is_move = std::mem::take(&mut state.has_named_ssh);
+    let line = Line { output, host, route, is_move };
+
+    match route {
+        Route::Ssh if is_move => {}
+        Route::Udp(_) if is_move => {
+            state.held = Some(line);
+            let releasing = std::thread::Builder::new().spawn(|| {
+                std::thread::sleep(LATE_MOVE_DELAY);
+                release_move();
+            });
+            if let Err(e) = releasing {
+                tracing::debug!("the line about UDP waits for the next result: {e}");
+            }
+        }
+        _ => line.print(),
+    }
+}
+
+fn release_move() {
+    let mut state = STATE.lock();
+    if let Some(line) = state.held.take_if(|line| line.is_move) {
+        line.print();
+    }
+}
+
+/// Names the path of a job that has printed nothing. A late move has carried nothing, and is
+/// dropped.
+pub(super) fn close() {
+    let mut state = STATE.lock();
+    state.has_named_ssh = false;
+    if let Some(line) = state.held.take()
+        && !line.is_move
+    {
+        line.print();
+    }
+}
+
+impl Line {
+    fn print(self) {
+        let Self { output, host, route, is_move } = self;
+        let (via, news) = match route {
+            Route::Udp(addr) if is_move => ("udp", format!("continuing over UDP, to {addr}")),
+            Route::Udp(addr) => ("udp", format!("connected over UDP, to {addr}")),
+            Route::Tcp(addr) => ("tcp", format!("connected over TCP, to {addr}")),
+            Route::Ssh => ("ssh", "connected through ssh, without UDP".into()),
+            Route::SshAfterLoss => {
+                ("ssh", "UDP no longer gets through: continuing through ssh".into())
+            }
+            Route::SshAfterThrottle => ("ssh", "UDP is throttled: continuing through ssh".into()),
+        };
+        let object = json!({ "event": "path", "peer": host, "via": via });
+        output.print_now(output.rendered(format_args!("{host}  {news}"), &object));
+    }
+}

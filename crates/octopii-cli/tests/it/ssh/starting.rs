@@ -1,0 +1,65 @@
+//! A small job starts and ends without waste, and the first run uploads little.
+
+use super::*;
+
+/// Records both directions of the login in the files `up` and `down`.
+const RECORDING: &str = r#"tee up | sh login "$@" | tee down"#;
+
+impl Scene {
+    fn run_recorded(&self, args: &[&str]) -> Output {
+        self.put("recording", RECORDING);
+        let mut command = self.0.command(&args[..1]);
+        command.args(["-e", "sh recording"]).args(&args[1..]).stdin(Stdio::null());
+        command.output().unwrap()
+    }
+
+    fn size(&self, path: &str) -> u64 {
+        self.path(path).metadata().unwrap().len()
+    }
+
+    fn without_installed_octopii(self) -> Self {
+        self.put_program("bin/octopii", "exit 2");
+        self
+    }
+}
+
+/// TCP sends about 14 KB before it waits for an acknowledgement.
+#[test]
+fn a_small_file_fits_into_the_first_window_of_tcp() {
+    let scene = Scene::new(&["web1"]);
+    let args = ["send", "--transport", "ssh", "site/index.html", "web1:"];
+    succeeded(&scene.run_recorded(&args));
+    for direction in ["up", "down"] {
+        assert!(scene.size(direction) < 14_000, "{direction}: {}", scene.size(direction));
+    }
+}
+
+#[test]
+fn the_upload_is_compressed_and_the_next_login_finds_it_without_a_question() {
+    let scene = Scene::new(&["web1"]).without_installed_octopii();
+    let upload = objects(&scene.run_recorded(&["send", "--json", "site", "web1:"])).remove(0);
+    let program = fs::metadata(env!("CARGO_BIN_EXE_octopii")).unwrap().len();
+    let sent = upload["sent_bytes"].as_u64().unwrap();
+    assert_eq!(upload["bytes"], program);
+    assert!(sent < program / 2 && scene.size("up").abs_diff(sent) < 1 << 20, "{upload}");
+
+    succeeded(&scene.run_recorded(&["send", "site", "web1:again"]));
+    assert!(fs::read(scene.path("down")).unwrap().starts_with(b"octopii-ssh: ready\n"));
+
+    // A stale digest causes one more upload, which has its true name.
+    let memory = scene.path("state/program-sha256");
+    let digest = upload["sha256"].as_str().unwrap();
+    fs::write(&memory, scene.text(&memory).replace(digest, &"0".repeat(64))).unwrap();
+    assert!(succeeded(&scene.run(&["send", "site", "web1:"])).contains("uploading"));
+    assert!(!succeeded(&scene.run(&["send", "site", "web1:"])).contains("uploading"));
+    assert_eq!(scene.path("hosts/web1/.cache/octopii").read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn a_host_without_gzip_gets_the_plain_program() {
+    let scene = Scene::new(&["web1"]).without_installed_octopii();
+    scene.put_program("bin/gzip", "exit 127");
+    let upload = objects(&scene.run(&["send", "--json", "site", "web1:"])).remove(0);
+    assert_eq!(upload["sent_bytes"], upload["bytes"]);
+    assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
+}

@@ -1,0 +1,262 @@
+//! Chooses and changes the path of the data, during one ssh connection.
+//!
+//! The rule: the data begins in the ssh connection. It moves to UDP as soon as UDP has worked in
+//! both directions. If UDP does not work, or later fails or is throttled, the data stays on ssh for
+//! the rest of the command. The connection and its streams survive each change.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use octopii::Bytes;
+use octopii::internal::Way;
+use octopii::rpc::ECHO;
+use tokio::time::{Instant, sleep};
+
+use super::pings::Pings;
+use super::search::{Candidates, Prober};
+use super::{Host, Phase, Reached, State};
+use crate::channel::queue;
+use crate::event::{Event, Route};
+use crate::message::{Message, Request, Started};
+use crate::process::HostSettings;
+use crate::throttle::{Sending, Throttle};
+use crate::transport::Transport;
+use crate::tunnel::Tunnel;
+
+/// Interval of the checks of both paths.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for which `--transport udp` waits for an answer.
+const UDP_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A job is large if it has moved this number of bytes or has lasted for this time. The last value
+/// is the interval of the checks.
+const LARGE_BYTES: u64 = 256 << 10;
+const LARGE_TIME: Duration = Duration::from_secs(3);
+const LARGE_CHECK: Duration = Duration::from_millis(10);
+
+/// The path to one remote side.
+pub(super) struct Path<'a> {
+    pub(super) host: &'a Host,
+    pub(super) tunnel: &'a mut Tunnel,
+    pub(super) request: &'a Request,
+    pub(super) started: &'a Started,
+    pub(super) settings: &'a HostSettings,
+}
+
+impl Path<'_> {
+    /// Connects the node to the remote side, and keeps it on the best path.
+    pub(super) async fn run(mut self, mut pings: Pings<'_>) -> io::Result<Infallible> {
+        let transport = self.host.common.logins.transport;
+        let route = if transport == Transport::Tcp {
+            Route::Tcp(self.dial_tcp().await?)
+        } else {
+            self.connect(&mut pings).await?
+        };
+        self.report(route);
+        self.publish(if let Route::Tcp(addr) = route { addr } else { self.tunnel.addr });
+
+        if transport == Transport::Auto && matches!(route, Route::Udp(_)) {
+            let route = self.until_udp_fails(&mut pings).await?;
+            self.stay_on_ssh()?;
+            self.tunnel.dial(self.request.silence()).await?;
+            self.report(route);
+        } else if matches!(route, Route::Ssh) && !self.tunnel.is_final {
+            // The probes for larger datagrams would delay a small job.
+            self.until_job_is_large().await;
+            self.stay_on_ssh()?;
+        }
+
+        loop {
+            pings.send()?;
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Chooses between UDP and ssh, and connects. The job can begin before this returns.
+    async fn connect(&mut self, pings: &mut Pings<'_>) -> io::Result<Route> {
+        let mut early_dial = self.tunnel.take_early_dial(self.request.silence());
+        if !self.started.moves && !self.tunnel.is_final {
+            // With a version before 0.1.4, this connection could never leave the tunnel.
+            early_dial = None;
+        }
+        let Some(early_dial) = early_dial else {
+            return self.choose_and_dial(pings).await;
+        };
+
+        let mut dialling = pin!(early_dial);
+        let mut choosing = pin!(self.choose(pings));
+        tokio::select! {
+            biased;
+            route = &mut choosing => dialling.await.and(route),
+            dialled = &mut dialling => {
+                dialled?;
+                // Several hosts relay to each other, at the addresses that the choice finds.
+                if self.host.common.has_one_host {
+                    (self.host.common.events)(Event::Undecided { host: &self.host.target });
+                    self.publish(self.tunnel.addr);
+                }
+                choosing.await
+            }
+        }
+    }
+
+    /// Chooses first, and then opens a connection that is made for that path.
+    async fn choose_and_dial(&mut self, pings: &mut Pings<'_>) -> io::Result<Route> {
+        let route = self.choose(pings).await?;
+        if matches!(route, Route::Ssh) {
+            self.stay_on_ssh()?;
+        }
+        // A transfer that resumes after a lost login can have dialled through the tunnel meanwhile.
+        self.host.common.node.peer(self.tunnel.addr).disconnect();
+        self.tunnel.dial(self.request.silence()).await?;
+        Ok(route)
+    }
+
+    /// Tests UDP, and moves the data there if it works.
+    async fn choose(&self, pings: &mut Pings<'_>) -> io::Result<Route> {
+        let common = &self.host.common;
+        let listens = self.started.addr;
+        let found = if self.started.is_known && !self.tunnel.is_final {
+            self.find_udp(pings).await?
+        } else {
+            None
+        };
+
+        // Other hosts may reach an address that the command does not reach.
+        let unverified = (!listens.ip().is_loopback()).then_some(listens);
+        common.tunnels.set_public_addr(self.tunnel.addr, found.or(unverified));
+
+        match found {
+            Some(addr) => {
+                common.tunnels.set_way(self.tunnel.addr, Way::Udp(addr));
+                Ok(Route::Udp(addr))
+            }
+            None if common.logins.transport == Transport::Udp => Err(self.unreachable("udp")),
+            None => Ok(Route::Ssh),
+        }
+    }
+
+    /// Returns the address at which the remote side answers over UDP.
+    async fn find_udp(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
+        let common = &self.host.common;
+        let needs_udp = common.logins.transport == Transport::Udp;
+        let candidates = self.candidates();
+
+        if let Some(token) = self.request.probe
+            && self.started.moves
+        {
+            let prober = Prober {
+                tunnels: &common.tunnels,
+                pipe: &self.tunnel.pipe,
+                token,
+                candidates: &candidates,
+                knock_port: self.settings.is_direct.then(|| common.node.local_addr().port()),
+                patience: if needs_udp { UDP_PATIENCE } else { Duration::ZERO },
+                knocked: Default::default(),
+            };
+            return prober.find(pings).await;
+        }
+
+        // A version before 0.1.4 answers no probes, so a connection is the test.
+        let found = tokio::select! {
+            biased;
+            found = candidates.dial(&common.node, self.host.node_id) => found,
+            blocked = pings.until_udp_is_blocked(), if !needs_udp => blocked.map(|()| None)?,
+        };
+        if let Some(addr) = found {
+            common.node.peer(addr).disconnect();
+        }
+        Ok(found)
+    }
+
+    /// Connects over TCP, and returns the address. After a new login, the host must keep it.
+    async fn dial_tcp(&self) -> io::Result<SocketAddr> {
+        if !self.started.is_known {
+            return Err(self.unreachable("tcp"));
+        }
+        let candidates = self.host.addr().map_or_else(|| self.candidates(), Candidates::only);
+        let found = candidates.dial(&self.host.common.node, self.host.node_id).await;
+        found.ok_or_else(|| self.unreachable("tcp"))
+    }
+
+    fn candidates(&self) -> Candidates {
+        let name = self.settings.host_name.as_ref().unwrap_or(&self.host.target.host);
+        Candidates::look_up(name.clone(), self.started.addr)
+    }
+
+    /// Returns the error for a `transport` that the user has selected.
+    fn unreachable(&self, transport: &str) -> io::Error {
+        let host = &self.host.target.host;
+        let path = transport.to_uppercase();
+        let message = format!(
+            "{path} does not reach {host}: open a port in its firewall and name it with --data-port or OCTOPII_DATA_PORT, or leave out --transport {transport} and OCTOPII_TRANSPORT"
+        );
+        io::Error::new(io::ErrorKind::HostUnreachable, message)
+    }
+
+    /// Waits until ssh is the better path, and returns why.
+    async fn until_udp_fails(&self, pings: &mut Pings<'_>) -> io::Result<Route> {
+        let node = &self.host.common.node;
+        let mut throttle = Throttle::default();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            pings.send()?;
+
+            let limit = self.request.silence();
+            let is_lost = tokio::select! {
+                biased;
+                Ok(_) = node.rpc().call_raw(self.tunnel.addr, ECHO, Bytes::new(), limit) => false,
+                lost = pings.until_udp_is_lost() => lost.map(|()| true)?,
+            };
+            if is_lost {
+                return Ok(Route::SshAfterLoss);
+            }
+            if pings.is_ssh_faster(Sending::measure(node, self.host.node_id), &mut throttle).await?
+            {
+                return Ok(Route::SshAfterThrottle);
+            }
+        }
+    }
+
+    async fn until_job_is_large(&self) {
+        let end = Instant::now() + LARGE_TIME;
+        while Instant::now() < end && self.moved_bytes() < LARGE_BYTES {
+            sleep(LARGE_CHECK).await;
+        }
+    }
+
+    fn moved_bytes(&self) -> u64 {
+        let connections = self.host.common.node.connections();
+        let to_host = connections.iter().filter(|stats| stats.peer.node_id == self.host.node_id);
+        to_host.map(|stats| stats.bytes_sent + stats.bytes_received).sum()
+    }
+
+    /// Keeps the host on ssh for the rest of the command. Its datagrams can now grow.
+    fn stay_on_ssh(&mut self) -> io::Result<()> {
+        if self.started.moves {
+            queue(&self.tunnel.pipe, &Message::Stay)?;
+        }
+        self.host.common.tunnels.set_way(self.tunnel.addr, Way::Tunnel);
+        self.tunnel.is_final = true;
+        Ok(())
+    }
+
+    /// Lets the job use the host.
+    fn publish(&self, addr: SocketAddr) {
+        // A host must not answer for the sources of another one.
+        let more = self.started.more.iter().flatten().take(self.request.more.len());
+        let shared = [&self.started.shared].into_iter().chain(more).cloned().collect();
+        self.host.state.send_replace(State { reached: Some(Reached { addr, shared }), loss: None });
+    }
+
+    fn report(&self, route: Route) {
+        let common = &self.host.common;
+        if *common.phase.borrow() == Phase::Running {
+            (common.events)(Event::Routed { host: &self.host.target, route });
+        }
+    }
+}

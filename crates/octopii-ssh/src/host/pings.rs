@@ -1,0 +1,90 @@
+//! Pings on an ssh connection. They are the clock against which UDP is judged, because a busy host
+//! or a long link delays both.
+
+use std::io;
+use std::time::Duration;
+
+use octopii::internal::pipe::Pipe;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::channel::{pad, queue};
+use crate::message::{Message, Pong};
+use crate::throttle::{Sending, Throttle};
+
+/// Time by which the first UDP datagram can arrive later than a ping on the ssh connection.
+const FIRST_DATAGRAM: Duration = Duration::from_millis(80);
+
+/// Time by which an answer over UDP can arrive later than one on the ssh connection.
+pub(super) const UDP_DELAY: Duration = Duration::from_secs(3);
+
+/// Number of pings that the host must answer within that time, before UDP counts as lost.
+const LOST_CHECKS: u32 = 6;
+
+pub(super) struct Pings<'a> {
+    pipe: &'a Pipe,
+    latest: watch::Receiver<Pong>,
+    sent: u64,
+}
+
+impl<'a> Pings<'a> {
+    pub(super) fn new(pipe: &'a Pipe, latest: watch::Receiver<Pong>) -> Self {
+        Self { pipe, latest, sent: 0 }
+    }
+
+    pub(super) fn send(&mut self) -> io::Result<()> {
+        self.sent += 1;
+        queue(self.pipe, &Message::Ping(self.sent))
+    }
+
+    pub(super) async fn ping(&mut self) -> io::Result<Pong> {
+        self.send()?;
+        self.latest
+            .wait_for(|pong| pong.number >= self.sent)
+            .await
+            .map(|pong| *pong)
+            .map_err(io::Error::other)
+    }
+
+    /// Waits until a dial that has begun together with this call should have succeeded. If no
+    /// datagram reaches the host, that takes two round trips, or one and [`FIRST_DATAGRAM`].
+    pub(super) async fn until_udp_is_blocked(&mut self) -> io::Result<()> {
+        // The first ping waits for a busy host, which could otherwise answer before it has read its
+        // UDP socket.
+        tokio::join!(self.ping(), sleep(FIRST_DATAGRAM)).0?;
+        if self.ping().await?.has_received_udp {
+            sleep(UDP_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until a call that has begun together with this one should have succeeded. A host that
+    /// is only slow delays the pings too.
+    pub(super) async fn until_udp_is_lost(&mut self) -> io::Result<()> {
+        for _ in 0..LOST_CHECKS {
+            self.ping().await?;
+            sleep(UDP_DELAY / LOST_CHECKS).await;
+        }
+        Ok(())
+    }
+
+    /// Checks the busier direction of UDP. If it seems throttled, measures the ssh connection in
+    /// that direction.
+    pub(super) async fn is_ssh_faster(
+        &mut self,
+        own: Sending,
+        throttle: &mut Throttle,
+    ) -> io::Result<bool> {
+        let begun = Instant::now();
+        let Some(of_host) = self.ping().await?.sending else { return Ok(false) };
+        let ping = begun.elapsed();
+        let is_pull = of_host.rate > own.rate;
+        let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else {
+            return Ok(false);
+        };
+        if is_pull { queue(self.pipe, &Message::Pad(len)) } else { pad(self.pipe, len) }?;
+        // The answer arrives behind the padding.
+        self.ping().await?;
+        Ok(begun.elapsed() < 2 * ping + Duration::from_secs(1))
+    }
+}

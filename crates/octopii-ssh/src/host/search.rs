@@ -1,0 +1,184 @@
+//! Finds the address at which a remote side answers, outside the ssh connection.
+//!
+//! The candidates are the address at which the host listens, and those of its name. Behind a
+//! translating router, only the name leads there.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use octopii::internal::pipe::Pipe;
+use octopii::internal::{Probe, ProbeToken};
+use octopii::network::Tunnels;
+use octopii::{NodeId, OctopiiNode};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::pings::{Pings, UDP_DELAY};
+use crate::channel::queue;
+use crate::message::Message;
+use crate::probe::{ANSWER, HELLO, KNOCK, MAX_KNOCKS};
+
+/// Maximum number of addresses of a name that are tried.
+const MAX_ADDRESSES: usize = 8;
+
+/// Time for which the first round waits for the look-up of the name. Later rounds use a later
+/// result.
+const LOOKUP_WAIT: Duration = Duration::from_millis(100);
+
+/// Time by which a probe can arrive later than the ping of its round.
+const ROUND_PAUSE: Duration = Duration::from_millis(30);
+
+/// Interval of the probes after the rounds.
+const LATE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The addresses at which a remote side may be reachable.
+pub(super) struct Candidates {
+    listens: SocketAddr,
+    /// Its sender ends with the look-up.
+    resolved: watch::Receiver<Vec<SocketAddr>>,
+}
+
+impl Candidates {
+    /// Begins to look the `name` of the host up.
+    pub(super) fn look_up(name: String, listens: SocketAddr) -> Self {
+        let (found, resolved) = watch::channel(Vec::new());
+        // A look-up cannot be cancelled, and the end of the command must not wait for it.
+        let resolving = std::thread::Builder::new().spawn(move || {
+            let addresses = (name, listens.port()).to_socket_addrs().into_iter().flatten();
+            let others = addresses.take(MAX_ADDRESSES).filter(|addr| *addr != listens);
+            found.send_replace(others.collect());
+        });
+        if let Err(e) = resolving {
+            tracing::debug!(target: "octopii::ssh::host", "cannot look up the host: {e}");
+        }
+        Self { listens, resolved }
+    }
+
+    /// Returns only this address.
+    pub(super) fn only(listens: SocketAddr) -> Self {
+        Self { listens, resolved: watch::channel(Vec::new()).1 }
+    }
+
+    /// Waits for the look-up, and returns its further addresses.
+    async fn others(&self) -> Vec<SocketAddr> {
+        let mut resolved = self.resolved.clone();
+        while resolved.changed().await.is_ok() {}
+        resolved.borrow().clone()
+    }
+
+    /// Returns the first address at which the node `expected` accepts a connection. That connection
+    /// stays open.
+    pub(super) async fn dial(&self, node: &OctopiiNode, expected: NodeId) -> Option<SocketAddr> {
+        let try_address = |addr| {
+            let peer = node.peer(addr);
+            async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) }
+        };
+        let mut dials = JoinSet::new();
+        dials.spawn(try_address(self.listens));
+
+        let mut is_resolved = false;
+        loop {
+            tokio::select! {
+                others = self.others(), if !is_resolved => {
+                    is_resolved = true;
+                    for addr in others {
+                        dials.spawn(try_address(addr));
+                    }
+                }
+                Some(ended) = dials.join_next() => if let Ok(Some(addr)) = ended {
+                    return Some(addr);
+                },
+                else => return None,
+            }
+        }
+    }
+}
+
+/// Tests UDP with probes, which need no connection.
+pub(super) struct Prober<'a> {
+    pub(super) tunnels: &'a Tunnels,
+    pub(super) pipe: &'a Pipe,
+    pub(super) token: ProbeToken,
+    pub(super) candidates: &'a Candidates,
+    /// The UDP port of the command, if the host may send to it first.
+    pub(super) knock_port: Option<u16>,
+    /// Least time for which the search goes on after its rounds.
+    pub(super) patience: Duration,
+    /// The addresses from which the host has knocked.
+    pub(super) knocked: Mutex<BTreeSet<SocketAddr>>,
+}
+
+impl Prober<'_> {
+    /// Returns the address of the host, if UDP works in both directions.
+    pub(super) async fn find(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
+        let probes = self.tunnels.expect_probes(self.token);
+        tokio::select! {
+            biased;
+            Some(addr) = self.listen(probes) => Ok(Some(addr)),
+            asked = self.ask(pings) => asked.map(|()| None),
+        }
+    }
+
+    /// Waits for an answer.
+    async fn listen(&self, mut probes: mpsc::Receiver<Probe>) -> Option<SocketAddr> {
+        loop {
+            let Probe { kind, from } = probes.recv().await?;
+            if kind == ANSWER {
+                return Some(from);
+            }
+
+            // The firewall of the host is open now.
+            let mut knocked = self.knocked.lock();
+            if kind == KNOCK && knocked.len() < MAX_KNOCKS as usize && knocked.insert(from) {
+                self.greet(from);
+            }
+        }
+    }
+
+    /// Sends probes until an answer is overdue.
+    async fn ask(&self, pings: &mut Pings<'_>) -> io::Result<()> {
+        self.greet(self.candidates.listens);
+        if timeout(LOOKUP_WAIT, self.candidates.others()).await.is_err() {
+            tracing::debug!(target: "octopii::ssh::host", "the look-up of the host is slow");
+        }
+
+        for _ in 0..MAX_KNOCKS {
+            // The probes leave first. A router that gets the host's datagram before them can take
+            // it for its own, and then give the command another port.
+            self.greet_all();
+            if let Some(port) = self.knock_port {
+                queue(self.pipe, &Message::Knock(port))?;
+            }
+            pings.ping().await?;
+            sleep(ROUND_PAUSE).await;
+        }
+
+        // If a probe has reached the host, its answer may only be lost or late.
+        let is_heard = pings.ping().await?.has_received_udp;
+        let wait = if is_heard { self.patience.max(UDP_DELAY) } else { self.patience };
+        let end = Instant::now() + wait;
+        while Instant::now() < end {
+            self.greet_all();
+            pings.send()?;
+            sleep(LATE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn greet_all(&self) {
+        let mut all = self.knocked.lock().clone();
+        all.insert(self.candidates.listens);
+        all.extend(self.candidates.resolved.borrow().iter());
+        for addr in all {
+            self.greet(addr);
+        }
+    }
+
+    fn greet(&self, addr: SocketAddr) {
+        self.tunnels.send_probe(HELLO, &self.token, addr);
+    }
+}

@@ -1,0 +1,90 @@
+//! The command's end of the tunnel to one host. It outlives the ssh connections that carry it.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii::OctopiiNode;
+use octopii::internal::Way;
+use octopii::internal::pipe::Pipe;
+use octopii::network::Tunnels;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::node;
+
+pub(super) struct Tunnel {
+    node: OctopiiNode,
+    tunnels: Tunnels,
+    /// The node knows the host under this address, whatever carries the data.
+    pub(super) addr: SocketAddr,
+    pub(super) pipe: Arc<Pipe>,
+    /// Whether the host stays on ssh for the rest of the command.
+    pub(super) is_final: bool,
+    /// Whether the handshake begins together with the request to the host.
+    dials_early: bool,
+    early_dial: JoinSet<io::Result<()>>,
+}
+
+impl Tunnel {
+    /// Returns the tunnel for the host at this position of the command.
+    pub(super) fn new(
+        node: OctopiiNode,
+        tunnels: Tunnels,
+        index: usize,
+        dials_early: bool,
+    ) -> Self {
+        // The real address is not known yet. Hosts at two sites can also have the same one, and
+        // only one of them would then get the files.
+        let ip = Ipv4Addr::from_bits(Ipv4Addr::new(127, 22, 0, 1).to_bits() + index as u32);
+        Self {
+            node,
+            tunnels,
+            addr: SocketAddr::new(ip.into(), 22),
+            pipe: Arc::default(),
+            is_final: false,
+            dials_early,
+            early_dial: JoinSet::new(),
+        }
+    }
+
+    /// Opens the tunnel for a new remote side. Returns the frames that follow the request.
+    pub(super) async fn open(&mut self) -> Vec<u8> {
+        self.early_dial.shutdown().await;
+        self.pipe.restart();
+        let way = if self.is_final { Way::Tunnel } else { Way::Undecided };
+        self.tunnels.open_with(self.addr, Arc::<Pipe>::clone(&self.pipe), way);
+        if !self.dials_early {
+            return Vec::new();
+        }
+
+        let node = self.node.clone();
+        let addr = self.addr;
+        self.early_dial.spawn(async move { node::connect(&node, addr).await });
+        tokio::select! {
+            frames = self.pipe.take_frames() => frames,
+            () = self.node.disconnecting() => Vec::new(),
+        }
+    }
+
+    /// Takes the dial that [`open`](Self::open) has begun. Dropping the future ends that dial.
+    pub(super) fn take_early_dial(
+        &mut self,
+        limit: Duration,
+    ) -> Option<impl Future<Output = io::Result<()>> + use<>> {
+        if self.early_dial.is_empty() {
+            return None;
+        }
+        let mut dial = std::mem::take(&mut self.early_dial);
+        Some(async move {
+            let ended = timeout(limit, dial.join_next()).await?;
+            ended.ok_or(io::ErrorKind::Interrupted)??
+        })
+    }
+
+    /// Opens a connection that is made for the current way. New streams use it.
+    pub(super) async fn dial(&self, limit: Duration) -> io::Result<()> {
+        timeout(limit, node::connect(&self.node, self.addr)).await?
+    }
+}
