@@ -82,6 +82,16 @@ impl Host {
         )
     }
 
+    /// Admits only ssh from now on, and the replies to what this host has sent. Needs `nft`.
+    pub(crate) fn admit_only_ssh(&self) -> Outcome<()> {
+        let rules = "add table inet ssh
+            add chain inet ssh in { type filter hook input priority 0; policy drop; }
+            add rule inet ssh in iifname lo accept
+            add rule inet ssh in tcp dport 22 accept
+            add rule inet ssh in ct state established accept";
+        output(self.command("nft").arg(rules)).map(drop)
+    }
+
     /// Limits the rate at which a device sends.
     pub(crate) fn limit(&self, device: &str, mbit: u32) -> Outcome<()> {
         self.run(&format!(
@@ -147,6 +157,50 @@ impl Link {
             .stderr(Stdio::null());
         let emulators = vec![Daemon::start(&mut filter)?, first];
         Ok(Self { _emulators: emulators, hosts: vec![client, hub, server], server_ip: "10.77.0.2" })
+    }
+
+    /// Emulates a client behind a router with NAT, and a distant server whose firewall admits only
+    /// ssh. Needs `nft` and `python3`.
+    pub(crate) fn behind_firewall(mbit: u32, round_trip: Duration) -> Outcome<Self> {
+        let client = Host::new("client")?;
+        let router = Host::new("router")?;
+        let server = Host::new("server")?;
+
+        client.connect(&router, "inside", "10.78.0.2")?;
+        client.run("ip route add default via 10.78.0.1")?;
+        router.run("ip address add 10.78.0.1/16 dev inside")?;
+
+        let delay = (round_trip / 2).as_millis().to_string();
+        let script = include_str!("../delay");
+        let emulator = Daemon::start(
+            router.command("python3").args(["-c", script, "outside", "far", &delay]),
+        )?;
+        router.run(&format!(
+            "timeout 10 sh -c 'until ip link show far; do sleep 0.05; done' >/dev/null 2>&1
+             ip link set far netns {}
+             echo 1 >/proc/sys/net/ipv4/ip_forward",
+            server.0
+        ))?;
+        for (host, device, ip) in [(&router, "outside", "10.77.0.1"), (&server, "far", "10.77.0.2")]
+        {
+            host.run(&format!(
+                "ip address add {ip}/16 dev {device}; ip link set {device} up txqueuelen 5000"
+            ))?;
+            host.limit(device, mbit)?;
+        }
+
+        let nat = "add table ip router
+            add chain ip router out { type nat hook postrouting priority 100; }
+            add rule ip router out oifname outside masquerade
+            add chain ip router in { type filter hook input priority 0; }
+            add rule ip router in iifname outside ct state new drop";
+        output(router.command("nft").arg(nat))?;
+        server.admit_only_ssh()?;
+        Ok(Self {
+            _emulators: vec![emulator],
+            hosts: vec![client, router, server],
+            server_ip: "10.77.0.2",
+        })
     }
 
     /// Emulates a long link with a queue of `queue` bytes towards the server, which drops packets

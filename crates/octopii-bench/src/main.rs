@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use octopii_bench::Outcome;
 
-use crate::workload::file_tools::{busy_link, many_hosts, network};
+use crate::workload::file_tools::{busy_link, firewall, many_hosts, network};
 use crate::workload::{
     beside, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store, transfer,
     trees, wal,
@@ -134,6 +134,9 @@ enum Layer {
     /// A file of `--mib` over ssh to `--receivers` behind links of `--mbit`, compared with scp;
     /// needs root; not measured by default
     ManyHosts,
+    /// Copies over ssh to a host that is 50 ms away and admits only port 22; needs root; not
+    /// measured by default
+    Firewall,
     /// A changed file of `--mib`, or `--versions`, compared with rsync; needs root; not measured by
     /// default
     Changed,
@@ -224,6 +227,7 @@ fn main() -> Outcome<()> {
             Layer::FileTools => {
                 network::measure(dir, rounds, (args.mib, &args.tree), &args.jobs, &args.tools)?;
             }
+            Layer::Firewall => firewall::measure(dir, rounds)?,
             Layer::ManyHosts => {
                 many_hosts::measure(dir, rounds, args.mib, args.receivers, args.mbit)?;
             }

@@ -4,6 +4,7 @@
 //! already running.
 
 pub(crate) mod busy_link;
+pub(crate) mod firewall;
 pub(crate) mod many_hosts;
 pub(crate) mod network;
 mod servers;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use octopii_bench::Outcome;
 use octopii_bench::report::{Subject, in_turn, median};
 
-use super::ssh::{self, SSH_OPTIONS};
+use super::ssh::{self, FAST_CIPHER, SSH_OPTIONS};
 use super::{MIB, write_random};
 use crate::hosts::{Daemon, output};
 use crate::process::octopii_command;
@@ -33,8 +33,10 @@ pub(crate) fn measure(
     );
     let machines = &Machines::start(dir, hosts, mbit)?;
     write_random(&machines.dir.path().join("file"), mib * MIB)?;
-    let send = format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS}' file "$@""#);
-    let scp = format!(r#"printf '%s\0' "$@" | xargs -0 -n 1 -P 0 scp -q {SSH_OPTIONS} file"#);
+    let send = format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS} {FAST_CIPHER}' file "$@""#);
+    let scp = format!(
+        r#"printf '%s\0' "$@" | xargs -0 -n 1 -P 0 scp -q {SSH_OPTIONS} {FAST_CIPHER} file"#
+    );
     let rows = [("OctopiiSsh", &send, 1), ("OctopiiSsh", &send, hosts), ("Scp", &scp, hosts)];
     let mut subjects: Vec<Subject<'_, f64>> = Vec::new();
     for (_, line, hosts) in rows {

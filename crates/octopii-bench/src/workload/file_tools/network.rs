@@ -16,6 +16,11 @@ use crate::hosts::{Link, output};
 /// Rate of the slow link, in Mbit/s.
 const SLOW: u32 = 200;
 
+/// Header of the table whose rows [`compare`] prints.
+pub(super) const HEADER: &str = "\
+    | job | tool | seconds | CPU seconds | MiB on the network | ratio | lowest to highest |\n\
+    |---|---|---|---|---|---|---|";
+
 /// Copies the first 18,000 regular files of the directory `$0` to `tree`.
 pub(crate) const COPY_TREE: &str = r#"(cd "$0" && find . -type f -print0) | sort -z | head -zn 18000 | rsync -t0 --files-from=- "$0" tree"#;
 
@@ -30,7 +35,7 @@ pub(crate) enum Job {
     File,
     /// The same file to tmpfs, which stands for a fast disk
     Tmpfs,
-    /// The same file to tmpfs, while a firewall drops UDP
+    /// The same file to tmpfs, while a firewall drops UDP and admits only ssh
     BlockedUdp,
     /// A file of 4 KiB, for which only the login counts
     SmallFile,
@@ -51,11 +56,7 @@ pub(crate) fn measure(
     jobs: &[Job],
     chosen: &[Tool],
 ) -> Outcome<()> {
-    println!(
-        "\n### Between two hosts\n\n\
-         | job | tool | seconds | CPU seconds | MiB on the network | ratio | lowest to highest |\n\
-         |---|---|---|---|---|---|---|"
-    );
+    println!("\n### Between two hosts\n\n{HEADER}");
     let run =
         |program: &str, args: &[&str]| output(Command::new(program).args(args).current_dir(dir));
     for &job in jobs {
@@ -74,6 +75,7 @@ pub(crate) fn measure(
             Job::BlockedUdp => {
                 write_random(&dir.join("file"), mib * MIB)?;
                 servers.block_udp()?;
+                servers.host().admit_only_ssh()?;
                 tools.push(Tool::Scp);
                 (format!("file of {mib} MiB to tmpfs, UDP blocked"), "file", None)
             }
@@ -103,19 +105,32 @@ pub(crate) fn measure(
             }
         };
         let tools = if chosen.is_empty() { &tools } else { chosen };
-        let (servers, source, older) = (&servers, &dir.join(source), older.as_deref());
-        let subject =
-            |&tool| -> Subject<'_, Cost> { Box::new(move || servers.copy(tool, source, older)) };
-        let costs = in_turn(rounds, &mut tools.iter().map(subject).collect::<Vec<_>>())?;
-        for (tool, own) in tools.iter().zip(&costs) {
-            print_row(&name, *tool, own, &costs[0]);
-        }
+        let source = &dir.join(source);
+        compare(&name, &servers, rounds, tools, source, older.as_deref())?;
         if job == Job::Tmpfs && tools.contains(&Tool::Octopii) {
             println!(
                 "| {name} | Octopii, busiest thread | | {:.2} | | | |",
                 servers.busiest_thread(source)?
             );
         }
+    }
+    Ok(())
+}
+
+/// Lets the `tools` copy `source` in turns, and prints a row for each. The copy replaces `older`.
+pub(super) fn compare(
+    job: &str,
+    servers: &Servers,
+    rounds: usize,
+    tools: &[Tool],
+    source: &Path,
+    older: Option<&Path>,
+) -> Outcome<()> {
+    let subject =
+        |&tool| -> Subject<'_, Cost> { Box::new(move || servers.copy(tool, source, older)) };
+    let costs = in_turn(rounds, &mut tools.iter().map(subject).collect::<Vec<_>>())?;
+    for (tool, own) in tools.iter().zip(&costs) {
+        print_row(job, *tool, own, &costs[0]);
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use octopii_bench::Outcome;
 
-use super::ssh::{self, SSH_OPTIONS};
+use super::ssh::{self, FAST_CIPHER, SSH_OPTIONS};
 use crate::hosts::{Daemon, Host, Link, output};
 use crate::process::octopii_command;
 use crate::{cpu, memory};
@@ -44,6 +44,8 @@ pub(super) struct Servers {
     _others: [Daemon; 2],
     link: Link,
     dir: tempfile::TempDir,
+    /// The option of ssh that selects it.
+    cipher: &'static str,
 }
 
 impl Servers {
@@ -76,7 +78,12 @@ impl Servers {
             ssh::start_server(link.server(), dir.path(), dir.path())?,
         ];
         std::thread::sleep(Duration::from_millis(700));
-        Ok(Self { octopii, _others: others, link, dir })
+        Ok(Self { octopii, _others: others, link, dir, cipher: FAST_CIPHER })
+    }
+
+    /// Leaves the choice of the cipher to ssh, as most users do.
+    pub(super) fn with_default_cipher(self) -> Self {
+        Self { cipher: "", ..self }
     }
 
     /// Drops all UDP that arrives at the server from now on. Needs `nft`.
@@ -102,9 +109,13 @@ impl Servers {
     /// `older`.
     pub(super) fn copy(&self, tool: Tool, source: &Path, older: Option<&Path>) -> Outcome<Cost> {
         let copy = self.inbox().join(source.file_name().ok_or("the source has no name")?);
-        if let Some(older) = older {
+        match older {
+            Some(older) if older.is_dir() => {
+                output(Command::new("cp").arg("-a").arg(older).arg(&copy))?;
+            }
             // Octopii and rsync write a new file, so the link keeps its content.
-            std::fs::hard_link(older, &copy)?;
+            Some(older) => std::fs::hard_link(older, &copy)?,
+            None => {}
         }
         let sync = || output(Command::new("sync").arg("-f").arg(self.inbox()));
         sync()?;
@@ -144,29 +155,30 @@ impl Servers {
 
     fn client(&self, tool: Tool, source: &Path) -> Outcome<Command> {
         let ip = self.link.server_ip;
+        let ssh_options = format!("{SSH_OPTIONS} {}", self.cipher);
         let line = match tool {
             Tool::Octopii => {
                 format!(r#"exec "$0" send --identity octopii-operator.pem "$1" {ip}:4700"#)
             }
             Tool::OctopiiSsh => {
-                format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there""#)
+                format!(r#""$0" send --no-upload -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there""#)
             }
             Tool::OctopiiRsync => {
-                format!(r#""$0" rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#)
+                format!(r#""$0" rsync -a -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there/""#)
             }
             Tool::OctopiiLocal => r#"exec "$0" rsync -a "$1" there/"#.to_owned(),
             Tool::RsyncLocal => r#"exec rsync -a "$1" there/"#.to_owned(),
             Tool::RsyncDaemon => format!(r#"exec rsync -a "$1" rsync://{ip}/there/"#),
-            Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
+            Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there/""#),
             Tool::Syq | Tool::SyqSha256 => {
                 let check =
                     if tool == Tool::Syq { "" } else { "--integrity-checking transfer=sha256" };
                 format!(
                     r#"SYQ_NO_UPDATE_CHECK=1 syq rsync -a {check} --rsync-path "$(command -v syq)" \
-                       -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#
+                       -e 'ssh {ssh_options}' "$1" "{ip}:$PWD/there/""#
                 )
             }
-            Tool::Scp => format!(r#"scp -qr {SSH_OPTIONS} "$1" "{ip}:$PWD/there/""#),
+            Tool::Scp => format!(r#"scp -qr {ssh_options} "$1" "{ip}:$PWD/there/""#),
         };
         let mut command = self.link.client().command("sh");
         command.args(["-c", &line]).arg(octopii_command()?).arg(source);

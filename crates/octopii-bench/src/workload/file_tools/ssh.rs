@@ -8,9 +8,11 @@ use octopii_bench::Outcome;
 use crate::hosts::{Daemon, Host, output};
 use crate::process::octopii_command;
 
-/// Options for a client in the directory of the keys. The cipher is the fastest one on processors
-/// with AES instructions.
-pub(super) const SSH_OPTIONS: &str = "-F none -i user -c aes128-gcm@openssh.com -o StrictHostKeyChecking=no \
+/// The fastest cipher on processors with AES instructions.
+pub(super) const FAST_CIPHER: &str = "-c aes128-gcm@openssh.com";
+
+/// Options for a client in the directory of the keys.
+pub(super) const SSH_OPTIONS: &str = "-F none -i user -o StrictHostKeyChecking=no \
                                       -o UserKnownHostsFile=/dev/null -o BatchMode=yes";
 
 /// Creates the keys of the hosts and of the user in `dir`.
