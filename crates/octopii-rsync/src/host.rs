@@ -109,7 +109,7 @@ pub fn serve(
             let own = node.clone();
             node.executor().handle().spawn(async move {
                 let sent = sender.run(&own, context.remote_addr).await;
-                end(own, events, sent).await
+                end(own, events, sent.bytes).await
             });
         }
         async move { Ok(node.executor().blocking(move || take(&queue, number, linger)).await) }

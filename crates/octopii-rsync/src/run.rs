@@ -18,7 +18,7 @@ use octopii_ssh::internal::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use super::change::Change;
 use super::destination;
@@ -111,7 +111,7 @@ impl<'a> Run<'a> {
             let (local, own) = ssh::start_alone(self.runtime, LONGEST_WAIT, &prepare).await?;
             let node = self.local.insert(local).node();
             let sent = stop.guard_transfer(node, STOPPED, pin!(sender.run(node, own))).await?;
-            events(Event::End(sent));
+            events(Event::End(sent.bytes));
             return Ok(());
         };
 
@@ -306,27 +306,34 @@ impl Host<'_> {
 
     /// Sends, and passes the events of the host on. Returns the number of bytes that were sent.
     async fn push(&self, sender: Sender, events: &Events) -> Result<u64, Error> {
-        let has_last_event = Notify::new();
+        let (ends, mut new_end) = watch::channel(());
         let listening = async {
             let mut number = 0;
+            // A sender that has missed its result repeats the transfer, which has events again.
             loop {
                 if let Err(error) = self.listen(&mut number, None, events).await {
                     return error;
                 }
-                // A sender that has missed its result repeats the transfer, which has events again.
-                has_last_event.notify_one();
+                ends.send_replace(());
             }
         };
         let pushing = async {
             let sent = sender.run(self.session.node(), self.addr).await;
-            // After a copy without failures, the host adds its last event by itself.
-            let mut losses = 0;
+            if !sent.is_first_attempt {
+                // The last event so far can be that of an earlier attempt.
+                new_end.mark_unchanged();
+            }
+
+            // After a copy without failures, the host adds its last event without being asked.
+            let asking = async {
+                self.call::<_, ()>(END, &(), &mut 0).await?;
+                std::future::pending().await
+            };
             tokio::select! {
                 biased;
-                () = has_last_event.notified() => {}
-                Err(error) = self.call::<_, ()>(END, &(), &mut losses) => return Err(error),
+                _ = new_end.changed() => Ok(sent.bytes),
+                failed = asking => failed,
             }
-            Ok(sent)
         };
 
         let mut pushing = pin!(pushing);

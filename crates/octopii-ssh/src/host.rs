@@ -23,7 +23,7 @@ use super::event::{Event, Events};
 use super::login::{Login, Logins};
 use super::message::{Message, Pong, Request};
 use super::paths::advice::ADVICE;
-use super::transport::Transport;
+use super::probe::ProbeTokens;
 use super::tunnel::Tunnel;
 
 /// Time that the command waits longer than the remote side, so that it has ended before another
@@ -89,12 +89,14 @@ pub(super) struct Reached {
 impl Host {
     /// Runs until the command closes, or the host is lost for good.
     pub(super) async fn run(self) {
-        let mut tunnel = self.tunnel();
+        let Common { node, tunnels, logins, is_watch, .. } = &*self.common;
+        let mut tunnel =
+            Tunnel::new(node.clone(), tunnels.clone(), self.index, logins.transport, *is_watch);
         let mut port = self.request.port;
         let mut failures = 0;
         let mut pause = FIRST_PAUSE;
         loop {
-            let probe = (!tunnel.is_final && !self.request.tcp).then(rand::random);
+            let probe = (!tunnel.is_final && !self.request.tcp).then(ProbeTokens::random);
             let request = Request { port, probe, ..self.request.clone() };
             let login = self.common.logins.start(&self.target, &request, &mut tunnel);
             let Some(login) = self.until(Phase::Finished, Box::pin(login)).await else { return };
@@ -103,8 +105,11 @@ impl Host {
             let was_connected = login.is_ok();
             let loss = match login {
                 Ok(login) => {
-                    // Other hosts relay to this port, so the next remote side takes it over.
-                    port = login.started.addr.port();
+                    if self.addr().is_none() {
+                        // Other hosts and TCP dial this port, so later remote sides take it over.
+                        port = login.started.addr.port();
+                        self.warn_of_other_port(port);
+                    }
                     let Some(loss) = self.serve(login, &request, &mut tunnel).await else { return };
                     loss
                 }
@@ -126,18 +131,6 @@ impl Host {
         }
     }
 
-    fn tunnel(&self) -> Tunnel {
-        let Common { node, tunnels, logins, is_watch, .. } = &*self.common;
-        // A connection that can move keeps searching for a larger MTU, even while it is idle. A
-        // watch is mostly idle, and in no hurry.
-        let may_use_ssh = matches!(logins.transport, Transport::Auto | Transport::Ssh);
-        let dials_early = may_use_ssh && !is_watch;
-
-        let mut tunnel = Tunnel::new(node.clone(), tunnels.clone(), self.index, dials_early);
-        tunnel.is_final = logins.transport == Transport::Ssh;
-        tunnel
-    }
-
     fn addr(&self) -> Option<SocketAddr> {
         self.state.borrow().reached.as_ref().map(|reached| reached.addr)
     }
@@ -155,10 +148,6 @@ impl Host {
     /// Uses one ssh connection. Returns why it was lost, or `None` if the command has closed it.
     async fn serve(&self, login: Login, request: &Request, tunnel: &mut Tunnel) -> Option<Error> {
         let Login { process, channel, started, settings } = login;
-        if self.addr().is_none() {
-            self.warn_of_other_port(started.addr.port());
-        }
-
         let pipe = Arc::clone(&tunnel.pipe);
         let (pongs, latest) = watch::channel(Pong::default());
         let moving =

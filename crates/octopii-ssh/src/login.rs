@@ -94,8 +94,9 @@ pub(super) struct Logins {
     in_progress: Semaphore,
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
     terminal: Option<Mutex<()>>,
-    /// The plain and the compressed program, as long as an upload uses them.
-    uploads: [Mutex<Weak<Upload>>; 2],
+    /// The two forms of this program, each as long as an upload uses it.
+    plain_upload: Mutex<Weak<Upload>>,
+    gzip_upload: Mutex<Weak<Upload>>,
 }
 
 /// A running remote side.
@@ -145,7 +146,8 @@ impl Logins {
             executor,
             in_progress: Semaphore::new(MAX_LOGINS),
             terminal: takes_turns.then(Mutex::default),
-            uploads: Default::default(),
+            plain_upload: Mutex::default(),
+            gzip_upload: Mutex::default(),
         }
     }
 
@@ -250,6 +252,12 @@ impl Logins {
             Obstacle::Io(e) => {
                 let reason = ending.reason(&e);
                 return Error::failed(format!("Octopii did not start on {login}: {reason}"));
+            }
+            Obstacle::Upload(e) if ending.is_lost() => {
+                return Error::failed(format!(
+                    "lost the ssh connection to {login} during the upload of Octopii ({}): repeat the command",
+                    ending.reason(&e)
+                ));
             }
             Obstacle::Upload(e) => format!("the upload failed ({})", ending.reason(&e)),
             Obstacle::Missing(why) => why,
@@ -403,7 +411,8 @@ impl Logins {
 
     /// Returns this program for an upload. Simultaneous uploads share it.
     async fn prepare_upload(&self, is_gzip: bool) -> io::Result<Arc<Upload>> {
-        let mut shared = self.uploads[usize::from(is_gzip)].lock().await;
+        let shared = if is_gzip { &self.gzip_upload } else { &self.plain_upload };
+        let mut shared = shared.lock().await;
         if let Some(upload) = shared.upgrade() {
             return Ok(upload);
         }

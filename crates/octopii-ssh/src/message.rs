@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii::NodeId;
-use octopii::internal::{CopyLinks, ProbeToken};
+use octopii::internal::CopyLinks;
 use serde::{Deserialize, Serialize};
 
+use super::probe::ProbeTokens;
 use super::throttle::Sending;
 
 /// Version of everything that both sides must agree on. A host with another one gets an upload.
@@ -85,9 +86,9 @@ pub(super) struct Request {
     /// Number of files and directories that the command sends. Version 0.1.3 ignores it.
     #[serde(default)]
     pub(super) items: u64,
-    /// Token of the probes that test UDP. Without one, a connection that begins in the tunnel stays
+    /// For the probes that test UDP. Without them, a connection that begins in the tunnel stays
     /// there. Version 0.1.3 ignores it.
-    pub(super) probe: Option<ProbeToken>,
+    pub(super) probe: Option<ProbeTokens>,
     /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has
     /// frames of its own.
     #[serde(skip)]

@@ -1,13 +1,43 @@
 //! The probes with which the command and its host test UDP. `docs/formats/ssh.md` describes them.
 
+use std::net::SocketAddr;
+
+use octopii::internal::{ProbeSize, ProbeToken};
+use octopii::network::Tunnels;
+use serde::{Deserialize, Serialize};
+
 /// Number of times that the command asks a host to send first. A host sends no more than that.
 pub(super) const MAX_KNOCKS: u32 = 3;
 
-/// From the command. The host answers it.
-pub(super) const HELLO: u8 = 1;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProbeKind {
+    /// From the command. The host answers it.
+    Hello = 1,
+    /// From the host, to the source of a hello. It proves that UDP works in both directions.
+    Answer = 2,
+    /// From the host, to the address of the login. It opens the host's firewall for the next hello.
+    Knock = 3,
+}
 
-/// From the host, to the source of a [`HELLO`]. It proves that UDP works in both directions.
-pub(super) const ANSWER: u8 = 2;
+/// The secrets in the probes of each side. A hello also goes to private addresses, where another
+/// machine can get it. That machine must not be able to answer.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ProbeTokens {
+    pub(super) command: ProbeToken,
+    pub(super) host: ProbeToken,
+}
 
-/// From the host, to the address of the login. It opens the host's firewall for the next [`HELLO`].
-pub(super) const KNOCK: u8 = 3;
+impl ProbeTokens {
+    pub(super) fn random() -> Self {
+        Self { command: rand::random(), host: rand::random() }
+    }
+
+    pub(super) fn send(&self, tunnels: &Tunnels, kind: ProbeKind, to: SocketAddr) {
+        let (token, size) = match kind {
+            ProbeKind::Hello => (&self.command, ProbeSize::Full),
+            ProbeKind::Answer => (&self.host, ProbeSize::Full),
+            ProbeKind::Knock => (&self.host, ProbeSize::Short),
+        };
+        tunnels.send_probe(kind as u8, token, size, to);
+    }
+}

@@ -251,6 +251,12 @@ impl Ending {
         self.status?.code()
     }
 
+    /// Returns whether ssh has ended without an exit code of the host: it has failed, hung or been
+    /// killed.
+    pub(super) fn is_lost(&self) -> bool {
+        matches!(self.code(), None | Some(255))
+    }
+
     /// Returns whether the program may have failed because it has no shell for the line.
     pub(super) fn may_lack_shell(&self) -> bool {
         matches!(self.code(), Some(126 | 127)) || released_text::is_not_started(&self.messages)

@@ -119,11 +119,11 @@ async fn attend(
 
     let mut answering = JoinSet::new();
     let mut knocker = None;
-    if let Some(token) = request.probe {
-        let probes = tunnels.expect_probes(token);
-        let task = probes::answer(tunnels.clone(), command, token, probes);
+    if let Some(tokens) = request.probe {
+        let probes = tunnels.expect_probes(tokens.command);
+        let task = probes::answer(tunnels.clone(), command, tokens, probes);
         answering.spawn_on(task, node.executor().handle());
-        knocker = task::client_address().map(|ip| Knocker::new(tunnels.clone(), token, ip));
+        knocker = task::client_address().map(|ip| Knocker::new(tunnels.clone(), tokens, ip));
     }
     channel.send(&Message::Started(started), &[]).await?;
 

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::node;
+use super::transport::Transport;
 
 pub(super) struct Tunnel {
     node: OctopiiNode,
@@ -22,6 +23,8 @@ pub(super) struct Tunnel {
     pub(super) pipe: Arc<Pipe>,
     /// Whether the host stays on ssh for the rest of the command.
     pub(super) is_final: bool,
+    /// Whether `--transport` lets the data use ssh.
+    carries_data: bool,
     /// Whether the handshake begins together with the request to the host.
     dials_early: bool,
     early_dial: JoinSet<io::Result<()>>,
@@ -33,18 +36,23 @@ impl Tunnel {
         node: OctopiiNode,
         tunnels: Tunnels,
         index: usize,
-        dials_early: bool,
+        transport: Transport,
+        is_watch: bool,
     ) -> Self {
         // The real address is not known yet. Hosts at two sites can also have the same one, and
         // only one of them would then get the files.
         let ip = Ipv4Addr::from_bits(Ipv4Addr::new(127, 22, 0, 1).to_bits() + index as u32);
+        let carries_data = matches!(transport, Transport::Auto | Transport::Ssh);
         Self {
             node,
             tunnels,
             addr: SocketAddr::new(ip.into(), 22),
             pipe: Arc::default(),
-            is_final: false,
-            dials_early,
+            is_final: transport == Transport::Ssh,
+            carries_data,
+            // A connection that can move keeps searching for a larger MTU, even while it is idle. A
+            // watch is mostly idle, and in no hurry.
+            dials_early: carries_data && !is_watch,
             early_dial: JoinSet::new(),
         }
     }
@@ -54,7 +62,9 @@ impl Tunnel {
         self.early_dial.shutdown().await;
         self.pipe.restart();
         let way = if self.is_final { Way::Tunnel } else { Way::Undecided };
-        self.tunnels.open_with(self.addr, Arc::<Pipe>::clone(&self.pipe), way);
+        // A pipe without a stream drops all datagrams.
+        let socket = if self.carries_data { Arc::clone(&self.pipe) } else { Arc::default() };
+        self.tunnels.open_with(self.addr, socket, way);
         if !self.dials_early {
             return Vec::new();
         }

@@ -9,7 +9,7 @@ pub use octopii_transfer::internal::{
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, Probe, ProbeToken, Way, pipe,
+    BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, Probe, ProbeSize, ProbeToken, Way, pipe,
 };
 pub use octopii_vfs::internal::{
     ContentKind, check_creatable, classify_content, create_dir_durable, real_path,

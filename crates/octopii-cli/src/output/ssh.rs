@@ -79,12 +79,10 @@ fn print_upload(output: Output, login: &str, binary: Measured, size: u64) {
 impl Uploads {
     fn show(&self, login: &str, sent: u64, size: u64) {
         let mut by_login = self.by_login.lock();
-        let bar = by_login.entry(login.to_owned()).or_insert_with(|| {
-            let bar = self.bars.add(login);
-            bar.set_note(format!("uploading Octopii ({}), once for this version", bytes(size)));
-            bar
-        });
-        bar.set(sent, size, "");
+        let bar = by_login.entry(login.to_owned()).or_insert_with(|| self.bars.add(login));
+        // ssh takes the first megabytes at once, so a rate would be far too high.
+        bar.set(sent, size, format!("{:>3}%", 100 * sent / size.max(1)));
+        bar.set_note(format!("uploading Octopii ({}), once for this version", bytes(size)));
     }
 
     fn clear(&self, login: &str) {

@@ -41,6 +41,15 @@ pub(crate) struct Sender {
     pub(crate) retries: u32,
 }
 
+/// The result of a sender. Its failures are events.
+#[derive(Default)]
+pub(crate) struct Sent {
+    /// Content bytes.
+    pub(crate) bytes: u64,
+    /// Whether the last copy has ended in its first attempt.
+    pub(crate) is_first_attempt: bool,
+}
+
 /// The transfers of one run: perhaps a first pass, the copy, and further copies after a full disk.
 struct Passes<'a> {
     sender: &'a Sender,
@@ -55,9 +64,8 @@ struct Passes<'a> {
 }
 
 impl Sender {
-    /// Sends the sources, and reports every failure. Returns the number of content bytes that were
-    /// sent.
-    pub(crate) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> u64 {
+    /// Sends the sources, and reports every failure.
+    pub(crate) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> Sent {
         let sender = Arc::new(self);
         let executor = node.executor();
         let own = Arc::clone(&sender);
@@ -65,9 +73,9 @@ impl Sender {
         let Ok(opened) = timeout(limit, executor.blocking(move || own.open())).await else {
             let why = "the sources have not answered within the --timeout".to_owned();
             executor.blocking(move || (sender.events)(Event::Failed(ExitCode::TIMEOUT, why))).await;
-            return 0;
+            return Sent::default();
         };
-        let Some((source, plan)) = opened else { return 0 };
+        let Some((source, plan)) = opened else { return Sent::default() };
 
         let mut passes = Passes {
             sender: &sender,
@@ -80,14 +88,15 @@ impl Sender {
         };
         let outcome = Box::pin(passes.send()).await;
         let Passes { removals, sent_before, .. } = passes;
+        let is_first_attempt = matches!(&outcome, Ok(Some(report)) if report.retries == 0);
 
         let is_stopped = stop_check(node);
         if is_stopped() {
-            return 0;
+            return Sent::default();
         }
         let concluding =
             move || sender.conclude(&source, outcome, removals.as_deref(), &is_stopped);
-        sent_before + executor.blocking(concluding).await
+        Sent { bytes: sent_before + executor.blocking(concluding).await, is_first_attempt }
     }
 
     /// Reports the outcome of the last transfer, and returns the number of bytes that it has sent.

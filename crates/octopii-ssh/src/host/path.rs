@@ -29,7 +29,7 @@ use crate::tunnel::Tunnel;
 /// Interval of the checks of both paths.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for which `--transport udp` waits for an answer.
+/// Time for which `--transport udp` waits for the answer to a probe, and then for the handshake.
 const UDP_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A job is large if it has moved this number of bytes or has lasted for this time. The last value
@@ -107,13 +107,30 @@ impl Path<'_> {
     /// Chooses first, and then opens a connection that is made for that path.
     async fn choose_and_dial(&mut self, pings: &mut Pings<'_>) -> io::Result<Route> {
         let route = self.choose(pings).await?;
-        if matches!(route, Route::Ssh) {
-            self.stay_on_ssh()?;
-        }
         // A transfer that resumes after a lost login can have dialled through the tunnel meanwhile.
         self.host.common.node.peer(self.tunnel.addr).disconnect();
+        if matches!(route, Route::Udp(_)) && self.dial_udp(pings).await? {
+            return Ok(route);
+        }
+
+        self.stay_on_ssh()?;
         self.tunnel.dial(self.request.silence()).await?;
-        Ok(route)
+        Ok(Route::Ssh)
+    }
+
+    /// Returns whether a handshake passes over UDP. A firewall can block QUIC, and pass the probes.
+    async fn dial_udp(&self, pings: &mut Pings<'_>) -> io::Result<bool> {
+        if self.host.common.logins.transport == Transport::Udp {
+            return match self.tunnel.dial(UDP_PATIENCE).await {
+                Err(e) if e.kind() == io::ErrorKind::TimedOut => Err(self.unreachable("udp")),
+                dialled => dialled.map(|()| true),
+            };
+        }
+        tokio::select! {
+            biased;
+            dialled = self.tunnel.dial(self.request.silence()) => dialled.map(|()| true),
+            lost = pings.until_udp_is_lost() => lost.map(|()| false),
+        }
     }
 
     /// Tests UDP, and moves the data there if it works.
@@ -146,13 +163,13 @@ impl Path<'_> {
         let needs_udp = common.logins.transport == Transport::Udp;
         let candidates = self.candidates();
 
-        if let Some(token) = self.request.probe
+        if let Some(tokens) = self.request.probe
             && self.started.moves
         {
             let prober = Prober {
                 tunnels: &common.tunnels,
                 pipe: &self.tunnel.pipe,
-                token,
+                tokens,
                 candidates: &candidates,
                 knock_port: self.settings.is_direct.then(|| common.node.local_addr().port()),
                 patience: if needs_udp { UDP_PATIENCE } else { Duration::ZERO },

@@ -8,8 +8,8 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
+use octopii::internal::Probe;
 use octopii::internal::pipe::Pipe;
-use octopii::internal::{Probe, ProbeToken};
 use octopii::network::Tunnels;
 use octopii::{NodeId, OctopiiNode};
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::pings::{Pings, UDP_DELAY};
 use crate::channel::queue;
 use crate::message::Message;
-use crate::probe::{ANSWER, HELLO, KNOCK, MAX_KNOCKS};
+use crate::probe::{MAX_KNOCKS, ProbeKind, ProbeTokens};
 
 /// Maximum number of addresses of a name that are tried.
 const MAX_ADDRESSES: usize = 8;
@@ -102,7 +102,7 @@ impl Candidates {
 pub(super) struct Prober<'a> {
     pub(super) tunnels: &'a Tunnels,
     pub(super) pipe: &'a Pipe,
-    pub(super) token: ProbeToken,
+    pub(super) tokens: ProbeTokens,
     pub(super) candidates: &'a Candidates,
     /// The UDP port of the command, if the host may send to it first.
     pub(super) knock_port: Option<u16>,
@@ -115,7 +115,7 @@ pub(super) struct Prober<'a> {
 impl Prober<'_> {
     /// Returns the address of the host, if UDP works in both directions.
     pub(super) async fn find(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
-        let probes = self.tunnels.expect_probes(self.token);
+        let probes = self.tunnels.expect_probes(self.tokens.host);
         tokio::select! {
             biased;
             Some(addr) = self.listen(probes) => Ok(Some(addr)),
@@ -127,13 +127,13 @@ impl Prober<'_> {
     async fn listen(&self, mut probes: mpsc::Receiver<Probe>) -> Option<SocketAddr> {
         loop {
             let Probe { kind, from } = probes.recv().await?;
-            if kind == ANSWER {
+            if kind == ProbeKind::Answer as u8 {
                 return Some(from);
             }
 
-            // The firewall of the host is open now.
+            // The host has knocked, so its firewall is open now.
             let mut knocked = self.knocked.lock();
-            if kind == KNOCK && knocked.len() < MAX_KNOCKS as usize && knocked.insert(from) {
+            if knocked.len() < MAX_KNOCKS as usize && knocked.insert(from) {
                 self.greet(from);
             }
         }
@@ -179,6 +179,6 @@ impl Prober<'_> {
     }
 
     fn greet(&self, addr: SocketAddr) {
-        self.tunnels.send_probe(HELLO, &self.token, addr);
+        self.tokens.send(self.tunnels, ProbeKind::Hello, addr);
     }
 }

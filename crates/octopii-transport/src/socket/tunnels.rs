@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 
 use self::combined::Combined;
 use self::probes::ProbeReaders;
-pub use self::probes::{Probe, ProbeToken};
+pub use self::probes::{Probe, ProbeSize, ProbeToken};
 pub(crate) use self::switch::Switch;
 pub use self::switch::Way;
 use super::{DatagramSocket, canonical};
@@ -192,9 +192,9 @@ impl Tunnels {
 
     /// Sends a probe from the UDP port of the endpoint. An error counts as a lost datagram.
     #[doc(hidden)]
-    pub fn send_probe(&self, kind: u8, token: &ProbeToken, to: SocketAddr) {
+    pub fn send_probe(&self, kind: u8, token: &ProbeToken, size: ProbeSize, to: SocketAddr) {
         let Some(socket) = self.0.lock().socket.upgrade() else { return };
-        if let Err(e) = socket.send_plain(&[&[kind][..], token].concat(), to) {
+        if let Err(e) = socket.send_plain(&probes::encode(kind, token, size), to) {
             tracing::debug!("cannot send a probe to {to}: {e}");
         }
     }

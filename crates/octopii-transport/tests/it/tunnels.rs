@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
-use octopii_transport::internal::{Probe, Way};
+use octopii_transport::internal::{Probe, ProbeSize, Way};
 use octopii_transport::{
     ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, Executor, StreamKind, Tunnels,
 };
@@ -130,43 +130,43 @@ async fn the_handshake_in_a_tunnel_is_not_padded_to_its_datagrams() {
     assert!(stats.bytes_sent < 8000 && stats.bytes_received < 8000, "{stats:?}");
 }
 
-/// The stream takes the tunnel, UDP, and the tunnel again.
+/// The stream takes the tunnel, UDP, and the tunnel again. The sender is ahead at both changes.
 #[tokio::test]
 async fn a_stream_survives_changes_of_its_path_at_any_byte() {
-    let content: Vec<u8> = (0..1 << 20).map(|n: u32| (n % 251) as u8).collect();
-    for (to_udp, back) in [(0, 1), (1, 300_000), (70_001, 70_002), (500_000, 1 << 20)] {
+    let content: Vec<u8> = (0..8 << 20).map(|n: u32| (n % 251) as u8).collect();
+    for (to_udp, on_udp) in [(0, 1 << 20), (1, 3_000_001), (700_001, 2_000_000)] {
         let ([(client, tunnels), (server, server_tunnels)], end) = pair_with(Way::Undecided);
         tunnels.open_with(SERVER, end.clone(), Way::Undecided);
         server_tunnels.add_udp_source(CLIENT, client.local_addr());
         let mut acceptor = server.acceptor(StreamKind::Transfer).unwrap();
         let connection = client.connect(SERVER).await.unwrap();
-        let (mut send, mut recv) = connection.open(StreamKind::Transfer).await.unwrap();
+        let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
         let mut incoming = acceptor.accept().await.unwrap();
 
-        let sending = async {
-            send.write_all(&content[..to_udp]).await.unwrap();
-            tunnels.set_way(SERVER, Way::Udp(server.local_addr()));
-            let in_tunnel = end.sent.lock().unwrap().clone();
-            assert!(in_tunnel.iter().all(|size| *size <= UDP_MTU), "{in_tunnel:?}");
-
-            send.write_all(&content[to_udp..back]).await.unwrap();
-            recv.read_frame(0).await.unwrap();
-            assert_eq!(end.sent.lock().unwrap().len(), in_tunnel.len());
-            assert!(tunnels.has_received_udp(), "the server has followed");
-
-            tunnels.set_way(SERVER, Way::Tunnel);
-            server_tunnels.set_way(CLIENT, Way::Tunnel);
-            send.write_all(&content[back..]).await.unwrap();
-        };
         let receiving = async {
             let mut received = vec![0; content.len()];
-            incoming.recv.read_exact(&mut received[..back]).await.unwrap();
-            incoming.send.write_frame(&[]).await.unwrap();
-            incoming.recv.read_exact(&mut received[back..]).await.unwrap();
+            let (first, rest) = received.split_at_mut(to_udp);
+            let (second, third) = rest.split_at_mut(on_udp);
+
+            incoming.recv.read_exact(first).await.unwrap();
+            tunnels.set_way(SERVER, Way::Udp(server.local_addr()));
+            let before = end.sent.lock().unwrap().clone();
+            assert!(before.iter().all(|size| *size <= UDP_MTU), "{before:?}");
+
+            incoming.recv.read_exact(second).await.unwrap();
+            assert_eq!(end.sent.lock().unwrap().len(), before.len());
+            assert!(tunnels.has_received_udp(), "the server has followed");
+            tunnels.set_way(SERVER, Way::Tunnel);
+            server_tunnels.set_way(CLIENT, Way::Tunnel);
+
+            incoming.recv.read_exact(third).await.unwrap();
+            let after: usize = end.sent.lock().unwrap()[before.len()..].iter().sum();
+            assert!(after > 1 << 20, "the tunnel has carried the rest");
             received
         };
-        let ((), received) = tokio::join!(sending, receiving);
-        assert!(received == content, "changes at {to_udp} and {back}");
+        let (sent, received) = tokio::join!(send.write_all(&content), receiving);
+        sent.unwrap();
+        assert!(received == content, "changes after {to_udp} and {on_udp} bytes");
         assert_eq!(incoming.connection.remote_addr(), CLIENT);
     }
 }
@@ -180,7 +180,7 @@ async fn a_connection_that_stays_in_its_tunnel_gets_large_datagrams() {
     let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
     let mut incoming = acceptor.accept().await.unwrap();
     let mut exchange = async || {
-        let content = [7; 50_000];
+        let content = vec![7; 50_000];
         let (sent, received) =
             tokio::join!(send.write_frame(&content), incoming.recv.read_frame(content.len()));
         sent.unwrap();
@@ -230,7 +230,9 @@ async fn an_undecided_tunnel_serves_no_stream_of_a_refused_certificate() {
 async fn only_probes_with_the_token_arrive() {
     let ([(client, tunnels), (server, server_tunnels)], _) = pair_with(Way::Undecided);
     let mut probes = server_tunnels.expect_probes([1; 16]);
-    tunnels.send_probe(5, &[2; 16], server.local_addr());
-    tunnels.send_probe(6, &[1; 16], server.local_addr());
-    assert_eq!(probes.recv().await, Some(Probe { kind: 6, from: client.local_addr() }));
+    for size in [ProbeSize::Short, ProbeSize::Full] {
+        tunnels.send_probe(5, &[2; 16], size, server.local_addr());
+        tunnels.send_probe(6, &[1; 16], size, server.local_addr());
+        assert_eq!(probes.recv().await, Some(Probe { kind: 6, from: client.local_addr() }));
+    }
 }

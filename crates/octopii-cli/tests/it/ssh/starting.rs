@@ -63,3 +63,11 @@ fn a_host_without_gzip_gets_the_plain_program() {
     assert_eq!(upload["sent_bytes"], upload["bytes"]);
     assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
 }
+
+#[test]
+fn a_lost_connection_during_the_upload_asks_for_another_run() {
+    let scene = Scene::new(&["web1"]).without_installed_octopii();
+    scene.put("breaking", r#"echo "octopii-ssh: absent plain $(uname -sm)"; read line; exit 255"#);
+    let output = scene.0.run(&["send", "-e", "sh breaking", "site", "web1:"]);
+    failed(&output, 1, "during the upload of Octopii");
+}

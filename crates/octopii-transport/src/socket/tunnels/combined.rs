@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use super::probes::PROBE_LEN;
 use super::switch::Way;
 use super::{Tunnels, is_carried};
 use crate::Profile;
@@ -84,11 +83,12 @@ impl Combined {
 
         for (buf, meta) in bufs.iter().zip(meta) {
             let from = canonical(meta.addr);
-            if meta.stride == PROBE_LEN {
-                // quinn discards them, because they are too short for a packet.
-                for probe in buf[..meta.len].chunks(PROBE_LEN) {
-                    state.probe_readers.deliver(probe, from);
-                }
+            // quinn gets the probes too, and discards them as packets of no connection.
+            let mut has_packet = false;
+            for datagram in buf[..meta.len].chunks(meta.stride.max(1)) {
+                has_packet |= !state.probe_readers.deliver(datagram, from);
+            }
+            if !has_packet {
                 continue;
             }
 

@@ -1,17 +1,29 @@
-//! Probes: small datagrams beside QUIC, with which the two ends of a tunnel test UDP.
+//! Probes: datagrams beside QUIC, with which the two ends of a tunnel test UDP.
 //!
-//! A probe is one byte for its kind, and a token that both ends have agreed on through the tunnel.
+//! A probe is one byte for its kind, a token that both ends have agreed on through the tunnel, and
+//! perhaps zeroes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use tokio::sync::mpsc;
 
 /// Tells the probes of one tunnel from all other datagrams.
 pub type ProbeToken = [u8; 16];
 
-/// Length of a probe in bytes. Every packet of QUIC is longer.
-pub(super) const PROBE_LEN: usize = 1 + size_of::<ProbeToken>();
+/// The length of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProbeSize {
+    /// Only the kind and the token.
+    Short = 17,
+    /// A little more than QUIC needs. Some firewalls pass only smaller datagrams. QUIC itself
+    /// rarely has this size, so few datagrams need a closer look.
+    Full = 1211,
+}
+
+/// Place of the token in a probe.
+const TOKEN: Range<usize> = 1..ProbeSize::Short as usize;
 
 /// Number of probes that can wait for their reader. Further ones are dropped, as UDP may do.
 const QUEUE: usize = 16;
@@ -37,13 +49,22 @@ impl ProbeReaders {
         probes
     }
 
-    /// Passes a datagram to its reader, if it is an expected probe.
-    pub(super) fn deliver(&self, datagram: &[u8], from: SocketAddr) {
-        if let Some((&kind, token)) = datagram.split_first()
-            && let Some(reader) = self.0.get(token)
-            && let Err(e) = reader.try_send(Probe { kind, from })
-        {
+    /// Passes a datagram to its reader, if it is an expected probe. Returns whether it is one.
+    pub(super) fn deliver(&self, datagram: &[u8], from: SocketAddr) -> bool {
+        if ![ProbeSize::Short as usize, ProbeSize::Full as usize].contains(&datagram.len()) {
+            return false;
+        }
+        let Some(reader) = self.0.get(&datagram[TOKEN]) else { return false };
+        if let Err(e) = reader.try_send(Probe { kind: datagram[0], from }) {
             tracing::debug!("dropped a probe: {e}");
         }
+        true
     }
+}
+
+pub(super) fn encode(kind: u8, token: &ProbeToken, size: ProbeSize) -> Vec<u8> {
+    let mut datagram = vec![0; size as usize];
+    datagram[0] = kind;
+    datagram[TOKEN].copy_from_slice(token);
+    datagram
 }
