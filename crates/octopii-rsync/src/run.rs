@@ -50,6 +50,9 @@ const STABLE_CALLS: u64 = 120;
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(300);
 
+/// Interval at which a push asks for the last event of its host.
+const END_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Owns the local node and the temporary files of a run. End it with [`close`](Self::close).
 pub(super) struct Run<'a> {
     runtime: &'a OctopiiRuntime,
@@ -326,8 +329,13 @@ impl Host<'_> {
 
             // After a copy without failures, the host adds its last event without being asked.
             let asking = async {
-                self.call::<_, ()>(END, &(), &mut 0).await?;
-                std::future::pending().await
+                let mut losses = 0;
+                loop {
+                    self.call::<_, ()>(END, &(), &mut losses).await?;
+                    // The login can be lost before the event arrives. The next remote side has not
+                    // been asked.
+                    tokio::time::sleep(END_INTERVAL).await;
+                }
             };
             tokio::select! {
                 biased;

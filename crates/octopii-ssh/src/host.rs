@@ -102,7 +102,6 @@ impl Host {
             let Some(login) = self.until(Phase::Finished, Box::pin(login)).await else { return };
 
             let begun = Instant::now();
-            let was_connected = login.is_ok();
             let loss = match login {
                 Ok(login) => {
                     if self.addr().is_none() {
@@ -115,6 +114,8 @@ impl Host {
                 }
                 Err(failure) => failure,
             };
+            // A login also fails if the selected transport does not reach its remote side.
+            let was_connected = self.state.borrow().loss.is_none();
             self.state.send_modify(|state| state.loss = Some(loss.clone()));
             let Some(addr) = self.addr() else { return };
 

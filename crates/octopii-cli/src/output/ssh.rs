@@ -81,8 +81,10 @@ impl Uploads {
         let mut by_login = self.by_login.lock();
         let bar = by_login.entry(login.to_owned()).or_insert_with(|| self.bars.add(login));
         // ssh takes the first megabytes at once, so a rate would be far too high.
-        bar.set(sent, size, format!("{:>3}%", 100 * sent / size.max(1)));
-        bar.set_note(format!("uploading Octopii ({}), once for this version", bytes(size)));
+        let status =
+            if sent < size { format!("{:>3}%", 100 * sent / size) } else { "finishing".to_owned() };
+        bar.set(sent, size, status);
+        bar.set_note(format!("uploading Octopii ({})", bytes(size)));
     }
 
     fn clear(&self, login: &str) {
