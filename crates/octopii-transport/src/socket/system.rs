@@ -203,6 +203,7 @@ impl UdpPoller for Room {
 
 #[cfg(target_os = "linux")]
 mod errors {
+    use std::io::IoSliceMut;
     use std::net::SocketAddr;
     use std::os::fd::AsRawFd;
 
@@ -229,9 +230,11 @@ mod errors {
     /// so it proves nothing about others.
     pub(super) fn read(socket: &UdpSocket, closed_ports: &ClosedPorts) {
         let mut control = Control([0; _]);
+        // The content is not needed. But without a buffer, qemu-user fills in no message.
+        let mut byte = [0];
         while let Ok(entry) = recvmsg::<SockaddrStorage>(
             socket.as_raw_fd(),
-            &mut [],
+            &mut [IoSliceMut::new(&mut byte)],
             Some(&mut control.0),
             MsgFlags::MSG_ERRQUEUE,
         ) {

@@ -28,7 +28,11 @@ impl Descendants {
         {
             return Err(io::Error::other("/proc does not show this process: mount it"));
         }
-        set_child_subreaper(Some(getpid()))?;
+        set_child_subreaper(Some(getpid())).map_err(|e| {
+            io::Error::other(format!(
+                "this system lacks PR_SET_CHILD_SUBREAPER ({e}), as qemu-user and gVisor do, so the command's processes could outlive the lock: run it on Linux itself"
+            ))
+        })?;
         Ok(Self {
             spared: children_by_parent()?
                 .remove(&getpid().as_raw_nonzero().get())
