@@ -128,8 +128,12 @@ impl Sources {
             // The refusal of a second source names it already.
             let subject = (!self.names.contains(&name)).then_some(name.as_path());
             // With `replace`, the second source would destroy the first.
-            let outcome = match self.names.insert(name.clone()) {
-                true if let Some(fetched) = fetched => {
+            let has_own_name = self.names.insert(name.clone());
+            let outcome = match fetched {
+                _ if !has_own_name => Err(Failure::failed(format!(
+                    "{path:?} has the name of an earlier source: fetch it into another directory"
+                ))),
+                Some(fetched) => {
                     if fetched.path.file_name() != name.file_name() {
                         warn_of_number(&fetched.path);
                     }
@@ -142,10 +146,7 @@ impl Sources {
                     );
                     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
                 }
-                true => fetch_creating(delivery, plan, path).await,
-                false => Err(Failure::failed(format!(
-                    "{path:?} has the name of an earlier source: fetch it into another directory"
-                ))),
+                None => fetch_creating(delivery, plan, path).await,
             };
             self.fetched += usize::from(outcome.is_ok());
             let outcome = outcome.or_else(|failure| self.skip(delivery, subject, failure));

@@ -37,18 +37,17 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
     let all = plan.route.peers();
     let reached = delivery.peers.len();
     let missing = format!("{} of {all} hosts failed before the transfer", all - reached);
-    let outcome = match (plan.is_watch, reached >= plan.options.quorum().unwrap_or(all)) {
-        (_, true) if let Some(options) = plan.content.release => {
+    let is_enough = reached >= plan.options.quorum().unwrap_or(all);
+    let outcome = match plan.content.release {
+        Some(options) if is_enough => {
             release::send(&mut delivery, &plan.content.items[0], options).boxed_local().await
         }
-        (_, false) if plan.content.release.is_some() => {
-            Err(Failure::failed(format!("{missing}, so no host has switched")))
-        }
-        (true, true) => watch::watch(&mut delivery, &plan).await,
-        (true, false) => {
+        Some(_) => Err(Failure::failed(format!("{missing}, so no host has switched"))),
+        None if plan.is_watch && is_enough => watch::watch(&mut delivery, &plan).await,
+        None if plan.is_watch => {
             Err(Failure::failed(format!("{missing}, and --watch needs all of them to begin")))
         }
-        (false, is_enough) => {
+        None => {
             let sent = send_all(&mut delivery, &plan).await;
             sent.and(if is_enough { Ok(()) } else { Err(Failure::failed(missing)) })
         }
