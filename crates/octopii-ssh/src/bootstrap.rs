@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
+use super::c_library::CLibrary;
 use super::message::{MARKER, Task};
 use super::transport::Transport;
 use super::upload::Upload;
@@ -37,7 +38,10 @@ const SCRIPT: &str = r#"
     d=${XDG_CACHE_HOME:-$HOME/.cache}/octopii; p=$d/$sha;
     [ -O "$d" ] && [ -O "$p" ] && fits "$p" && exec "$p" remote $v;
     z=plain; [ "$({ echo z | gzip | gzip -d; } 2>/dev/null)" = z ] && z=gzip;
-    ask() { echo "$m: absent $z $(uname -sm)"; read sha size n || exit 1; };
+    exists() { [ -e "$1" ]; };
+    c=$(getconf GNU_LIBC_VERSION 2>/dev/null </dev/null); c=${c##* };
+    exists /lib*/ld-linux* || { exists /lib/ld-musl-* && c=musl; };
+    ask() { echo "$m: absent $z ${c:-unknown} $(uname -sm)"; read sha size n || exit 1; };
     unpack() { if [ $z = gzip ]; then gzip -d || cat >/dev/null; else cat; fi; };
     ask; p=$d/$sha; t=$p.$$;
     e=; a=; clean() { rm -f "$t"; [ -z "$e" ] || rmdir "$e"; e=; }; trap clean EXIT; trap exit HUP TERM PIPE;
@@ -133,6 +137,7 @@ pub(super) enum Step {
         system: String,
         /// Whether the script expects the program compressed.
         has_gzip: bool,
+        c_library: CLibrary,
     },
 }
 
@@ -168,10 +173,12 @@ impl Dialogue {
                     ));
                 }
                 Some(step) if step.starts_with("absent ") => {
-                    let words = step["absent ".len()..].trim();
-                    let (form, system) = words.split_once(' ').unwrap_or((words, ""));
-                    let system = system.chars().take(100).collect();
-                    return Ok(Step::Absent { system, has_gzip: form == "gzip" });
+                    let mut words = step["absent ".len()..].trim().splitn(3, ' ');
+                    let mut word = || words.next().unwrap_or_default();
+                    let has_gzip = word() == "gzip";
+                    let c_library = CLibrary::parse(word());
+                    let system = word().chars().take(100).collect();
+                    return Ok(Step::Absent { system, has_gzip, c_library });
                 }
                 _ if line.trim().is_empty() => {}
                 _ => last = line.trim().chars().take(200).collect(),

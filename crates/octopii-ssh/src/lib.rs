@@ -20,6 +20,7 @@
 mod address;
 mod binary;
 mod bootstrap;
+mod c_library;
 mod channel;
 mod error;
 mod event;

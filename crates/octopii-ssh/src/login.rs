@@ -12,8 +12,9 @@ use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use super::address::{HostPath, names_file};
-use super::binary::{own_digest, own_system};
+use super::binary::{open_own_binary, own_digest, own_system};
 use super::bootstrap::{self, Dialogue, Launch, Step};
+use super::c_library::{GlibcVersion, needed_glibc};
 use super::channel::{Channel, unexpected};
 use super::error::{Error, ErrorKind};
 use super::event::{Event, Events};
@@ -120,6 +121,8 @@ enum Obstacle {
     Upload(io::Error),
     /// The host has no suitable Octopii, and gets none for this reason.
     Missing(String),
+    /// The host cannot run this program. The text has the cause and the next step.
+    CLibrary(String),
 }
 
 impl From<io::Error> for Obstacle {
@@ -261,6 +264,9 @@ impl Logins {
             }
             Obstacle::Upload(e) => format!("the upload failed ({})", ending.reason(&e)),
             Obstacle::Missing(why) => why,
+            Obstacle::CLibrary(why) => {
+                return Error::failed(format!("{login} has no suitable Octopii, and {why}"));
+            }
         };
         Error::failed(format!(
             "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in ~/.local/bin",
@@ -381,9 +387,12 @@ impl Logins {
         dialogue: &mut Dialogue,
         first: Step,
     ) -> Result<(), Obstacle> {
-        let Step::Absent { system, has_gzip } = first else { return Ok(()) };
+        let Step::Absent { system, has_gzip, c_library } = first else { return Ok(()) };
         if system != own_system() {
             return Err(Obstacle::Missing(format!("this program does not run on {system}")));
+        }
+        if let Some(why) = self.needed_glibc().await.and_then(|needed| c_library.obstacle(needed)) {
+            return Err(Obstacle::CLibrary(why));
         }
         if !self.may_upload {
             return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
@@ -407,6 +416,15 @@ impl Logins {
             Err(unexpected())
         };
         uploading.await.map_err(Obstacle::Upload)
+    }
+
+    /// Returns the version of glibc that this program needs, if that is known.
+    async fn needed_glibc(&self) -> Option<GlibcVersion> {
+        let reading = || needed_glibc(open_own_binary()?);
+        self.executor.blocking(reading).await.unwrap_or_else(|e| {
+            tracing::debug!(target: "octopii::ssh::login", "cannot read the needs of this program: {e}");
+            None
+        })
     }
 
     /// Returns this program for an upload. Simultaneous uploads share it.

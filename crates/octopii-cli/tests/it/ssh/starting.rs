@@ -67,7 +67,20 @@ fn a_host_without_gzip_gets_the_plain_program() {
 #[test]
 fn a_lost_connection_during_the_upload_asks_for_another_run() {
     let scene = Scene::new(&["web1"]).without_installed_octopii();
-    scene.put("breaking", r#"echo "octopii-ssh: absent plain $(uname -sm)"; read line; exit 255"#);
+    scene.put(
+        "breaking",
+        r#"echo "octopii-ssh: absent plain unknown $(uname -sm)"; read line; exit 255"#,
+    );
     let output = scene.0.run(&["send", "-e", "sh breaking", "site", "web1:"]);
     failed(&output, 1, "during the upload of Octopii");
+}
+
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn a_host_with_an_older_glibc_gets_no_upload() {
+    let scene = Scene::new(&["web1"]).without_installed_octopii();
+    scene.put_program("bin/getconf", "echo glibc 2.12");
+    let output = scene.run(&["send", "site", "web1:"]);
+    failed(&output, 1, "its C library is glibc 2.12, but this program needs glibc 2.");
+    assert!(!scene.path("hosts/web1/.cache").exists());
 }
