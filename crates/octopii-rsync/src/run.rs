@@ -369,11 +369,15 @@ impl Host<'_> {
         let mut was_lost = false;
         let mut lacks_events = false;
         let mut has_failed = false;
+        let mut logins = self.session.logins();
         loop {
             let before = failures;
             let answer = self.call::<_, Vec<Event>>(EVENTS, &*number, &mut failures).await?;
             *number += 1;
-            if failures > before && receiver.is_none() {
+            // While a pager holds the output up, no call is there to fail.
+            let earlier_logins = std::mem::replace(&mut logins, self.session.logins());
+            let has_new_login = logins != earlier_logins;
+            if (failures > before || has_new_login) && receiver.is_none() {
                 was_lost = true;
                 lacks_events = true;
             }

@@ -39,8 +39,8 @@ const SCRIPT: &str = r#"
     [ -O "$d" ] && [ -O "$p" ] && fits "$p" && exec "$p" remote $v;
     z=plain; [ "$({ echo z | gzip | gzip -d; } 2>/dev/null)" = z ] && z=gzip;
     exists() { [ -e "$1" ]; };
-    c=$(getconf GNU_LIBC_VERSION 2>/dev/null </dev/null); c=${c##* };
-    exists /lib*/ld-linux* || { exists /lib/ld-musl-* && c=musl; };
+    c=$(command -p getconf GNU_LIBC_VERSION 2>/dev/null </dev/null); c=${c##* };
+    [ -n "$c" ] || exists /lib*/ld-linux* || { exists /lib/ld-musl-* && c=musl; };
     ask() { echo "$m: absent $z ${c:-unknown} $(uname -sm)"; read sha size n || exit 1; };
     unpack() { if [ $z = gzip ]; then gzip -d || cat >/dev/null; else cat; fi; };
     ask; p=$d/$sha; t=$p.$$;

@@ -76,6 +76,8 @@ pub(super) struct State {
     pub(super) reached: Option<Reached>,
     /// Why the host has no ssh connection now.
     pub(super) loss: Option<Error>,
+    /// Number of remote sides that the node has reached.
+    pub(super) logins: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -148,7 +150,7 @@ impl Host {
 
     /// Uses one ssh connection. Returns why it was lost, or `None` if the command has closed it.
     async fn serve(&self, login: Login, request: &Request, tunnel: &mut Tunnel) -> Option<Error> {
-        let Login { process, channel, started, settings } = login;
+        let Login { process, channel, started, settings, answer_time } = login;
         let pipe = Arc::clone(&tunnel.pipe);
         let (pongs, latest) = watch::channel(Pong::default());
         let moving =
@@ -159,7 +161,14 @@ impl Host {
                 }
                 _ => Err(unexpected()),
             });
-        let path = Path { host: self, tunnel, request, started: &started, settings: &settings };
+        let path = Path {
+            host: self,
+            tunnel,
+            request,
+            started: &started,
+            settings: &settings,
+            answer_time,
+        };
         let serving = async {
             tokio::select! {
                 ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),

@@ -9,7 +9,7 @@ use octopii::network::Executor;
 use tokio::io::BufReader;
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::address::{HostPath, names_file};
 use super::binary::{open_own_binary, own_digest, own_system};
@@ -106,6 +106,8 @@ pub(super) struct Login {
     pub(super) channel: Channel<BufReader<ChildStdout>, ChildStdin>,
     pub(super) started: Started,
     pub(super) settings: HostSettings,
+    /// Time from the request to `started`: a round trip, and the start of the node.
+    pub(super) answer_time: Duration,
 }
 
 /// A login that has not reached the script.
@@ -207,11 +209,14 @@ impl Logins {
 
         let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
         let first_frames = tunnel.open().await;
+        let request = Request { proxied: !settings.is_direct, ..request };
         let sent = channel.send(&Message::Start(request), &first_frames).await;
+        let asked_at = Instant::now();
         let answer = channel.receive(self.answer_timeout()).await;
+        let answer_time = asked_at.elapsed();
         let error = match sent.and(answer) {
             Ok(Message::Started(started)) => {
-                return Ok(Login { process, channel, started, settings });
+                return Ok(Login { process, channel, started, settings, answer_time });
             }
             Ok(Message::Failed(reason)) => {
                 drop(channel);

@@ -22,7 +22,7 @@ pub(super) const RSYNC_PROTOCOL: u32 = 2;
 pub(super) const LINKS_PROTOCOL: u32 = 3;
 
 /// Default time without data after which the remote side ends. The command sends a ping every
-/// second.
+/// second, or datagrams.
 pub const SILENCE: Duration = Duration::from_secs(30);
 
 /// Begins the lines that the host prints before the first frame.
@@ -89,6 +89,9 @@ pub(super) struct Request {
     /// For the probes that test UDP. Without them, a connection that begins in the tunnel stays
     /// there. Version 0.1.3 ignores it.
     pub(super) probe: Option<ProbeTokens>,
+    /// Whether the login may pass a jump host or a proxy. Version 0.1.3 ignores it.
+    #[serde(default)]
+    pub(super) proxied: bool,
     /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has
     /// frames of its own.
     #[serde(skip)]

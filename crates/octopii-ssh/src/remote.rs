@@ -103,7 +103,7 @@ async fn attend(
     node: &OctopiiNode,
     request: &Request,
     started: Started,
-    mut channel: Channel<Receiver, Sender>,
+    channel: Channel<Receiver, Sender>,
     tunnels: Tunnels,
     stop: Stop,
 ) -> io::Result<()> {
@@ -125,7 +125,13 @@ async fn attend(
         answering.spawn_on(task, node.executor().handle());
         knocker = task::client_address().map(|ip| Knocker::new(tunnels.clone(), tokens, ip));
     }
-    channel.send(&Message::Started(started), &[]).await?;
+
+    if request.proxied {
+        // The sshd of a jump host leaves Nagle's algorithm on.
+        pipe.gather_first_writes();
+    }
+    pipe.restart();
+    queue(&pipe, &Message::Started(started))?;
 
     let silence = request.silence();
     let mut responder = Responder {

@@ -132,7 +132,8 @@ impl Session {
         for (target, mut state) in states {
             let settled =
                 state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
-            let State { reached, loss } = settled.map(|state| state.clone()).unwrap_or_default();
+            let State { reached, loss, .. } =
+                settled.map(|state| state.clone()).unwrap_or_default();
             if let Some(reached) = reached {
                 (self.common.events)(Event::Ready { host: &target, addr: reached.addr });
                 self.hosts.push(ReachedHost { target, reached, state });
@@ -180,6 +181,11 @@ impl Session {
     /// Returns whether the first host has no ssh connection now.
     pub fn is_lost(&self) -> bool {
         self.hosts[0].state.borrow().loss.is_some()
+    }
+
+    /// Returns the number of remote sides that the node has reached on the first host.
+    pub fn logins(&self) -> u64 {
+        self.hosts[0].state.borrow().logins
     }
 
     /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has
@@ -258,6 +264,7 @@ impl Hosts {
             silence: Some(self.silence.as_secs().try_into().unwrap_or(u32::MAX)),
             items: self.items,
             probe: None,
+            proxied: false,
             job: self.job.clone(),
         }
     }

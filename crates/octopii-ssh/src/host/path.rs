@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::pings::Pings;
 use super::search::{Candidates, Prober};
-use super::{Host, Phase, Reached, State};
+use super::{Host, Phase, Reached};
 use crate::channel::queue;
 use crate::event::{Event, Route};
 use crate::message::{Message, Request, Started};
@@ -45,6 +45,7 @@ pub(super) struct Path<'a> {
     pub(super) request: &'a Request,
     pub(super) started: &'a Started,
     pub(super) settings: &'a HostSettings,
+    pub(super) answer_time: Duration,
 }
 
 impl Path<'_> {
@@ -59,6 +60,11 @@ impl Path<'_> {
         self.report(route);
         self.publish(if let Route::Tcp(addr) = route { addr } else { self.tunnel.addr });
 
+        if matches!(transport, Transport::Udp | Transport::Tcp) {
+            // Nothing may have crossed the ssh connection during the dial.
+            pings.send()?;
+        }
+
         if transport == Transport::Auto && matches!(route, Route::Udp(_)) {
             let route = self.until_udp_fails(&mut pings).await?;
             self.stay_on_ssh()?;
@@ -71,8 +77,8 @@ impl Path<'_> {
         }
 
         loop {
-            pings.send()?;
             sleep(CHECK_INTERVAL).await;
+            pings.send()?;
         }
     }
 
@@ -173,9 +179,15 @@ impl Path<'_> {
                 candidates: &candidates,
                 knock_port: self.settings.is_direct.then(|| common.node.local_addr().port()),
                 patience: if needs_udp { UDP_PATIENCE } else { Duration::ZERO },
+                answer_time: self.answer_time,
                 knocked: Default::default(),
             };
-            return prober.find(pings).await;
+            let may_ping = async {
+                if self.is_job_running() {
+                    self.until_job_is_large().await;
+                }
+            };
+            return prober.find(pings, may_ping).await;
         }
 
         // A version before 0.1.4 answers no probes, so a connection is the test.
@@ -239,6 +251,11 @@ impl Path<'_> {
         }
     }
 
+    fn is_job_running(&self) -> bool {
+        let state = self.host.state.borrow();
+        state.reached.is_some() && state.loss.is_none()
+    }
+
     async fn until_job_is_large(&self) {
         let end = Instant::now() + LARGE_TIME;
         while Instant::now() < end && self.moved_bytes() < LARGE_BYTES {
@@ -267,7 +284,14 @@ impl Path<'_> {
         // A host must not answer for the sources of another one.
         let more = self.started.more.iter().flatten().take(self.request.more.len());
         let shared = [&self.started.shared].into_iter().chain(more).cloned().collect();
-        self.host.state.send_replace(State { reached: Some(Reached { addr, shared }), loss: None });
+        self.host.state.send_modify(|state| {
+            // A job that has begun before the choice of its path gets here twice.
+            if state.reached.is_none() || state.loss.is_some() {
+                state.logins += 1;
+            }
+            state.reached = Some(Reached { addr, shared });
+            state.loss = None;
+        });
     }
 
     fn report(&self, route: Route) {

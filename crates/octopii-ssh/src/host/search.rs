@@ -29,8 +29,11 @@ const MAX_ADDRESSES: usize = 8;
 /// result.
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
 
-/// Time by which a probe can arrive later than the ping of its round.
+/// Time by which a probe can arrive later than a message through ssh.
 const ROUND_PAUSE: Duration = Duration::from_millis(30);
+
+/// Longest round. A longer answer time is that of a slow start of the host.
+const LONGEST_ROUND: Duration = Duration::from_millis(500);
 
 /// Interval of the probes after the rounds.
 const LATE_INTERVAL: Duration = Duration::from_millis(250);
@@ -108,18 +111,25 @@ pub(super) struct Prober<'a> {
     pub(super) knock_port: Option<u16>,
     /// Least time for which the search goes on after its rounds.
     pub(super) patience: Duration,
+    /// An upper bound of the round trip.
+    pub(super) answer_time: Duration,
     /// The addresses from which the host has knocked.
     pub(super) knocked: Mutex<BTreeSet<SocketAddr>>,
 }
 
 impl Prober<'_> {
-    /// Returns the address of the host, if UDP works in both directions.
-    pub(super) async fn find(&self, pings: &mut Pings<'_>) -> io::Result<Option<SocketAddr>> {
+    /// Returns the address of the host, if UDP works in both directions. Sends no ping before
+    /// `may_ping` completes: behind a jump host, each pong delays a small job.
+    pub(super) async fn find(
+        &self,
+        pings: &mut Pings<'_>,
+        may_ping: impl Future<Output = ()>,
+    ) -> io::Result<Option<SocketAddr>> {
         let probes = self.tunnels.expect_probes(self.tokens.host);
         tokio::select! {
             biased;
             Some(addr) = self.listen(probes) => Ok(Some(addr)),
-            asked = self.ask(pings) => asked.map(|()| None),
+            asked = self.ask(pings, may_ping) => asked.map(|()| None),
         }
     }
 
@@ -140,7 +150,11 @@ impl Prober<'_> {
     }
 
     /// Sends probes until an answer is overdue.
-    async fn ask(&self, pings: &mut Pings<'_>) -> io::Result<()> {
+    async fn ask(
+        &self,
+        pings: &mut Pings<'_>,
+        may_ping: impl Future<Output = ()>,
+    ) -> io::Result<()> {
         self.greet(self.candidates.listens);
         if timeout(LOOKUP_WAIT, self.candidates.others()).await.is_err() {
             tracing::debug!(target: "octopii::ssh::host", "the look-up of the host is slow");
@@ -153,9 +167,14 @@ impl Prober<'_> {
             if let Some(port) = self.knock_port {
                 queue(self.pipe, &Message::Knock(port))?;
             }
-            pings.ping().await?;
-            sleep(ROUND_PAUSE).await;
+            sleep((self.answer_time + ROUND_PAUSE).min(LONGEST_ROUND)).await;
         }
+
+        may_ping.await;
+        // This waits for a busy host, which may not have read its UDP socket yet.
+        pings.ping().await?;
+        self.greet_all();
+        sleep(ROUND_PAUSE).await;
 
         // If a probe has reached the host, its answer may only be lost or late.
         let is_heard = pings.ping().await?.has_received_udp;

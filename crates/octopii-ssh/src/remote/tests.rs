@@ -68,6 +68,7 @@ impl Scene {
             silence: None,
             items: 1,
             probe: None,
+            proxied: false,
             identity,
             client: CLIENT,
             port: 0,

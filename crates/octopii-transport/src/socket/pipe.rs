@@ -4,6 +4,7 @@ mod frame;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 pub use self::frame::{Kind, decode, encode};
 use super::DatagramSocket;
@@ -31,12 +32,25 @@ pub const BUFFER: usize = 256 << 10;
 /// Size of the reads from a quiet stream. A node can have thousands of them.
 const SMALL_BUFFER: usize = 4 << 10;
 
+/// Number of writes that [`Pipe::gather_first_writes`] delays.
+const GATHERED_WRITES: u32 = 16;
+
+/// Such a write waits for one step. If it has only an acknowledgement of QUIC, it waits for up to
+/// this number of steps, because an answer usually follows.
+const GATHER_STEP: Duration = Duration::from_millis(2);
+const MAX_GATHER_STEPS: u32 = 7;
+
+/// A frame of at most this length is probably only an acknowledgement.
+const ACK_FRAME: usize = 40;
+
 /// The queues between an endpoint and one peer. They can outlive a stream.
 #[derive(Debug)]
 pub struct Pipe {
     /// Encoded frames. `None` without a stream.
     outgoing: Mutex<Option<Vec<u8>>>,
     has_outgoing: Notify,
+    /// Number of further writes that wait for more frames.
+    writes_to_gather: AtomicU32,
     arrived: mpsc::Sender<Bytes>,
     incoming: Mutex<mpsc::Receiver<Bytes>>,
     is_loop: bool,
@@ -73,6 +87,7 @@ impl Pipe {
         Self {
             outgoing: Mutex::default(),
             has_outgoing: Notify::new(),
+            writes_to_gather: AtomicU32::new(0),
             arrived,
             incoming: Mutex::new(incoming),
             is_loop,
@@ -103,6 +118,10 @@ impl Pipe {
             let mut batch = Vec::new();
             loop {
                 self.has_outgoing.notified().await;
+                if self.writes_to_gather.load(Relaxed) > 0 && self.waiting_bytes() > 0 {
+                    self.writes_to_gather.fetch_sub(1, Relaxed);
+                    self.gather().await;
+                }
                 if let Some(outgoing) = self.outgoing.lock().as_mut() {
                     std::mem::swap(outgoing, &mut batch);
                 }
@@ -119,6 +138,25 @@ impl Pipe {
             };
             *self.outgoing.lock() = None;
             ended
+        }
+    }
+
+    /// Lets each of the first writes wait a moment for further frames. For a stream that passes a
+    /// socket with Nagle's algorithm, where a second small write waits for a round trip.
+    pub fn gather_first_writes(&self) {
+        self.writes_to_gather.store(GATHERED_WRITES, Relaxed);
+    }
+
+    fn waiting_bytes(&self) -> usize {
+        self.outgoing.lock().as_ref().map_or(0, Vec::len)
+    }
+
+    async fn gather(&self) {
+        for _ in 0..MAX_GATHER_STEPS {
+            sleep(GATHER_STEP).await;
+            if self.waiting_bytes() > ACK_FRAME {
+                return;
+            }
         }
     }
 

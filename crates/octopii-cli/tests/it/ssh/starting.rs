@@ -1,5 +1,7 @@
 //! A small job starts and ends without waste, and the first run uploads little.
 
+use std::io::{BufRead, BufReader};
+
 use super::*;
 
 /// Records both directions of the login in the files `up` and `down`.
@@ -78,9 +80,27 @@ fn a_lost_connection_during_the_upload_asks_for_another_run() {
 #[test]
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 fn a_host_with_an_older_glibc_gets_no_upload() {
-    let scene = Scene::new(&["web1"]).without_installed_octopii();
-    scene.put_program("bin/getconf", "echo glibc 2.12");
-    let output = scene.run(&["send", "site", "web1:"]);
+    let scene = Scene::new(&["web1"]);
+    scene.put("old", r#"echo "octopii-ssh: absent gzip 2.12 $(uname -sm)"; cat >uploaded"#);
+    let output = scene.0.run(&["send", "-e", "sh old", "site", "web1:"]);
     failed(&output, 1, "its C library is glibc 2.12, but this program needs glibc 2.");
-    assert!(!scene.path("hosts/web1/.cache").exists());
+    assert_eq!(scene.size("uploaded"), 0);
+}
+
+#[test]
+fn a_running_stream_moves_to_udp() {
+    let scene = Scene::new(&[WITH_UDP]);
+    let mut command = scene.command(&["send", "--stdin", "dump", &format!("{WITH_UDP}:")]);
+    let mut sending = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = sending.stdin.take().unwrap();
+    input.write_all(b"before, ").unwrap();
+
+    let mut printed = BufReader::new(sending.stdout.take().unwrap()).lines();
+    let line = printed.next().unwrap().unwrap();
+    assert!(line.contains("connected over UDP"), "{line}");
+
+    input.write_all(b"and after").unwrap();
+    drop(input);
+    assert!(sending.wait().unwrap().success());
+    assert_eq!(scene.text(format!("hosts/{WITH_UDP}/dump")), "before, and after");
 }
