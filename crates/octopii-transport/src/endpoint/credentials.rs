@@ -10,7 +10,7 @@ use crate::congestion::acks::Arrivals;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::socket::tunnels::{Switch, Way};
+use crate::socket::tunnels::{MOVABLE_MTU, Switch, Way};
 use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
 
 /// Precision of MTU discovery in a tunnel, in bytes, and the pause between two searches.
@@ -90,7 +90,7 @@ fn tunnel_config(
     arrivals: &Arrivals,
 ) -> TransportConfig {
     let may_move = switch.way() == Way::Undecided;
-    let mtu = if may_move { Profile::Lan.mtu() } else { Tunnels::MAX_DATAGRAM };
+    let mtu = if may_move { MOVABLE_MTU } else { Tunnels::MAX_DATAGRAM };
     let mut config = transport_config(options, mtu, arrivals);
 
     // Only MTU discovery can change the size of the datagrams of a running connection. The socket

@@ -27,8 +27,8 @@ use tokio::sync::mpsc;
 use self::combined::Combined;
 use self::probes::ProbeReaders;
 pub use self::probes::{Probe, ProbeSize, ProbeToken};
-pub(crate) use self::switch::Switch;
 pub use self::switch::Way;
+pub(crate) use self::switch::{MOVABLE_MTU, Switch};
 use super::{DatagramSocket, canonical};
 
 /// Paths to single peers that replace UDP, such as ssh connections. Clones refer to the same

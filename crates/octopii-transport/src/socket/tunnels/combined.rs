@@ -9,9 +9,8 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use super::switch::Way;
+use super::switch::{MOVABLE_MTU, Way};
 use super::{Tunnels, is_carried};
-use crate::Profile;
 use crate::socket::{MAX_RECEIVE_BYTES, canonical};
 
 #[derive(Debug)]
@@ -118,7 +117,7 @@ impl AsyncUdpSocket for Combined {
 
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         // This is a probe of MTU discovery. If it arrived, the connection could not use UDP.
-        if way != Way::Tunnel && size > Profile::Lan.mtu().into() {
+        if way != Way::Tunnel && size > MOVABLE_MTU.into() {
             return Ok(());
         }
         match way {

@@ -9,6 +9,10 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+/// Size of the largest datagram unless the way is the tunnel: an Ethernet frame minus the headers
+/// of IPv6 and UDP.
+pub(crate) const MOVABLE_MTU: u16 = 1_452;
+
 /// What carries the datagrams for the address of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
