@@ -32,10 +32,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which `--transport udp` waits for the answer to a probe, and then for the handshake.
 const UDP_PATIENCE: Duration = Duration::from_secs(5);
 
-/// A job is large if it has moved this number of bytes or has lasted for this time. The last value
-/// is the interval of the checks.
+/// A job counts as large once it has transferred this number of bytes, or has run for this time.
 const LARGE_BYTES: u64 = 256 << 10;
 const LARGE_TIME: Duration = Duration::from_secs(3);
+
+/// Interval of the checks whether a job has become large.
 const LARGE_CHECK: Duration = Duration::from_millis(10);
 
 /// The path to one remote side.
@@ -61,7 +62,7 @@ impl Path<'_> {
         self.publish(if let Route::Tcp(addr) = route { addr } else { self.tunnel.addr });
 
         if matches!(transport, Transport::Udp | Transport::Tcp) {
-            // Nothing may have crossed the ssh connection during the dial.
+            // The ssh connection was idle during the dial, and the host ends after a long silence.
             pings.send()?;
         }
 
@@ -71,7 +72,7 @@ impl Path<'_> {
             self.tunnel.dial(self.request.silence()).await?;
             self.report(route);
         } else if matches!(route, Route::Ssh) && !self.tunnel.is_final {
-            // The probes for larger datagrams would delay a small job.
+            // MTU discovery sends padding, which would delay a small job.
             self.until_job_is_large().await;
             self.stay_on_ssh()?;
         }

@@ -127,7 +127,7 @@ impl Tunnels {
     }
 }
 
-/// For tunnels that can give way to UDP. Each `addr` is that of a tunnel.
+/// For connections that can move from a tunnel to UDP. Each `addr` is the address of a tunnel.
 impl Tunnels {
     /// Opens a tunnel like [`open`](Self::open), with this way.
     #[doc(hidden)]
