@@ -1,5 +1,5 @@
 //! Connections to host names. Each new connection looks the name up again and tries its addresses
-//! in order.
+//! in order. While look-ups fail, it goes to the node that the name has led to last.
 //!
 //! Every node may have the same names in its configuration and use them for every heartbeat. The
 //! number of look-ups is therefore limited: one at a time per name, a few in total, and a backoff
@@ -9,13 +9,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::address::split;
 use crate::pool::{BACKOFF, Dialer, Pool};
@@ -69,8 +71,8 @@ struct Name {
 struct Reached {
     addr: SocketAddr,
     node: NodeId,
-    /// The node has connected from another address since then. This address is only used while the
-    /// look-up of the name fails.
+    /// The connection is lost, or the node has connected from another address since then. This
+    /// address is only used while the look-up of the name fails.
     is_stale: bool,
 }
 
@@ -78,7 +80,8 @@ struct Reached {
 enum Answer {
     #[default]
     None,
-    LookingUp(watch::Receiver<LookUpOutcome>),
+    /// Contains the time from which the look-up is overdue.
+    LookingUp(Instant, watch::Receiver<LookUpOutcome>),
     Found(Instant, Vec<SocketAddr>),
     Failed(Instant, ConnectError),
 }
@@ -102,12 +105,15 @@ const NEXT_AFTER: Duration = Duration::from_millis(250);
 /// Time during which an answer is reused, so that frequent dials do not cause frequent look-ups.
 const GOOD_FOR: Duration = Duration::from_secs(1);
 
+/// Time for a look-up before the last address of a name is dialled, and then for that dial.
+const DNS_PATIENCE: Duration = Duration::from_secs(1);
+
 /// Interval of log messages about a name with failing look-ups.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 enum LookUpStep {
     Found(Vec<SocketAddr>),
-    Wait(watch::Receiver<LookUpOutcome>),
+    Wait(Instant, watch::Receiver<LookUpOutcome>),
     Sleep(Instant, ConnectError),
 }
 
@@ -142,32 +148,60 @@ impl Names {
         if let Some(addr) = self.last(host).filter(|addr| self.pool.live(*addr).is_none()) {
             self.lost(host, addr);
         }
-        let former = self.former(host).and_then(|addr| self.pool.live(addr));
-        let found = async {
+        let by_name = async {
             let addresses = self.addresses(host).await?;
             let open = addresses.iter().filter_map(|addr| Some((*addr, self.pool.live(*addr)?)));
-            match open.into_iter().find(|(_, connection)| is_expected(connection, node)) {
-                Some(open) => Ok(open),
-                None => self.first_of(dialer, addresses, node).await,
-            }
+            let (addr, connection) =
+                match open.into_iter().find(|(_, connection)| is_expected(connection, node)) {
+                    Some(open) => open,
+                    None => self.first_of(dialer, addresses, node).await?,
+                };
+            self.reached(host, addr, &connection);
+            Ok(connection)
         };
-        match (found.await, former) {
-            (Ok((addr, connection)), _) => {
-                self.reached(host, addr, &connection);
-                Ok(connection)
-            }
-            // A node can have several addresses, so its connection from another address does not
-            // invalidate this one.
-            (Err(_), Some(former)) if !former.is_closed() && is_expected(&former, node) => {
-                Ok(former)
-            }
-            (Err(e), _) => Err(e),
-        }
+        let by_memory = self.without_dns(host, node, |addr| self.pool.connect(dialer, addr));
+        first_connection(by_name, by_memory).await
     }
 
     /// Looks a host up and dials all its addresses, regardless of their connections. Returns the
     /// first new connection, or the last error.
     pub(crate) async fn redial<D: Dialer>(
+        self: &Arc<Self>,
+        dialer: &Arc<D>,
+        host: &str,
+    ) -> Result<Connection, ConnectError> {
+        let by_memory = self.without_dns(host, None, |addr| self.pool.redial(dialer, addr));
+        first_connection(self.redial_by_name(dialer, host), by_memory).await
+    }
+
+    /// Dials the last known address of a host, if its look-up fails or is overdue.
+    async fn without_dns<F: Future<Output = Result<Connection, ConnectError>>>(
+        self: &Arc<Self>,
+        host: &str,
+        node: Option<NodeId>,
+        dial: impl FnOnce(SocketAddr) -> F,
+    ) -> Option<Connection> {
+        let former = self.former(host).filter(|former| node.is_none_or(|it| it == former.node))?;
+        if self.resolves_in_time(host).await {
+            return None;
+        }
+        let connection = timeout(DNS_PATIENCE, dial(former.addr)).await.ok()?.ok()?;
+        // Another node can have the address by now.
+        is_expected(&connection, Some(former.node)).then_some(connection)
+    }
+
+    async fn resolves_in_time(self: &Arc<Self>, host: &str) -> bool {
+        match self.ask(host) {
+            LookUpStep::Found(_) => true,
+            LookUpStep::Sleep(..) => false,
+            LookUpStep::Wait(overdue, mut outcome) => {
+                let answered = timeout_at(overdue, outcome.wait_for(Option::is_some)).await;
+                matches!(answered, Ok(Ok(outcome)) if matches!(*outcome, Some(Ok(_))))
+            }
+        }
+    }
+
+    async fn redial_by_name<D: Dialer>(
         self: &Arc<Self>,
         dialer: &Arc<D>,
         host: &str,
@@ -264,7 +298,7 @@ impl Names {
         loop {
             match self.ask(host) {
                 LookUpStep::Found(addresses) => return Ok(addresses),
-                LookUpStep::Wait(mut outcome) => {
+                LookUpStep::Wait(_, mut outcome) => {
                     return match outcome.wait_for(Option::is_some).await {
                         Ok(outcome) => outcome.clone().expect("waited for some"),
                         // The runtime dropped the task.
@@ -285,8 +319,8 @@ impl Names {
     }
 
     /// Returns the last known address, even if it is doubtful.
-    fn former(&self, host: &str) -> Option<SocketAddr> {
-        Some(self.known.lock().get(host)?.reached?.addr)
+    fn former(&self, host: &str) -> Option<Reached> {
+        self.known.lock().get(host)?.reached
     }
 
     fn reached(&self, host: &str, addr: SocketAddr, connection: &Connection) {
@@ -312,13 +346,13 @@ impl Names {
         }
     }
 
-    /// Drops the last known address, because its connection is lost. Also drops the answer that led
-    /// to it.
+    /// Records that the connection to the last known address is lost. Drops the answer that led to
+    /// it.
     fn lost(&self, host: &str, addr: SocketAddr) {
         if let Some(name) = self.known.lock().get_mut(host)
-            && name.reached.is_some_and(|reached| reached.addr == addr)
+            && let Some(reached) = name.reached.as_mut().filter(|reached| reached.addr == addr)
         {
-            name.reached = None;
+            reached.is_stale = true;
             name.discard_answer();
         }
     }
@@ -337,13 +371,15 @@ impl Names {
                 return LookUpStep::Sleep(*until, error.clone());
             }
             // If the look-up task was dropped with its runtime, there will be no outcome.
-            Answer::LookingUp(outcome) if outcome.has_changed().is_ok() => {
-                return LookUpStep::Wait(outcome.clone());
+            Answer::LookingUp(overdue, outcome) if outcome.has_changed().is_ok() => {
+                return LookUpStep::Wait(*overdue, outcome.clone());
             }
             _ => {}
         }
         let (done, outcome) = watch::channel(None);
-        name.answer = Answer::LookingUp(outcome.clone());
+        let patience = if name.failures == 0 { DNS_PATIENCE } else { Duration::ZERO };
+        let overdue = Instant::now() + patience;
+        name.answer = Answer::LookingUp(overdue, outcome.clone());
         let names = Arc::clone(self);
         let host = host.to_owned();
         self.executor.spawn(async move {
@@ -357,7 +393,7 @@ impl Names {
             names.answered(&host, &found);
             done.send_replace(Some(found));
         });
-        LookUpStep::Wait(outcome)
+        LookUpStep::Wait(overdue, outcome)
     }
 
     async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
@@ -384,6 +420,16 @@ impl Names {
                     tracing::info!(host, ?addresses, "the host name resolves again");
                 }
                 name.failures = 0;
+                // Callers may have gone on without this answer, so it decides about their address.
+                name.reached.take_if(|it| it.is_stale && !addresses.contains(&it.addr));
+                if let Some(reached) = &mut name.reached
+                    && self
+                        .pool
+                        .live(reached.addr)
+                        .is_some_and(|it| is_expected(&it, Some(reached.node)))
+                {
+                    reached.is_stale = false;
+                }
                 name.answer = Answer::Found(Instant::now(), addresses.clone());
             }
             Err(error) => {
@@ -400,6 +446,18 @@ impl Names {
                 }
             }
         }
+    }
+}
+
+/// Returns the connection that comes first, or the error of `by_name`.
+async fn first_connection(
+    by_name: impl Future<Output = Result<Connection, ConnectError>>,
+    by_memory: impl Future<Output = Option<Connection>>,
+) -> Result<Connection, ConnectError> {
+    match select(pin!(by_name), pin!(by_memory)).await {
+        Either::Left((Ok(connection), _)) | Either::Right((Some(connection), _)) => Ok(connection),
+        Either::Left((Err(error), by_memory)) => by_memory.await.ok_or(error),
+        Either::Right((None, by_name)) => by_name.await,
     }
 }
 

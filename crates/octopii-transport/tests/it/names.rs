@@ -145,9 +145,60 @@ async fn a_live_connection_is_used_while_look_ups_fail() {
     }
     assert_eq!(a.connect_to(2, &name).await.unwrap().remote_addr(), two.local_addr());
     assert!(a.connect_to(3, &name).await.is_err(), "another node answers");
-    first.close("gone");
+    assert!(!first.is_closed());
+}
+
+#[tokio::test]
+async fn a_name_leads_to_its_last_node_while_dns_is_down() {
+    for host in ["node-2.test", "slow"] {
+        let authority = ClusterAuthority::generate().unwrap();
+        let hosts = Arc::new(Hosts::default());
+        let (a, two) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+        let (name, addr) = (named(&format!("{host}:4400")), two.local_addr());
+        hosts.open();
+        hosts.set(host, &[addr]);
+        let first = a.connect(&name).await.unwrap();
+
+        hosts.known.lock().unwrap().clear();
+        *hosts.open.lock().unwrap() = false;
+        first.close("lost");
+        first.closed().await;
+        let second = a.connect(&name).await;
+        let at_once = tokio::time::timeout(Duration::from_millis(900), a.connect(&name)).await;
+        hosts.open();
+        let second = second.unwrap();
+        assert_eq!(second.remote_addr(), addr);
+        assert_eq!(at_once.unwrap().unwrap().remote_addr(), addr);
+
+        // The node is gone, and another one has got its address.
+        two.close(PATIENCE).await;
+        second.closed().await;
+        let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
+        let _three = endpoint_with(&authority, 3, options);
+        for _ in 0..2 {
+            assert!(matches!(a.connect(&name).await, Err(ConnectError::UnknownHost { .. })));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_late_answer_still_moves_the_name() {
+    let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
+    let (a, former) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+    let name = named("slow:4400");
+    hosts.open();
+    hosts.set("slow", &[former.local_addr()]);
+    let first = a.connect(&name).await.unwrap();
+
+    let now = endpoint(&authority, 2);
+    hosts.set("slow", &[now.local_addr()]);
+    *hosts.open.lock().unwrap() = false;
+    first.close("lost");
     first.closed().await;
-    assert!(matches!(a.connect_to(2, &name).await, Err(ConnectError::UnknownHost { .. })));
+    let meanwhile = a.connect(&name).await;
+    hosts.open();
+    assert_eq!(meanwhile.unwrap().remote_addr(), former.local_addr());
+    reaches(&a, &name, now.local_addr()).await;
 }
 
 /// Addresses can be reassigned, so a name can lead to another node.
