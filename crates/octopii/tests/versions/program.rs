@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test fails by panicking")]
 
+mod additions;
 mod table;
 
 use std::path::Path;
@@ -34,8 +35,10 @@ fn main() {
     let mut router = Router::new();
     if is_old {
         old::register(&mut router, ());
+        additions::old::register(&mut router, ());
     } else {
         new::register(&mut router, ());
+        additions::new::register(&mut router, ());
     }
     let config = Config {
         consensus: false,
@@ -71,6 +74,11 @@ fn main() {
                 outcome => case.check::<New>(way, outcome),
             }
         }
+    }
+    if is_old {
+        runtime.block_on(additions::call_new_server(node.rpc(), to));
+    } else {
+        runtime.block_on(additions::call_old_server(node.rpc(), to));
     }
     meet("end", "passed".to_owned());
     println!("the {side} side has passed");
