@@ -19,8 +19,8 @@ use octopii_bench::Outcome;
 
 use crate::workload::file_tools::{between_hosts, busy_link, firewall, many_hosts, network};
 use crate::workload::{
-    beside, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store, transfer,
-    trees, wal,
+    beside, chunks, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store,
+    transfer, trees, wal,
 };
 
 /// Compare Octopii's layers with raw references.
@@ -47,7 +47,7 @@ struct Args {
     /// Number of rivals for one lock, for `leases`
     #[arg(long, default_value_t = 200)]
     rivals: usize,
-    /// Number of keys for `overwrite`
+    /// Number of keys for `overwrite`, and of files for `chunks`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     /// Number of receivers of a distribution
@@ -124,6 +124,8 @@ enum Layer {
     Beside,
     /// Share of the metrics in calls and puts; not measured by default
     Metrics,
+    /// Fetches by digest and by path from a share with `--keys` chunks; not measured by default
+    Chunks,
     /// Accuracy of a rate limit; not measured by default
     Limited,
     /// A file of `--gib` between two processes; not measured by default
@@ -213,6 +215,7 @@ fn main() -> Outcome<()> {
             Layer::Rpc => rpc::measure(rounds, time)?,
             Layer::Transfer => transfer::measure(dir, rounds, args.mib)?,
             Layer::Beside => beside::measure(dir, rounds, args.mib, time, args.window, args.tcp)?,
+            Layer::Chunks => chunks::measure(dir, rounds, args.keys)?,
             Layer::Limited => limited::measure(dir, rounds, time)?,
             Layer::Metrics => workload::metrics::measure(rounds, time)?,
             Layer::Large => large::measure(dir, args.gib)?,

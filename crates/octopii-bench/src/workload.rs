@@ -1,6 +1,7 @@
 //! One module for each benchmark.
 
 pub(crate) mod beside;
+pub(crate) mod chunks;
 pub(crate) mod distribute;
 pub(crate) mod file_tools;
 pub(crate) mod fleet;

@@ -27,8 +27,7 @@ struct Args {
     /// Seconds per sample
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Use the datagrams of a real network. For TCP, the loopback device needs an MTU of 1,500
-    /// bytes
+    /// Use the datagrams of a real network. Give the loopback device the MTU of that network
     #[arg(long)]
     ethernet: bool,
     /// Measure only small calls, 64 at once, with and without `Servers`
@@ -49,17 +48,21 @@ enum Peer {
     OctopiiStreams,
     OctopiiBalanced,
     OctopiiTcp,
+    OctopiiTyped,
+    OctopiiTypedTcp,
     Tonic,
     TarpcPlain,
     TarpcTls,
 }
 
 impl Peer {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 9] = [
         Self::Octopii,
         Self::OctopiiStreams,
         Self::OctopiiBalanced,
         Self::OctopiiTcp,
+        Self::OctopiiTyped,
+        Self::OctopiiTypedTcp,
         Self::Tonic,
         Self::TarpcPlain,
         Self::TarpcTls,
@@ -71,6 +74,8 @@ impl Peer {
             Self::OctopiiStreams => "octopii without lanes, mutual TLS",
             Self::OctopiiBalanced => "octopii with `Servers`, mutual TLS",
             Self::OctopiiTcp => "octopii over TCP, mutual TLS",
+            Self::OctopiiTyped => "octopii with `service!` and `Bytes`, mutual TLS",
+            Self::OctopiiTypedTcp => "octopii with `service!` and `Bytes` over TCP, mutual TLS",
             Self::Tonic => "tonic 0.14.9, mutual TLS",
             Self::TarpcPlain => "tarpc 0.38.0, plaintext TCP",
             Self::TarpcTls => "tarpc 0.38.0, mutual TLS",
@@ -160,12 +165,10 @@ fn sample(peer: Peer, load: Load) -> Outcome<Sample> {
     let on = server.handle().clone();
     client.block_on(async move {
         match peer {
-            Peer::Octopii | Peer::OctopiiStreams | Peer::OctopiiBalanced | Peer::OctopiiTcp => {
-                octopii::echo(load, on, peer).await
-            }
             Peer::Tonic => tonic_echo::echo(load, on).await,
             Peer::TarpcPlain => tarpc_echo::plain(load, on).await,
             Peer::TarpcTls => tarpc_echo::tls(load, on).await,
+            _ => octopii::echo(load, on, peer).await,
         }
     })
 }

@@ -1,0 +1,56 @@
+//! Fetches by digest from a large share, compared with fetches by path.
+
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+use octopii::transfer::Digest;
+use octopii::{Config, OctopiiNode, OctopiiRuntime, testing};
+use octopii_bench::Outcome;
+use octopii_bench::report::{compare, head};
+
+const FETCHES_PER_ROUND: u64 = 100;
+
+pub(crate) fn measure(dir: &Path, rounds: usize, chunks: u64) -> Outcome<()> {
+    let share = dir.join("chunks");
+    fs::create_dir(&share)?;
+    for number in 0..chunks {
+        let content = number.to_le_bytes();
+        fs::write(share.join(Digest::of(&content).to_string()), content)?;
+    }
+
+    let runtime = OctopiiRuntime::new(2);
+    let configs = testing::configs(2);
+    let builder =
+        |config: &Config| OctopiiNode::builder(Config { consensus: false, ..config.clone() });
+    let holder = runtime.block_on(builder(&configs[0]).share(&share).start(&runtime))?;
+    let caller = runtime.block_on(builder(&configs[1]).start(&runtime))?;
+
+    // Each fetch asks for another chunk, so that the holder cannot know its digest.
+    let fetch_some = |next: &mut u64, by_digest: bool| -> Outcome<f64> {
+        let begun = Instant::now();
+        for _ in 0..FETCHES_PER_ROUND {
+            let digest = Digest::of(&(*next % chunks).to_le_bytes());
+            *next += 1;
+            let sink = tokio::io::sink();
+            let fetch = match by_digest {
+                true => caller.fetch_digest_into(digest, [holder.local_addr()], sink),
+                false => caller.fetch_into(holder.local_addr(), format!("chunks/{digest}"), sink),
+            };
+            runtime.block_on(fetch.into_future())?;
+        }
+        Ok(FETCHES_PER_ROUND as f64 / begun.elapsed().as_secs_f64())
+    };
+    let (mut next_path, mut next_digest) = (0, chunks / 2);
+    head("Fetches by digest, with fetches by path as the reference", "fetches/s");
+    compare(
+        format!("{chunks} chunks in one directory"),
+        rounds,
+        || fetch_some(&mut next_path, false),
+        || fetch_some(&mut next_digest, true),
+    )?;
+
+    runtime.block_on(caller.shutdown());
+    runtime.block_on(holder.shutdown());
+    Ok(())
+}
