@@ -20,11 +20,11 @@ pub struct EndpointOptions {
     /// address, otherwise [`Profile::Lan`].
     pub profile: Option<Profile>,
     /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Default:
-    /// 1,452, or 6,500 with [`Profile::Loopback`].
+    /// 1,452, or 6,500 with [`Profile::Loopback`]. On Linux, the default rises to 8,952 on a
+    /// route with jumbo frames, if a round trip takes at most 10 ms.
     ///
-    /// Larger payloads need support from the network and from both endpoints, for example 8,952 for
-    /// jumbo frames of 9,000 bytes. A value that is too large does no harm, because discovery finds
-    /// the actual limit.
+    /// Larger payloads need support from the network and from both endpoints. A value that is too
+    /// large does no harm, because discovery finds the actual limit.
     pub mtu: Option<u16>,
     /// Congestion control algorithm. Default: [`Congestion::Cubic`].
     pub congestion: Congestion,

@@ -4,6 +4,7 @@ pub(crate) mod batch;
 pub(crate) mod closed_ports;
 pub(crate) mod descriptors;
 pub(crate) mod handshake_limiter;
+pub(crate) mod jumbo;
 pub mod pipe;
 pub(crate) mod read_buffers;
 mod system;
@@ -49,6 +50,13 @@ pub trait DatagramSocket: Send + Sync + fmt::Debug + 'static {
     /// simulated networks.
     #[doc(hidden)]
     fn report_closed_ports(&self, _report: Box<dyn Fn(SocketAddr) + Send + Sync>) {}
+
+    /// Returns the largest payload of its routes, if they have jumbo frames. Only then does MTU
+    /// discovery run. For simulated networks.
+    #[doc(hidden)]
+    fn jumbo_payload(&self) -> Option<u16> {
+        None
+    }
 }
 
 /// Maximum payload of one send call, including all its segments.
@@ -175,6 +183,10 @@ impl AsyncUdpSocket for Adapted {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.0.jumbo_payload().is_none()
     }
 }
 

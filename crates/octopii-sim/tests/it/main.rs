@@ -1,6 +1,7 @@
 //! Tests of the simulator, and of Octopii in the simulator.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod black_holes;
 mod crash;
 mod distance;
 mod failover;

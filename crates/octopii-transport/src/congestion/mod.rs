@@ -24,6 +24,7 @@ use quinn::congestion::{
 };
 use quinn_proto::RttEstimator;
 
+use crate::socket::jumbo::Distance;
 use crate::socket::tunnels::Switch;
 use crate::{Congestion, Tunnels};
 use acks::{AckRoom, Arrivals};
@@ -56,7 +57,18 @@ pub(crate) fn controller(
     mtu: u16,
     arrivals: &Arrivals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory { algorithm, mtu, switch: None, arrivals: arrivals.clone() })
+    Arc::new(Factory { algorithm, mtu, switch: None, distance: None, arrivals: arrivals.clone() })
+}
+
+/// Returns the controller for one connection on a route with jumbo frames. It measures `distance`.
+pub(crate) fn jumbo_controller(
+    algorithm: Congestion,
+    mtu: u16,
+    distance: Arc<Distance>,
+    arrivals: &Arrivals,
+) -> Arc<dyn ControllerFactory + Send + Sync> {
+    let distance = Some(distance);
+    Arc::new(Factory { algorithm, mtu, switch: None, distance, arrivals: arrivals.clone() })
 }
 
 /// Returns the controller for connections that begin in a tunnel. It follows the `switch` of that
@@ -67,7 +79,13 @@ pub(crate) fn tunnel_controller(
     switch: Arc<Switch>,
     arrivals: &Arrivals,
 ) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory { algorithm, mtu, switch: Some(switch), arrivals: arrivals.clone() })
+    Arc::new(Factory {
+        algorithm,
+        mtu,
+        switch: Some(switch),
+        distance: None,
+        arrivals: arrivals.clone(),
+    })
 }
 
 /// Returns the recent traffic of a connection.
@@ -114,6 +132,8 @@ struct Factory {
     mtu: u16,
     /// Present if the connection has begun in a tunnel.
     switch: Option<Arc<Switch>>,
+    /// Present if the route has jumbo frames.
+    distance: Option<Arc<Distance>>,
     arrivals: Arrivals,
 }
 
@@ -209,6 +229,10 @@ impl Controller for PathController {
     ) {
         self.meter.acknowledged(now, sent, bytes, app_limited);
         self.probe.set_rtt(rtt.get());
+        if let Some(distance) = &self.factory.distance {
+            // `rtt` does not contain this acknowledgement yet.
+            distance.record(now.saturating_duration_since(sent));
+        }
         let least_rtt = if self.is_in_tunnel { TUNNEL_RTT } else { Duration::ZERO };
         let step = self.rivals.step();
         // In a tunnel, another protocol shares the path with the rivals.

@@ -166,7 +166,7 @@ async fn accept_connection(
 ) {
     let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
     let identity = Arc::clone(&shared.credentials().identity);
-    let accepted = match shared.tunnel_config(incoming.remote_address()) {
+    let accepted = match shared.path_config(incoming.remote_address()) {
         Some(config) => incoming.accept_with(Arc::new(config)),
         None => incoming.accept(),
     };

@@ -10,12 +10,17 @@ use crate::congestion::acks::Arrivals;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
+use crate::socket::jumbo::Distance;
 use crate::socket::tunnels::{MOVABLE_MTU, Switch, Way};
 use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
 
 /// Precision of MTU discovery in a tunnel, in bytes, and the pause between two searches.
 const DISCOVERY_STEP: u16 = 50;
 const DISCOVERY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Longest delay of an acknowledgement on a route with jumbo frames. quinn waits for four of them
+/// in vain before it concludes that the path drops large packets.
+const JUMBO_ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]
@@ -72,6 +77,36 @@ impl Credentials {
         // Over UDP, a router can give the peer another port.
         server.migration(switch.way() == Way::Undecided);
         server.transport_config(Arc::new(tunnel_config(options, switch, arrivals)));
+        server
+    }
+
+    /// Returns the configuration for a connection that tries datagrams of up to `payload` bytes. A
+    /// dial uses only its transport settings.
+    pub(super) fn with_jumbo_frames(
+        &self,
+        options: &EndpointOptions,
+        payload: u16,
+        distance: Arc<Distance>,
+        arrivals: &Arrivals,
+    ) -> quinn::ServerConfig {
+        // The first window keeps its size, because the rest of the path can be slow.
+        let mtu = options.largest_payload();
+        let mut config = transport_config(options, mtu, arrivals);
+        let controller = congestion::jumbo_controller(options.congestion, mtu, distance, arrivals);
+        config.congestion_controller_factory(controller);
+
+        let mut discovery = MtuDiscoveryConfig::default();
+        discovery.upper_bound(payload);
+        config.mtu_discovery_config(Some(discovery));
+
+        // The first window holds five jumbo datagrams. The peer must acknowledge before it is full.
+        let mut acks = AckFrequencyConfig::default();
+        acks.ack_eliciting_threshold(3u32.into());
+        acks.max_ack_delay(Some(JUMBO_ACK_DELAY));
+        config.ack_frequency_config(Some(acks));
+
+        let mut server = self.server.clone();
+        server.transport_config(Arc::new(config));
         server
     }
 }

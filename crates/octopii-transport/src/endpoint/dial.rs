@@ -218,8 +218,8 @@ impl Shared {
         };
         if let Route::TemporaryPort(_) = route {
             config.transport_config(Arc::clone(&credentials.from_temporary_port));
-        } else if let Some(in_tunnel) = self.tunnel_config(via) {
-            config.transport_config(in_tunnel.transport);
+        } else if let Some(for_path) = self.path_config(via) {
+            config.transport_config(for_path.transport);
         }
         let connecting = self.quic.connect_with(config, via, &cluster_name(self.cluster)).map_err(
             |e| match e {

@@ -102,7 +102,8 @@ impl Endpoint {
         let socket = open_socket(executor, &options, &closed_ports)?;
         // A peer may send datagrams of this size. A setting limits them in both directions, and so
         // over TCP too.
-        let is_large = tunnels.is_some() || options.socket.is_none() && options.mtu.is_none();
+        let may_grow = options.socket.as_ref().is_none_or(|it| it.jumbo_payload().is_some());
+        let is_large = tunnels.is_some() || may_grow && options.mtu.is_none();
         let largest = if is_large { mtu.max(Tunnels::MAX_DATAGRAM) } else { mtu };
         // A simulated network has no TCP.
         let tunnels = tunnels.or_else(|| options.socket.is_none().then(Tunnels::default));

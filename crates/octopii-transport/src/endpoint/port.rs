@@ -13,6 +13,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::Monitor;
 use crate::congestion::acks::Arrivals;
+use crate::socket::jumbo::JumboPeers;
 use crate::socket::{batch, canonical};
 
 /// UDP socket of an endpoint, in the form that quinn requires.
@@ -26,6 +27,7 @@ pub(crate) struct Port {
     local_addr: SocketAddr,
     monitor: Arc<Monitor>,
     pub(crate) arrivals: Arrivals,
+    pub(crate) jumbo_peers: JumboPeers,
     /// Destinations that a test has cut off. An unspecified address stands for all with its port.
     pub(crate) blocked: RwLock<Vec<SocketAddr>>,
 }
@@ -38,7 +40,14 @@ impl Port {
         let local_addr = socket.local_addr()?;
         let socket = RwLock::new(Some(socket));
         let blocked = RwLock::default();
-        Ok(Arc::new(Self { socket, local_addr, monitor, arrivals: Arrivals::default(), blocked }))
+        Ok(Arc::new(Self {
+            socket,
+            local_addr,
+            monitor,
+            arrivals: Arrivals::default(),
+            jumbo_peers: JumboPeers::default(),
+            blocked,
+        }))
     }
 
     /// Closes the socket. From then on, drops all outgoing datagrams and receives none.
@@ -65,7 +74,7 @@ impl AsyncUdpSocket for Port {
         let covers = |addr: &SocketAddr| {
             *addr == to || addr.ip().is_unspecified() && addr.port() == to.port()
         };
-        if self.blocked.read().iter().any(covers) {
+        if self.blocked.read().iter().any(covers) || self.jumbo_peers.is_barred(transmit) {
             return Ok(());
         }
         self.with(Ok(()), |socket| batch::send(&**socket, transmit))?;

@@ -21,6 +21,7 @@ use crate::join::JoinServer;
 use crate::pool::Pool;
 use crate::pool::names::Names;
 use crate::socket::closed_ports::ClosedPorts;
+use crate::socket::jumbo;
 use crate::{
     Address, ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject,
     Transport, Tunnels,
@@ -155,13 +156,36 @@ impl Shared {
         self.tunnels.as_ref().is_some_and(|tunnels| tunnels.contains(addr))
     }
 
-    /// Returns the configuration for a new connection to or from `addr`, if it begins in a tunnel.
-    pub(super) fn tunnel_config(&self, addr: SocketAddr) -> Option<quinn::ServerConfig> {
-        let switch = self.tunnels.as_ref()?.switch(addr)?;
-        if switch.way().is_udp() {
+    /// Returns the configuration for a new connection to or from `addr`, unless the usual one
+    /// suits its path.
+    pub(super) fn path_config(&self, addr: SocketAddr) -> Option<quinn::ServerConfig> {
+        let arrivals = &self.port.arrivals;
+        match self.tunnels.as_ref().and_then(|tunnels| tunnels.switch(addr)) {
+            Some(switch) if switch.way().is_udp() => None,
+            Some(switch) => Some(self.credentials().in_tunnel(&self.options, switch, arrivals)),
+            None => {
+                let payload = self.jumbo_payload(addr)?;
+                let distance = self.port.jumbo_peers.enter(addr);
+                Some(self.credentials().with_jumbo_frames(
+                    &self.options,
+                    payload,
+                    distance,
+                    arrivals,
+                ))
+            }
+        }
+    }
+
+    /// Returns the largest payload on the route to `addr`, if it exceeds that of the profile.
+    fn jumbo_payload(&self, addr: SocketAddr) -> Option<u16> {
+        if self.options.mtu.is_some() {
             return None;
         }
-        Some(self.credentials().in_tunnel(&self.options, switch, &self.port.arrivals))
+        let payload = match &self.options.socket {
+            Some(simulated) => simulated.jumbo_payload(),
+            None => jumbo::route_payload(self.options.bind.ip(), addr),
+        };
+        payload.filter(|payload| *payload > self.mtu)
     }
 
     /// Returns whether a closed connection needs no further wait for its peer.

@@ -3,7 +3,7 @@
 //! quinn hands over at most ten datagrams at once, but the kernel takes 45 of the usual size for
 //! nearly the same cost. A batch collects them while the task of a connection runs, and leaves
 //! before that task waits. No datagram is therefore delayed, and quinn's pacer still limits the
-//! bursts on slow paths.
+//! bursts on slow paths. Ten jumbo datagrams are too much for one call, so they take two.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -48,6 +48,14 @@ struct Header {
     segment_size: usize,
 }
 
+impl Header {
+    fn send(self, socket: &dyn AsyncUdpSocket, contents: &[u8]) -> io::Result<()> {
+        let Self { destination, ecn, src_ip, segment_size } = self;
+        let segment_size = Some(segment_size);
+        socket.try_send(&Transmit { destination, ecn, src_ip, segment_size, contents })
+    }
+}
+
 /// Sends `transmit` on `socket`, or adds it to the batch of the running task.
 pub(crate) fn send(socket: &dyn AsyncUdpSocket, transmit: &Transmit<'_>) -> io::Result<()> {
     BATCH.with_borrow_mut(|batch| batch.send(socket, transmit))
@@ -71,7 +79,7 @@ impl Batch {
         let can_grow = contents.len() == FULL * segment_size
             && self.contents.len() + 2 * contents.len() <= limit;
         if self.header.is_none() && !can_grow {
-            return socket.try_send(transmit);
+            return self.send_in_pieces(socket, header, contents);
         }
         self.header = Some(header);
         self.contents.extend_from_slice(contents);
@@ -85,19 +93,36 @@ impl Batch {
         }
     }
 
+    /// Sends `contents` without a copy, in as many calls as it takes. The batch must be empty.
+    fn send_in_pieces(
+        &mut self,
+        socket: &dyn AsyncUdpSocket,
+        header: Header,
+        contents: &[u8],
+    ) -> io::Result<()> {
+        let datagrams_per_call = MAX_SEND_BYTES / header.segment_size;
+        let mut sent = 0;
+        for piece in contents.chunks(datagrams_per_call * header.segment_size) {
+            match header.send(socket, piece) {
+                // quinn would repeat the earlier pieces too, so the batch keeps the rest.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && sent > 0 => {
+                    self.header = Some(header);
+                    self.contents.extend_from_slice(&contents[sent..]);
+                    break;
+                }
+                result => result?,
+            }
+            sent += piece.len();
+        }
+        Ok(())
+    }
+
     /// Sends the datagrams. They stay only if the socket is full.
     fn flush(&mut self, socket: &dyn AsyncUdpSocket) -> io::Result<()> {
-        let Some(Header { destination, ecn, src_ip, segment_size }) = self.header else {
+        let Some(header) = self.header else {
             return Ok(());
         };
-        let segment_size = Some(segment_size);
-        let sent = socket.try_send(&Transmit {
-            destination,
-            ecn,
-            src_ip,
-            segment_size,
-            contents: &self.contents,
-        });
+        let sent = header.send(socket, &self.contents);
         if !sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.header = None;
             self.contents.clear();
@@ -226,6 +251,7 @@ mod tests {
     use crate::socket::AlwaysWritable;
 
     const SIZE: usize = 1_452;
+    const JUMBO: usize = 8_952;
 
     /// The port of the destination, the size of the segments, and their contents.
     type Call = (u16, usize, Vec<u8>);
@@ -303,10 +329,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn ten_jumbo_datagrams_take_two_system_calls() {
+        let calls = calls_for(&[(1, JUMBO, vec![7; FULL * JUMBO])], 0.0).await;
+        assert_eq!(calls.iter().map(|call| call.2.len() / JUMBO).collect::<Vec<_>>(), [7, 3]);
+    }
+
+    #[tokio::test]
     async fn datagrams_leave_once_unchanged_and_in_order() {
         let mut random = StdRng::seed_from_u64(2);
         let mut transmit = |n: usize| {
-            let size = if random.random_bool(0.9) { SIZE } else { 1_200 };
+            let usual = if n < 300 { SIZE } else { JUMBO };
+            let size = if random.random_bool(0.9) { usual } else { 1_200 };
             let len = if random.random_bool(0.7) {
                 FULL * size
             } else {

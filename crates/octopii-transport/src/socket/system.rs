@@ -41,6 +41,9 @@ const RECEIVE_STEP: usize = 2 * MAX_RECEIVE_BYTES;
 pub(super) struct SystemSocket {
     io: Arc<UdpSocket>,
     state: UdpSocketState,
+    /// For batches of jumbo datagrams. After the MTU of a device has shrunk, Linux before 6.14
+    /// refuses them with `EINVAL`. quinn then turns batches off for good, but only in this state.
+    jumbo_state: UdpSocketState,
     executor: Executor,
     closed_ports: ClosedPorts,
     /// Empties the queue of errors, which counts against the receive buffer. A task would delay the
@@ -61,6 +64,7 @@ impl SystemSocket {
         closed_ports: ClosedPorts,
     ) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
+        let jumbo_state = UdpSocketState::new((&socket).into())?;
         let _entered = executor.handle().enter();
         let io = Arc::new(UdpSocket::from_std(socket)?);
         if let Err(error) = errors::enable(&io) {
@@ -82,6 +86,7 @@ impl SystemSocket {
         Ok(Self {
             io,
             state,
+            jumbo_state,
             executor: executor.clone(),
             closed_ports,
             reading_errors,
@@ -93,8 +98,10 @@ impl SystemSocket {
 
     fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let socket = &*self.io;
+        let is_jumbo = transmit.segment_size.is_some_and(|size| size > self.mtu);
+        let state = if is_jumbo { &self.jumbo_state } else { &self.state };
         for _ in 0..SEND_RETRIES {
-            match self.state.try_send(socket.into(), transmit) {
+            match state.try_send(socket.into(), transmit) {
                 // The queue of the network device has dropped the datagram. That is ordinary loss.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => return Ok(()),
                 Err(error) if error.kind() != ErrorKind::WouldBlock => {
@@ -104,7 +111,7 @@ impl SystemSocket {
             }
         }
         // Logs the error, and treats it as loss.
-        self.state.send(socket.into(), transmit)
+        state.send(socket.into(), transmit)
     }
 }
 

@@ -14,6 +14,7 @@ mod executor;
 mod external;
 mod hostile;
 mod joining;
+mod jumbo_frames;
 mod limits;
 mod links;
 mod names;

@@ -182,8 +182,8 @@ keys! { |draft, value|
     config.limits.send_window = value.size(LEAST_SIZE..)?;
 
     // `EndpointSettings::apply` checks these, also for settings from code.
-    /// Largest UDP payload, instead of the [profile's](configuration.md#network-profiles). Use
-    /// 8,952 on both sides for jumbo frames.
+    /// Largest UDP payload, instead of the [profile's](configuration.md#network-profiles). By
+    /// default, a route with jumbo frames raises it to 8,952 B.
     settings.endpoint.mtu = Some(value.size(..)?);
     /// Congestion control: `cubic` or `new-reno`. Both tolerate 2 % of random loss.
     settings.endpoint.congestion = Some(value.congestion()?);

@@ -125,8 +125,8 @@ impl Default for HttpSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndpointSettings {
-    /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Use 8,952 on
-    /// both sides for jumbo frames of 9,000 bytes.
+    /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. By default,
+    /// the profile decides, and a route with jumbo frames raises it to 8,952.
     pub mtu: Option<u16>,
     /// Congestion control algorithm.
     pub congestion: Option<Congestion>,
