@@ -73,7 +73,7 @@ pub(super) enum Unavailable {
     File { path: PathBuf, flaw: Flaw },
     #[error(
         "{} belongs to another user, who could run anything on the host: if you trust that user, \
-         name its directory in {DIR_VARIABLE}",
+         name the directory of the programs in {DIR_VARIABLE}",
         .0.display()
     )]
     OtherOwner(PathBuf),
@@ -153,32 +153,47 @@ fn find_in_named_dir(dir: PathBuf, processor: Processor) -> Result<PathBuf, Unav
 }
 
 fn find_in_package(processor: Processor) -> Result<PathBuf, Unavailable> {
-    // On Linux, this path has no symlinks, so a link to the command finds the package too.
-    let own_path = std::env::current_exe().ok();
-    let Some(prefix) = own_path.as_deref().and_then(Path::parent).and_then(Path::parent) else {
-        return Err(Unavailable::NotInstalled(processor));
-    };
-    let path = prefix.join(PACKAGE_DIR).join(processor.file_name());
-
-    match has_trusted_owners(&path) {
-        Ok(true) => Ok(path),
-        Ok(false) => Err(Unavailable::OtherOwner(path)),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Err(Unavailable::NotInstalled(processor)),
-        Err(e) => Err(Unavailable::File { path, flaw: e.into() }),
+    for bin in names_of_own_dir() {
+        let Some(prefix) = bin.parent() else { continue };
+        let path = prefix.join(PACKAGE_DIR).join(processor.file_name());
+        match foreign_part(&path) {
+            Ok(None) => return Ok(path),
+            Ok(Some(part)) => return Err(Unavailable::OtherOwner(part.to_owned())),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => return Err(Unavailable::File { path, flaw: e.into() }),
+        }
     }
+    Err(Unavailable::NotInstalled(processor))
 }
 
-/// Returns whether a file in [`PACKAGE_DIR`], and both directories of that path, belong to users
-/// who could also change this program. For a command in `/tmp/bin`, anyone can create `/tmp/share`.
-fn has_trusted_owners(file: &Path) -> io::Result<bool> {
+/// Returns the directory of this program, and then the symlinks to it that the user may have used.
+/// If `~/.local/bin` is such a link, the rest of the package lies beside the link.
+fn names_of_own_dir() -> Vec<PathBuf> {
+    // On Linux, this path has no symlinks, so a link to the command finds the package too.
+    let own_path = std::env::current_exe().ok();
+    let Some(real) = own_path.as_deref().and_then(Path::parent) else {
+        return Vec::new();
+    };
+    let typed = std::env::args_os().next().and_then(|it| Some(Path::new(&it).parent()?.to_owned()));
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let candidates = typed.into_iter().chain(std::env::split_paths(&search_path));
+
+    let mut names = vec![real.to_owned()];
+    names.extend(candidates.filter(|dir| dir.canonicalize().is_ok_and(|it| it == real)));
+    names
+}
+
+/// Returns a file in [`PACKAGE_DIR`], or one of both directories of that path, if its owner could
+/// not also change this program. For a command in `/tmp/bin`, anyone can create `/tmp/share`.
+fn foreign_part(file: &Path) -> io::Result<Option<&Path>> {
     let installer = open_own_binary()?.metadata()?.uid();
     let trusted = [0, rustix::process::geteuid().as_raw(), installer];
     for path in file.ancestors().take(3) {
         if !trusted.contains(&fs::symlink_metadata(path)?.uid()) {
-            return Ok(false);
+            return Ok(Some(path));
         }
     }
-    Ok(true)
+    Ok(None)
 }
 
 /// Returns `None` if there is more than [`MAX_SIZE`].

@@ -72,6 +72,9 @@ impl Uploads {
         let source = match Processor::of_system(system) {
             _ if system == own_system() => Source::Own,
             Some(processor) => Source::Other(processor),
+            None if system.is_empty() => {
+                return Err(NoUpload::OtherSystem("a system where `uname -sm` fails".to_owned()));
+            }
             None => return Err(NoUpload::OtherSystem(system.to_owned())),
         };
 

@@ -72,8 +72,9 @@ fn print_upload(output: Output, login: &str, binary: Measured, size: u64) {
         "sent_bytes": size,
         "sha256": binary.digest.to_string(),
     });
+    let version = env!("CARGO_PKG_VERSION");
     output.result(
-        format_args!("{login}  has no suitable Octopii: uploading this one ({amount})"),
+        format_args!("{login}  has no suitable Octopii: uploading version {version} ({amount})"),
         &object,
     );
 }

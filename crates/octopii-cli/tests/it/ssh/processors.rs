@@ -126,6 +126,22 @@ fn a_package_finds_its_program_unless_the_variable_names_another_directory() {
 }
 
 #[test]
+fn a_package_is_found_although_its_bin_is_a_symlink() {
+    let scene = Scene::with_processors(&["other"]);
+    let program = small_program(OTHER_ELF_MACHINE, VERSION);
+    scene.install_package(&program);
+    fs::create_dir(scene.path("dotfiles")).unwrap();
+    fs::rename(scene.path("prefix/bin"), scene.path("dotfiles/bin")).unwrap();
+    symlink("../dotfiles/bin", scene.path("prefix/bin")).unwrap();
+    fs::remove_file(scene.path("linked")).unwrap();
+    let script = r#"PATH=$PWD/prefix/bin:$PATH; export PATH; exec bash -c 'exec -a octopii prefix/bin/octopii "$@"' - "$@""#;
+    scene.put_program("linked", script);
+
+    succeeded(&scene.send_with_package(""));
+    assert!(fs::read(scene.path("hosts/other/received")).unwrap() == program);
+}
+
+#[test]
 #[ignore = "needs root: just system-tests"]
 fn a_program_that_another_user_has_put_beside_the_command_is_not_uploaded() {
     let scene = Scene::with_processors(&["other"]);
@@ -133,7 +149,7 @@ fn a_program_that_another_user_has_put_beside_the_command_is_not_uploaded() {
 
     for path in ["prefix/share", "prefix/share/octopii", &file_in("prefix/share/octopii")] {
         std::os::unix::fs::chown(scene.path(path), Some(4701), None).unwrap();
-        failed(&scene.send_with_package(""), 1, "belongs to another user");
+        failed(&scene.send_with_package(""), 1, &format!("{path} belongs to another user"));
         std::os::unix::fs::chown(scene.path(path), Some(0), None).unwrap();
     }
     assert!(!scene.path("hosts/other/received").exists());
