@@ -105,7 +105,7 @@ const NEXT_AFTER: Duration = Duration::from_millis(250);
 /// Time during which an answer is reused, so that frequent dials do not cause frequent look-ups.
 const GOOD_FOR: Duration = Duration::from_secs(1);
 
-/// Time for a look-up before the last address of a name is dialled, and then for that dial.
+/// Time for a look-up before the last address of a name is dialled.
 const DNS_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Interval of log messages about a name with failing look-ups.
@@ -148,7 +148,7 @@ impl Names {
         if let Some(addr) = self.last(host).filter(|addr| self.pool.live(*addr).is_none()) {
             self.lost(host, addr);
         }
-        let by_name = async {
+        let by_name = || async {
             let addresses = self.addresses(host).await?;
             let open = addresses.iter().filter_map(|addr| Some((*addr, self.pool.live(*addr)?)));
             let (addr, connection) =
@@ -171,7 +171,7 @@ impl Names {
         host: &str,
     ) -> Result<Connection, ConnectError> {
         let by_memory = self.without_dns(host, None, |addr| self.pool.redial(dialer, addr));
-        first_connection(self.redial_by_name(dialer, host), by_memory).await
+        first_connection(|| self.redial_by_name(dialer, host), by_memory).await
     }
 
     /// Dials the last known address of a host, if its look-up fails or is overdue.
@@ -185,7 +185,7 @@ impl Names {
         if self.resolves_in_time(host).await {
             return None;
         }
-        let connection = timeout(DNS_PATIENCE, dial(former.addr)).await.ok()?.ok()?;
+        let connection = dial(former.addr).await.ok()?;
         // Another node can have the address by now.
         is_expected(&connection, Some(former.node)).then_some(connection)
     }
@@ -449,15 +449,22 @@ impl Names {
     }
 }
 
-/// Returns the connection that comes first, or the error of `by_name`.
-async fn first_connection(
-    by_name: impl Future<Output = Result<Connection, ConnectError>>,
+/// Returns the connection that comes first, or the error of `by_name`. Repeats `by_name` while
+/// `by_memory` dials, because DNS can return with another address.
+async fn first_connection<F: Future<Output = Result<Connection, ConnectError>>>(
+    by_name: impl Fn() -> F,
     by_memory: impl Future<Output = Option<Connection>>,
 ) -> Result<Connection, ConnectError> {
-    match select(pin!(by_name), pin!(by_memory)).await {
-        Either::Left((Ok(connection), _)) | Either::Right((Some(connection), _)) => Ok(connection),
-        Either::Left((Err(error), by_memory)) => by_memory.await.ok_or(error),
-        Either::Right((None, by_name)) => by_name.await,
+    let mut by_memory = pin!(by_memory);
+    loop {
+        let error = match select(pin!(by_name()), by_memory.as_mut()).await {
+            Either::Left((Ok(found), _)) | Either::Right((Some(found), _)) => return Ok(found),
+            Either::Left((Err(error), _)) => error,
+            Either::Right((None, by_name)) => return by_name.await,
+        };
+        if let Ok(remembered) = timeout(NEXT_AFTER, by_memory.as_mut()).await {
+            return remembered.ok_or(error);
+        }
     }
 }
 

@@ -181,6 +181,37 @@ async fn a_name_leads_to_its_last_node_while_dns_is_down() {
     }
 }
 
+/// DNS is down, and the last address is silent. Then the node returns there, or DNS names another.
+#[tokio::test]
+async fn a_dial_without_dns_outlasts_a_restart_or_a_move() {
+    for has_moved in [false, true] {
+        let authority = ClusterAuthority::generate().unwrap();
+        let hosts = Arc::new(Hosts::default());
+        let (a, former) = (with_names(&authority, &hosts, PATIENCE), endpoint(&authority, 2));
+        let (name, addr) = (named("node-2.test:4400"), former.local_addr());
+        hosts.set("node-2.test", &[addr]);
+        let first = a.connect(&name).await.unwrap();
+        hosts.known.lock().unwrap().clear();
+        former.close(PATIENCE).await;
+        first.closed().await;
+
+        let silent = std::net::UdpSocket::bind(addr).unwrap();
+        let returning = async {
+            sleep(Duration::from_millis(1_200)).await;
+            if has_moved {
+                let moved = endpoint(&authority, 2);
+                hosts.set("node-2.test", &[moved.local_addr()]);
+                return moved;
+            }
+            drop(silent);
+            let options = EndpointOptions { bind: addr, ..EndpointOptions::default() };
+            endpoint_with(&authority, 2, options)
+        };
+        let (connection, now) = tokio::join!(a.connect(&name), returning);
+        assert_eq!(connection.unwrap().remote_addr(), now.local_addr());
+    }
+}
+
 #[tokio::test]
 async fn a_late_answer_still_moves_the_name() {
     let (authority, hosts) = (ClusterAuthority::generate().unwrap(), Arc::new(Hosts::default()));
