@@ -47,8 +47,10 @@ pub(super) struct Reading {
 /// A caller need not read a refusal, and a handler that hangs sends none.
 impl Drop for Reading {
     fn drop(&mut self) {
-        if self.stage < Stage::Accepted || matches!(self.first, Some(Response::Failed(_))) {
-            self.judge(true);
+        if let Some(Response::Failed(status)) = self.first.take() {
+            self.judge(Some(&status));
+        } else if let Some(lease) = self.unjudged.take_if(|_| self.stage < Stage::Accepted) {
+            lease.abandon_stream();
         }
     }
 }
@@ -66,7 +68,7 @@ impl Reading {
     pub(super) fn check(&mut self, counts: fn(&Status) -> bool) -> Result<(), Status> {
         match self.first.take() {
             Some(Response::Failed(status)) if counts(&status) => {
-                self.judge(true);
+                self.judge(Some(&status));
                 Err(Agreement::explain(self.agreement.as_deref(), status))
             }
             other => {
@@ -76,9 +78,9 @@ impl Reading {
         }
     }
 
-    fn judge(&mut self, has_failed: bool) {
+    fn judge(&mut self, failure: Option<&Status>) {
         if let Some(lease) = self.unjudged.take() {
-            lease.judge_stream(has_failed);
+            lease.judge_stream(failure);
         }
     }
 
@@ -90,7 +92,7 @@ impl Reading {
                 let next = tokio::select! {
                     biased;
                     next = reading.next() => {
-                        reading.judge(next.is_err());
+                        reading.judge(next.as_ref().err());
                         next
                     }
                     status = &mut interruption => Err(status),

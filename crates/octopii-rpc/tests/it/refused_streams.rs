@@ -119,6 +119,17 @@ async fn an_idempotent_stream_moves_until_its_first_response() {
 }
 
 #[tokio::test]
+async fn a_broken_server_does_not_use_up_the_retries() {
+    for when in FAILURES {
+        let fleet = with_a_broken_server(when, Code::Unavailable).await;
+        for _ in 0..300 {
+            let options = CallOptions::new(SOON).idempotent();
+            subscribe(&fleet.client, &fleet.servers, options).await.0.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
 async fn only_an_idempotent_stream_is_retried_at_one_server() {
     for when in FAILURES {
         let fleet = Fleet::start(|_, router| drop(watch(router, when, Code::Unavailable, 3))).await;

@@ -61,9 +61,22 @@ pub(super) struct Record {
 
 struct History {
     latest: Turn,
-    /// Only of unary calls. A stream takes as long as it has something to say.
+    /// A stream takes as long as it has something to say, so only its failure counts here.
     latency: Latency,
     errors: Errors,
+}
+
+impl History {
+    fn record_failure(&mut self, status: &Status) {
+        self.errors.record(true);
+        // Another server gets a declined call, so nobody has suffered. The codes are ordinary
+        // answers, but their time is not that of the work.
+        let is_harmless = status.is_declined()
+            || matches!(status.code, Code::NotFound | Code::AlreadyExists | Code::InvalidArgument);
+        if !is_harmless {
+            self.latency.record_failure();
+        }
+    }
 }
 
 /// What a call needs from a server.
@@ -192,7 +205,7 @@ impl Lease {
     pub(super) fn answer(&mut self, failure: Option<&Status>) {
         let Some(since) = self.since.take() else {
             if failure.is_some() {
-                self.judge_stream(true);
+                self.judge_stream(failure);
             }
             return;
         };
@@ -203,26 +216,30 @@ impl Lease {
         // Among many calls, a sample is enough, and the clock is not free.
         let is_timed = record.calls <= 8 || record.answers.is_multiple_of(7);
         let Some(history) = record.methods.get_mut(&self.demand.method) else { return };
-        history.errors.record(failure.is_some());
-        match failure {
-            None if is_timed => history.latency.record(since.elapsed().as_secs_f32()),
-            None => {}
-            // Another server gets the call, so nobody has suffered.
-            Some(status) if status.is_declined() => {}
-            // An ordinary answer, but its time is not that of the work.
-            Some(status)
-                if matches!(
-                    status.code,
-                    Code::NotFound | Code::AlreadyExists | Code::InvalidArgument
-                ) => {}
-            Some(_) => history.latency.record_failure(),
+        if let Some(status) = failure {
+            return history.record_failure(status);
+        }
+        history.errors.record(false);
+        if is_timed {
+            history.latency.record(since.elapsed().as_secs_f32());
         }
     }
 
-    /// Records whether a stream has failed before its first response.
-    pub(in crate::client) fn judge_stream(&self, has_failed: bool) {
+    /// Records the first response of a stream, or the failure in its place.
+    pub(in crate::client) fn judge_stream(&self, failure: Option<&Status>) {
+        let mut record = self.member.record.lock();
+        let Some(history) = record.methods.get_mut(&self.demand.method) else { return };
+        if let Some(status) = failure {
+            return history.record_failure(status);
+        }
+        history.errors.record(false);
+        history.latency.record(0.0);
+    }
+
+    /// Records that the caller has left a stream before it knew of its acceptance.
+    pub(in crate::client) fn abandon_stream(&self) {
         if let Some(history) = self.member.record.lock().methods.get_mut(&self.demand.method) {
-            history.errors.record(has_failed);
+            history.errors.record(true);
         }
     }
 
