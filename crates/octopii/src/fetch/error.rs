@@ -135,7 +135,11 @@ impl From<FetchError> for Status {
 }
 
 fn summarize(errors: &[(String, FetchError)]) -> String {
-    let errors: Vec<_> = errors.iter().map(|(peer, error)| format!("{peer}: {error}")).collect();
+    let describe = |(peer, error): &(String, FetchError)| match error {
+        FetchError::Refused { status, .. } => format!("{peer}: {}", status.message),
+        _ => format!("{peer}: {error}"),
+    };
+    let errors: Vec<_> = errors.iter().map(describe).collect();
     match errors.is_empty() {
         true => "no peer to fetch from: name at least one".to_owned(),
         false => format!("no peer has sent the content ({})", errors.join("; ")),
