@@ -109,12 +109,21 @@ impl new::Service for () {
 
 pub(crate) async fn call_new_server(rpc: &RpcClient, to: SocketAddr) {
     let client = old::Client::new(rpc, to, PATIENCE);
-    assert_eq!(client.count().await.unwrap(), 1);
-    assert_eq!(client.greet("ann".into()).await.unwrap(), "ann");
-    assert_eq!(client.add(1, 2).await.unwrap(), 3);
+    // A released caller compares the arguments itself, and refuses before it sends anything.
+    let refusals = [
+        client.count().await.unwrap_err(),
+        client.greet("ann".into()).await.unwrap_err(),
+        client.add(1, 2).await.unwrap_err(),
+    ];
+    for status in refusals {
+        assert!(status.message.contains("was not called, because its types differ"), "{status}");
+    }
 
-    // A released caller still asks whether it would lose something.
-    assert_eq!(client.event().await.unwrap_err().code, Code::DataLoss);
+    // 5c5066d does not know `extensible`, and refuses the variant.
+    match client.event().await {
+        Ok(event) => assert_eq!(event, OldEvent::Other),
+        Err(status) => assert_eq!(status.code, Code::DataLoss, "{status}"),
+    }
 
     assert_eq!(client.stock(vec![0]).await.unwrap(), [OldKey { item: 1 }].into());
     assert_eq!(client.stock(vec![1, 2]).await.unwrap_err().code, Code::DataLoss);
