@@ -343,11 +343,10 @@ impl Endpoint {
     ///
     /// Cheaper than `connect`, for frequent callers that detect a lost connection themselves.
     pub fn cached_connection(&self, address: &Address) -> Option<Connection> {
-        let addr = match address.host() {
-            Some(host) => self.shared.names.last(host)?,
-            None => canonical(address.ip()?),
-        };
-        self.shared.pool.get_unchecked(addr)
+        match address.host() {
+            Some(host) => self.shared.names.cached(host),
+            None => self.shared.pool.get_unchecked(canonical(address.ip()?)),
+        }
     }
 
     #[compile_once]

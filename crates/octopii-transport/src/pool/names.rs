@@ -313,7 +313,16 @@ impl Names {
         }
     }
 
-    pub(crate) fn last(&self, host: &str) -> Option<SocketAddr> {
+    /// Returns the connection that [`connect`](Self::connect) would reuse, even if it is closed.
+    pub(crate) fn cached(&self, host: &str) -> Option<Connection> {
+        let known = self.known.lock();
+        let name = known.get(host)?;
+        let reached = name.reached.filter(|it| !it.is_stale || name.is_dns_down())?;
+        drop(known);
+        self.pool.get_unchecked(reached.addr).filter(|it| is_expected(it, Some(reached.node)))
+    }
+
+    fn last(&self, host: &str) -> Option<SocketAddr> {
         let reached = self.known.lock().get(host)?.reached?;
         (!reached.is_stale).then_some(reached.addr)
     }
@@ -473,6 +482,15 @@ fn is_expected(connection: &Connection, node: Option<NodeId>) -> bool {
 }
 
 impl Name {
+    fn is_dns_down(&self) -> bool {
+        match self.answer {
+            Answer::LookingUp(overdue, _) => overdue <= Instant::now(),
+            // Afterwards, a caller has to ask again, or nobody would notice that DNS is back.
+            Answer::Failed(until, _) => Instant::now() < until,
+            Answer::None | Answer::Found(..) => false,
+        }
+    }
+
     /// Drops the answer, so that the next connection looks the name up again.
     fn discard_answer(&mut self) {
         if matches!(self.answer, Answer::Found(..)) {

@@ -14,7 +14,6 @@ use parking_lot::RwLock;
 use quinn::udp::Transmit;
 
 use super::canonical;
-use crate::Profile;
 
 /// Longest round trip of a path with jumbo frames.
 const NEAR: Duration = Duration::from_millis(10);
@@ -60,7 +59,8 @@ impl JumboPeers {
     ///
     /// quinn fixes the limit of the search before it knows the round trip.
     pub(crate) fn is_barred(&self, transmit: &Transmit<'_>) -> bool {
-        if transmit.segment_size.is_some() || transmit.contents.len() <= Profile::Lan.mtu().into() {
+        let usual = (ETHERNET_MTU - HEADERS) as usize;
+        if transmit.segment_size.is_some() || transmit.contents.len() <= usual {
             return false;
         }
         let distance = self.0.read().get(&canonical(transmit.destination)).and_then(Weak::upgrade);

@@ -97,9 +97,20 @@ impl SystemSocket {
     }
 
     fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let Some(size) = transmit.segment_size.filter(|size| *size > self.mtu) else {
+            return self.send_with(&self.state, transmit);
+        };
+        if self.jumbo_state.max_gso_segments() > 1 {
+            return self.send_with(&self.jumbo_state, transmit);
+        }
+        // After a full buffer, quinn repeats them all, and the peer discards the duplicates.
+        transmit.contents.chunks(size).try_for_each(|contents| {
+            self.send_with(&self.state, &Transmit { contents, segment_size: None, ..*transmit })
+        })
+    }
+
+    fn send_with(&self, state: &UdpSocketState, transmit: &Transmit<'_>) -> io::Result<()> {
         let socket = &*self.io;
-        let is_jumbo = transmit.segment_size.is_some_and(|size| size > self.mtu);
-        let state = if is_jumbo { &self.jumbo_state } else { &self.state };
         for _ in 0..SEND_RETRIES {
             match state.try_send(socket.into(), transmit) {
                 // The queue of the network device has dropped the datagram. That is ordinary loss.

@@ -165,8 +165,10 @@ async fn a_name_leads_to_its_last_node_while_dns_is_down() {
         first.closed().await;
         let second = a.connect(&name).await;
         let at_once = tokio::time::timeout(Duration::from_millis(900), a.connect(&name)).await;
+        let cached = a.cached_connection(&name);
         hosts.open();
         let second = second.unwrap();
+        assert!(host != "slow" || cached.is_some_and(|it| !it.is_closed()));
         assert_eq!(second.remote_addr(), addr);
         assert_eq!(at_once.unwrap().unwrap().remote_addr(), addr);
 

@@ -59,6 +59,16 @@ pub(super) struct Record {
     methods: BTreeMap<u64, History>,
 }
 
+impl Record {
+    pub(super) fn set_health(&mut self, health: Health) {
+        // The calls that its end has failed say nothing about a restarted server.
+        if health == Health::Up && matches!(self.health, Health::Refusing | Health::Dead) {
+            self.methods.clear();
+        }
+        self.health = health;
+    }
+}
+
 struct History {
     latest: Turn,
     /// A stream takes as long as it has something to say, so only its failure counts here.

@@ -135,7 +135,7 @@ impl Pool {
             return;
         }
         tracing::debug!(server = %member.addr, ?health, cause = cause.as_ref().map(Status::to_string));
-        record.health = health;
+        record.set_health(health);
         record.cause = cause;
         drop(record);
         member.changed.notify_waiters();
