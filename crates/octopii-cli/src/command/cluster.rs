@@ -166,8 +166,9 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
     output.line(
         "For each authority in turn: restart the issuing node with --authority FILE, then run `octopii cluster rotate` for \
          every node, the issuing node last.\n\
-         From the second authority on, the operator needs the new identity: --identity octopii-operator-new.pem\n\
-         Before the third one, give every client an identity from the second authority. Otherwise its connections end.",
+         Between the first and the second round, give every client an identity from the second authority. Its old one stops \
+         working in the second round.\n\
+         That includes the operator: from then on, use --identity octopii-operator-new.pem",
     );
     Ok(())
 }
