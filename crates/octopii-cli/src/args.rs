@@ -163,7 +163,8 @@ pub(crate) struct DialArgs {
 
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct IdentityArgs {
-    /// Certificate and key created by `octopii cluster issue`; created automatically on loopback
+    /// Certificate and key created by `octopii cluster issue`, or a .toml file with
+    /// `external_identity`; created automatically on loopback
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
 }
@@ -186,7 +187,8 @@ pub(crate) struct Target {
     /// Time limit; 0 for none
     #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s", global = true)]
     pub(crate) timeout: Duration,
-    /// Certificate and key created by `octopii cluster issue`; created automatically on loopback
+    /// Certificate and key created by `octopii cluster issue`, or a .toml file with
+    /// `external_identity`; created automatically on loopback
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
     #[command(flatten)]

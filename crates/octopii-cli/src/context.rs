@@ -51,15 +51,20 @@ impl Context {
         }
     }
 
-    /// Returns a client of `nodes`, with the identity in `file` or a temporary one.
+    /// Returns a client of `nodes`, with the identity in `file` or in the variables, or with a
+    /// temporary one.
     pub(crate) fn client(
         &mut self,
         nodes: &[Address],
         file: Option<&Path>,
         timeout: Duration,
     ) -> Result<Client, Failure> {
-        identity::require(nodes, file)?;
-        let own = identity::load(file, None)?;
+        let own = if file.is_none() && identity::is_in_variables() {
+            identity::read_configured(None)?
+        } else {
+            identity::require(nodes, file)?;
+            identity::load(file, None)?
+        };
         let client = Client::with_settings(&self.runtime, &own, nodes, timeout, &self.settings)
             .map_err(Failure::failed)?;
         self.clients.push(client.clone());

@@ -8,8 +8,9 @@ use std::sync::OnceLock;
 
 use octopii::identity::{Identity, PeerRole};
 use octopii::network::ConnectError;
+use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
-use octopii::{Address, NodeId};
+use octopii::{Address, Config, IdentitySource, NodeId};
 
 use crate::exit::Failure;
 use crate::output::CommandLine;
@@ -28,10 +29,37 @@ pub(crate) fn load(file: Option<&Path>, id: Option<NodeId>) -> Result<Identity, 
     Ok(identity)
 }
 
+/// Reads a PEM file, or the certificate of a company that a file of settings names.
 pub(crate) fn read(path: &Path) -> Result<Identity, Failure> {
+    if path.extension().is_some_and(|ending| ending == "toml") {
+        let config = octopii::internal::load_file_alone(path).map_err(Failure::failed)?;
+        return read_external(config, &display_path(path));
+    }
     octopii::identity::read_identity(&RealVfs, path)
         .map_err(Failure::failed)?
         .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())))
+}
+
+/// Returns whether the variables of a node's settings name the certificate of a company.
+pub(crate) fn is_in_variables() -> bool {
+    std::env::var_os("OCTOPII_EXTERNAL_IDENTITY_CERTIFICATE").is_some_and(|it| !it.is_empty())
+}
+
+/// Reads the identity in `file`, or without a file the one that the variables name.
+pub(crate) fn read_configured(file: Option<&Path>) -> Result<Identity, Failure> {
+    match file {
+        Some(file) => read(file),
+        None => read_external(Config::load(None).map_err(Failure::failed)?, "the environment"),
+    }
+}
+
+fn read_external(config: Config, origin: &str) -> Result<Identity, Failure> {
+    let IdentitySource::External(files) = config.identity else {
+        return Err(Failure::failed(format!(
+            "{origin} has no table [external_identity]: add it, or name a PEM file with --identity"
+        )));
+    };
+    octopii::internal::read_external(&RealVfs, &files).map_err(Failure::failed)
 }
 
 pub(crate) fn issue_temporary(

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use octopii::internal::follow_renewals;
 use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime, RuntimeOptions};
 use octopii_macros::compile_once;
 use tokio::net::{TcpListener, TcpSocket};
@@ -39,6 +40,7 @@ pub struct HttpServer {
     token_file: Option<PathBuf>,
     shared: Arc<Shared>,
     accepting: AbortOnDropHandle<()>,
+    _following_renewals: AbortOnDropHandle<()>,
     _runtime: OctopiiRuntime,
 }
 
@@ -96,7 +98,15 @@ impl HttpServer {
             Arc::clone(&shared),
             connections,
         )));
-        Ok(Self { addr, token_file, shared, accepting, _runtime: runtime })
+        let following = AbortOnDropHandle::new(runtime.spawn(follow_tls(Arc::clone(&shared))));
+        Ok(Self {
+            addr,
+            token_file,
+            shared,
+            accepting,
+            _following_renewals: following,
+            _runtime: runtime,
+        })
     }
 
     /// Returns the address that the server listens on.
@@ -115,7 +125,7 @@ impl HttpServer {
     }
 
     /// Reads certificate and key again, and uses them for new connections. After an error, the
-    /// current ones stay in use.
+    /// current ones stay in use. The server takes a mere renewal by itself.
     #[compile_once]
     pub async fn reload_certificate(&self) -> Result<(), HttpError> {
         let shared = Arc::clone(&self.shared);
@@ -140,6 +150,21 @@ impl std::fmt::Debug for HttpServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpServer").field("addr", &self.addr).finish_non_exhaustive()
     }
+}
+
+/// Takes the renewals of the port's certificate, if it has one.
+async fn follow_tls(shared: Arc<Shared>) {
+    let Some(tls) = shared.tls.as_ref().filter(|tls| tls.is_renewable) else { return };
+    let renew = || {
+        let own = Arc::clone(&shared);
+        shared
+            .app
+            .node
+            .executor()
+            .blocking(move || own.tls.as_ref().map_or(Ok(false), Tls::take_renewal))
+    };
+    let node = shared.app.node.node_id();
+    follow_renewals(node, "the certificate of HTTP", || tls.expiry(), renew).await;
 }
 
 /// Returns a listener that belongs to the current runtime.

@@ -4,6 +4,7 @@
 pub(crate) mod http_tokens;
 pub(crate) mod issuing;
 pub(crate) mod joining;
+pub(crate) mod renewal;
 pub(crate) mod revocation;
 pub(crate) mod rotation;
 

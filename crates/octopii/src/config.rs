@@ -1,7 +1,7 @@
 //! Configuration of a node, from code, a file or the environment.
 
 mod keys;
-mod load;
+pub(crate) mod load;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -112,7 +112,8 @@ pub enum IdentitySource {
     Token(JoinToken),
 }
 
-/// Files of an external certificate, and the rules for its names. The node reads the files again on
+/// Files of an external certificate, and the rules for its names. The node takes a renewed
+/// certificate by itself. It takes new roots on
 /// [`OctopiiNode::reload_identity`](crate::OctopiiNode::reload_identity), or when the `octopii`
 /// command receives SIGHUP.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,16 +9,20 @@ pub use octopii_transfer::internal::{
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, Probe, ProbeSize, ProbeToken, Way, pipe,
+    BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, Probe, ProbeSize, ProbeToken, Way,
+    check_server_renewal, expiry_of_chain, pipe,
 };
 pub use octopii_vfs::internal::{
     ContentKind, check_creatable, classify_content, create_dir_durable, real_path,
 };
-pub use octopii_vfs::write_file_durable;
+pub use octopii_vfs::{FileKind, write_file_durable};
 
+pub use crate::certificates::renewal::follow_renewals;
 pub use crate::client::deny_if_revoked;
+pub use crate::config::load::load_file_alone;
 #[cfg(feature = "fuzzing")]
 pub use crate::config::parse_values;
+pub use crate::data_dir::identity_files::read_external;
 #[cfg(feature = "fuzzing")]
 pub use crate::fetch::fuzzing;
 pub use crate::metrics::verdict::Verdict;

@@ -93,6 +93,7 @@ pub(crate) struct Parts {
     wal: Option<WriteAheadLog>,
     /// The same log for the application, with the topic of consensus protected.
     lent_wal: Option<WriteAheadLog>,
+    following_renewals: Option<AbortHandle>,
     rotation: Rotation,
     pub(crate) endpoint: Endpoint,
     pub(crate) runtime: OctopiiRuntime,
@@ -102,6 +103,7 @@ pub(crate) struct Parts {
 impl Drop for Parts {
     fn drop(&mut self) {
         self.joining.abort();
+        self.following_renewals.iter().for_each(AbortHandle::abort);
         self.replicator.iter().for_each(|(_, task)| task.abort());
         // Request handlers hold handles to the endpoint, and live as long as the connection of a
         // peer. Without this call, the endpoint would never close.
@@ -248,6 +250,9 @@ impl OctopiiNode {
     /// Reads this node's identity from its file again, and uses it for new connections. Returns
     /// whether it has changed. If the future is dropped, the node uses either identity: call this
     /// again.
+    ///
+    /// A node takes a renewed certificate from a configured file by itself. Call this for other
+    /// changes, such as new authorities.
     #[compile_once]
     pub async fn reload_identity(&self) -> Result<bool, RotateError> {
         self.parts.rotation.reload().await
@@ -384,6 +389,7 @@ impl OctopiiNode {
 
     async fn stop(&self) {
         self.parts.joining.abort();
+        self.parts.following_renewals.iter().for_each(AbortHandle::abort);
         self.parts.replicator.iter().for_each(|(replicator, task)| replicator.close(task));
         // The streams of watches never end by themselves.
         self.parts.publisher.iter().for_each(Publisher::close);

@@ -47,8 +47,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         args.command,
         KvCommand::Watch { .. } | KvCommand::Lock { .. } | KvCommand::Hold { .. }
     );
-    if keeps_running && let Some(file) = &args.target.identity {
-        renewal::follow(&cx.runtime, &client, file);
+    if keeps_running {
+        renewal::follow(&cx.runtime, &client, args.target.identity.as_deref());
     }
     match args.command {
         KvCommand::Get { key, raw } => {

@@ -57,11 +57,14 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
 async fn reload(client: &Client, file: Option<&Path>) -> Result<(), Failure> {
     let mut hangup = listen(SignalKind::hangup())?;
     while hangup.recv().await.is_some() {
-        let Some(file) = file else { continue };
-        match identity::read(file).and_then(|it| client.set_identity(&it).map_err(Failure::failed))
-        {
+        if file.is_none() && !identity::is_in_variables() {
+            continue;
+        }
+        let found = identity::read_configured(file);
+        match found.and_then(|it| client.set_identity(&it).map_err(Failure::failed)) {
             Ok(()) => {
-                tracing::info!(target: ADVICE, "the identity in {} is in use", display_path(file));
+                let origin = file.map_or("the configured files".to_owned(), display_path);
+                tracing::info!(target: ADVICE, "the identity in {origin} is in use");
             }
             Err(e) => {
                 tracing::error!("cannot reload the identity, so the current one stays in use: {e}");

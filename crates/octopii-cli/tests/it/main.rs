@@ -11,6 +11,7 @@ mod backups;
 mod balancer;
 mod calling;
 mod cluster;
+mod company;
 mod compressing;
 mod delete;
 mod demo;

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::vfs::{RealVfs, read_file};
+use octopii::internal::{FileKind, check_server_renewal, expiry_of_chain};
+use octopii::vfs::{RealVfs, Vfs, read_file};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
@@ -17,18 +18,23 @@ use crate::error::HttpError;
 pub(super) struct Tls {
     certificate: PathBuf,
     key: PathBuf,
+    /// Whether both are regular files. A pipe can be read only once.
+    pub(super) is_renewable: bool,
     current: Mutex<Loaded>,
 }
 
 struct Loaded {
     acceptor: TlsAcceptor,
-    leaf: CertificateDer<'static>,
+    /// Begins with the server's own certificate.
+    chain: Vec<CertificateDer<'static>>,
 }
 
 impl Tls {
     /// Reads two PEM files. Blocks.
     pub(super) fn load(certificate: PathBuf, key: PathBuf) -> Result<Self, HttpError> {
-        Ok(Self { current: Mutex::new(read(&certificate, &key)?), certificate, key })
+        let current = Mutex::new(read(&certificate, &key)?);
+        let is_renewable = is_regular(&certificate) && is_regular(&key);
+        Ok(Self { certificate, key, is_renewable, current })
     }
 
     /// Reads the files again. Blocks.
@@ -38,17 +44,44 @@ impl Tls {
         Ok(())
     }
 
+    /// Uses the certificate in the files, if it renews the current one. Returns whether it is new.
+    /// Blocks.
+    pub(super) fn take_renewal(&self) -> Result<bool, String> {
+        let found = read(&self.certificate, &self.key).map_err(|error| error.to_string())?;
+        let mut current = self.current.lock();
+        if found.chain == current.chain {
+            return Ok(false);
+        }
+        check_server_renewal(&current.chain, &found.chain)
+            .map_err(|reason| format!("{}: {reason}", self.certificate.display()))?;
+        *current = found;
+        Ok(true)
+    }
+
+    /// Returns the last second in which the certificate is valid, counted from 1970.
+    pub(super) fn expiry(&self) -> u64 {
+        expiry_of_chain(&self.current.lock().chain)
+    }
+
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         self.current.lock().acceptor.clone()
     }
 
     /// Returns whether the certificate is valid for a host name.
     pub(super) fn has_name(&self, host: &str) -> bool {
-        match (ParsedCertificate::try_from(&self.current.lock().leaf), ServerName::try_from(host)) {
+        match (
+            ParsedCertificate::try_from(&self.current.lock().chain[0]),
+            ServerName::try_from(host),
+        ) {
             (Ok(leaf), Ok(name)) => verify_server_name(&leaf, &name).is_ok(),
             _ => false,
         }
     }
+}
+
+fn is_regular(path: &Path) -> bool {
+    let found = RealVfs.canonicalize(path).and_then(|real| RealVfs.metadata(&real));
+    found.is_ok_and(|it| it.kind == FileKind::File)
 }
 
 fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
@@ -62,10 +95,9 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(&content(certificate)?)
         .collect::<Result<_, _>>()
         .unwrap_or_default();
-    let leaf = chain
-        .first()
-        .cloned()
-        .ok_or_else(|| failed(certificate, "it contains no certificate in PEM"))?;
+    if chain.is_empty() {
+        return Err(failed(certificate, "it contains no certificate in PEM"));
+    }
     let secret = PrivateKeyDer::from_pem_slice(&content(key)?)
         .map_err(|_| failed(key, "it contains no private key in PEM without a password"))?;
     #[allow(
@@ -75,10 +107,10 @@ fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
     let provider = rustls::crypto::ring::default_provider();
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain.clone(), secret))
         .map_err(|e| {
             failed(key, &format!("it is not usable with {}: {e}", certificate.display()))
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Loaded { acceptor: Arc::new(config).into(), leaf })
+    Ok(Loaded { acceptor: Arc::new(config).into(), chain })
 }

@@ -168,3 +168,45 @@ async fn other_addresses_need_tls_and_certificates_are_reloaded() {
     server.reload_certificate().await.unwrap();
     assert!(ask(second, "two.example", "two.example").await.contains("unauthenticated"));
 }
+
+#[tokio::test]
+async fn only_a_renewal_replaces_the_certificate_without_a_signal() {
+    let (cluster, dir, mut settings) =
+        (Cluster::start(1).await, tempfile::tempdir().unwrap(), settings());
+    let path = dir.path().join("tls.pem");
+    (settings.certificate, settings.key) = (Some(path.clone()), Some(path.clone()));
+    let issue = |name: &str, seconds: u64| {
+        let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+        let now = rcgen::date_time_ymd(1970, 1, 1) + std::time::UNIX_EPOCH.elapsed().unwrap();
+        params.not_after = now + std::time::Duration::from_secs(seconds);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = params.self_signed(&key).unwrap();
+        std::fs::write(&path, certificate.pem() + &key.serialize_pem()).unwrap();
+        certificate.der().clone()
+    };
+    let first = issue("one.example", 100);
+    let server = HttpServer::start(&cluster.nodes[0], &settings).await.unwrap();
+    let is_served = async |certificate: &rustls::pki_types::CertificateDer<'static>| {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(certificate.clone()).unwrap();
+        let config =
+            rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let stream = TcpStream::connect(server.local_addr()).await.unwrap();
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        connector.connect("one.example".try_into().unwrap(), stream).await.is_ok()
+    };
+
+    for (name, seconds) in [("two.example", 1_000), ("one.example", 80)] {
+        issue(name, seconds);
+        tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+        assert!(is_served(&first).await, "{name}");
+    }
+
+    let renewed = issue("one.example", 1_000);
+    let taken = async {
+        while !is_served(&renewed).await {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    timeout(PATIENCE, taken).await.unwrap();
+}

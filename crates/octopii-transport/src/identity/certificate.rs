@@ -196,6 +196,13 @@ impl Identity {
         Self::assemble(peer, vec![certificate], found, key)
     }
 
+    /// Returns this identity with the trusted authorities of `other`. Octopii's own authorities
+    /// belong to the certificate, so they must be equal already.
+    pub(super) fn with_roots_of(&self, other: &Self) -> Option<Self> {
+        let is_separable = self.is_external() || self.roots == other.roots;
+        is_separable.then(|| Self { roots: other.roots.clone(), ..self.clone() })
+    }
+
     pub(crate) fn roots(&self) -> &[CertificateDer<'static>] {
         &self.roots
     }

@@ -6,15 +6,18 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Status};
+use octopii_transport::internal::{expiry_of, renewal_of};
 use octopii_transport::{
     Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey,
     PeerRole, RevocationSubject, RevokeError, Right,
 };
 use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::Mutex;
+use tokio::task::AbortHandle;
 
 use crate::certificates::issuing::{Issuer, RENEW, RenewError, Renewal, renew_status};
 use crate::certificates::now;
+use crate::certificates::renewal::follow_renewals;
 use crate::config::ExternalIdentity;
 use crate::data_dir::WriteLease;
 use crate::data_dir::identity_files::{
@@ -74,34 +77,39 @@ pub(crate) enum IdentityLocation {
 }
 
 impl IdentityLocation {
-    fn read(&self, vfs: &dyn Vfs) -> Result<Identity, RotateError> {
-        // A named pipe would wait for a writer without a limit.
-        let require_file = |path: &PathBuf| match vfs
-            .canonicalize(path)
-            .and_then(|path| vfs.metadata(&path))
-        {
-            Ok(found) if found.kind == FileKind::Other => Err(io_error(
-                path,
-                std::io::Error::other("only a regular file can be read again: restart the node"),
-            )),
-            _ => Ok(()),
+    /// Fails for a named pipe, which would wait for a writer without a limit.
+    fn require_regular_files(&self, vfs: &dyn Vfs) -> Result<(), DataDirError> {
+        let paths = match self {
+            Self::DataDir(path) | Self::UserFile(path) => vec![path],
+            Self::External(files) => vec![&files.certificate, &files.key, &files.roots],
+            Self::Memory => Vec::new(),
         };
+        for path in paths {
+            let is_pipe = match vfs.canonicalize(path).and_then(|real| vfs.metadata(&real)) {
+                Ok(found) => found.kind == FileKind::Other,
+                // A pipe of the shell has no real path.
+                Err(_) => path.starts_with("/dev"),
+            };
+            if is_pipe {
+                let advice = "only a regular file can be read again: restart the node";
+                return Err(io_error(path, std::io::Error::other(advice)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the identity without a check, and the file of its certificate.
+    fn read(&self, vfs: &dyn Vfs) -> Result<(Identity, PathBuf), RotateError> {
+        self.require_regular_files(vfs)?;
         let (identity, path) = match self {
             Self::DataDir(path) | Self::UserFile(path) => {
-                require_file(path)?;
                 let missing = || io_error(path, std::io::ErrorKind::NotFound.into());
                 (read_identity(vfs, path)?.ok_or_else(missing)?, path)
             }
-            Self::External(files) => {
-                [&files.certificate, &files.key, &files.roots]
-                    .into_iter()
-                    .try_for_each(require_file)?;
-                (read_external(vfs, files)?, &files.certificate)
-            }
+            Self::External(files) => (read_external(vfs, files)?, &files.certificate),
             Self::Memory => return Err(RotateError::NoFile),
         };
-        check_identity(&identity, path)?;
-        Ok(identity)
+        Ok((identity, path.clone()))
     }
 }
 
@@ -204,17 +212,33 @@ impl Rotation {
     pub(crate) async fn reload(&self) -> Result<bool, RotateError> {
         let inner = &*self.0;
         let _change_lock = inner.changing.lock().await;
-        let location = inner.location.clone();
-        let vfs = Arc::clone(&inner.vfs);
-        let identity = inner.endpoint.executor().blocking(move || location.read(&*vfs)).await?;
+        let (identity, path) = inner.read().await?;
+        check_identity(&identity, &path)?;
         let changed = identity.to_pem() != inner.endpoint.identity().to_pem();
         if changed {
-            inner.check_successor(&identity)?;
-            inner.sign_revocations_again().await?;
-            inner.record(&identity).await?;
-            inner.activate(&identity)?;
+            inner.install(&identity).await?;
         }
         Ok(changed)
+    }
+
+    /// Spawns the task that takes renewed certificates, if somebody else manages the files.
+    pub(crate) fn follow_renewals(&self) -> Option<AbortHandle> {
+        let inner = Arc::clone(&self.0);
+        if !matches!(inner.location, IdentityLocation::UserFile(_) | IdentityLocation::External(_))
+        {
+            return None;
+        }
+        let following = async move {
+            let own = Arc::clone(&inner);
+            let checking = move || own.location.require_regular_files(&*own.vfs);
+            if let Err(error) = inner.endpoint.executor().blocking(checking).await {
+                return tracing::debug!("this node cannot look for renewals: {error}");
+            }
+            let expiry = || expiry_of(&inner.endpoint.identity());
+            let node = inner.endpoint.node_id();
+            follow_renewals(node, "this node's certificate", expiry, || inner.take_renewal()).await;
+        };
+        Some(self.0.endpoint.executor().spawn(following).abort_handle())
     }
 
     pub(crate) fn register(&self, router: &mut Builtins) {
@@ -233,6 +257,31 @@ impl Rotation {
 }
 
 impl Inner {
+    async fn read(&self) -> Result<(Identity, PathBuf), RotateError> {
+        let location = self.location.clone();
+        let vfs = Arc::clone(&self.vfs);
+        self.endpoint.executor().blocking(move || location.read(&*vfs)).await
+    }
+
+    /// Uses the certificate in the files, if it renews the current one. Returns whether it is new.
+    async fn take_renewal(&self) -> Result<bool, String> {
+        let _change_lock = self.changing.lock().await;
+        let (found, path) = self.read().await.map_err(|error| error.to_string())?;
+        let renewal = renewal_of(&self.endpoint.identity(), &found);
+        let renewal = renewal.map_err(|reason| format!("{}: {reason}", path.display()))?;
+        let Some(renewal) = renewal else { return Ok(false) };
+        self.install(&renewal).await.map_err(|error| error.to_string())?;
+        Ok(true)
+    }
+
+    /// Uses an identity that somebody else has written.
+    async fn install(&self, identity: &Identity) -> Result<(), RotateError> {
+        self.check_successor(identity)?;
+        self.sign_revocations_again().await?;
+        self.record(identity).await?;
+        Ok(self.activate(identity)?)
+    }
+
     /// Checks that this node can continue its work with `next`.
     fn check_successor(&self, next: &Identity) -> Result<(), IdentityError> {
         let own = self.endpoint.identity().peer();

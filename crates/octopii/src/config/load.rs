@@ -43,11 +43,19 @@ impl Config {
     pub fn load_with_settings(file: Option<&Path>) -> Result<(Self, Settings), ConfigError> {
         let variable = |name: &str| std::env::var_os(name);
         let Some(path) = file else { return combine("", "the environment", variable) };
-        let text = octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE)
-            .and_then(octopii_vfs::decode_text)
-            .map_err(|e| ConfigError::Read { path: path.to_owned(), reason: e.to_string() })?;
-        combine(&text, &path.display().to_string(), variable)
+        combine(&read(path)?, &path.display().to_string(), variable)
     }
+}
+
+/// Reads a file like [`Config::load`], but no variables.
+pub fn load_file_alone(path: &Path) -> Result<Config, ConfigError> {
+    Ok(combine(&read(path)?, &path.display().to_string(), |_| None)?.0)
+}
+
+fn read(path: &Path) -> Result<String, ConfigError> {
+    octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE)
+        .and_then(octopii_vfs::decode_text)
+        .map_err(|e| ConfigError::Read { path: path.to_owned(), reason: e.to_string() })
 }
 
 impl Settings {

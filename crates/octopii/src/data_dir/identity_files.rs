@@ -36,10 +36,7 @@ pub(crate) fn write_identity(
 }
 
 /// Reads an identity that an external authority has issued.
-pub(crate) fn read_external(
-    vfs: &dyn Vfs,
-    files: &ExternalIdentity,
-) -> Result<Identity, DataDirError> {
+pub fn read_external(vfs: &dyn Vfs, files: &ExternalIdentity) -> Result<Identity, DataDirError> {
     const KEY: &str = "an intact key for TLS, without a password";
     let read = |path: &Path, part, expected| {
         let missing = || io::Error::new(io::ErrorKind::NotFound, "no such file");

@@ -168,6 +168,7 @@ async fn start(
         renewals: service::renewals::Renewals::default(),
         lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::internal::TOPIC)),
         wal,
+        following_renewals: rotation.follow_renewals(),
         rotation,
         endpoint,
         runtime,

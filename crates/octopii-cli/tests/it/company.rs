@@ -1,0 +1,135 @@
+//! Nodes and commands with the certificates of a company's authority.
+
+use std::fs;
+use std::process::Stdio;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+
+use crate::{Home, Running, failed, free_addresses, succeeded};
+
+const NAMES: &str = "spiffe://example.com/octopii/{role}/{id}";
+const DAY: u64 = 24 * 3600;
+
+struct Company {
+    root: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl Company {
+    fn new() -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        let root = params.self_signed(&key).unwrap().pem();
+        Self { root, issuer: Issuer::new(params, key) }
+    }
+
+    /// Writes the certificate, the key, the roots and the settings of `subject`, such as `member/1`.
+    fn issue(&self, home: &Home, file: &str, subject: &str, seconds: u64) {
+        let mut params = CertificateParams::default();
+        let uri = format!("spiffe://example.com/octopii/{subject}");
+        params.subject_alt_names.push(SanType::URI(uri.try_into().unwrap()));
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1)
+            + UNIX_EPOCH.elapsed().unwrap()
+            + Duration::from_secs(seconds);
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+
+        let settings = format!(
+            "[external_identity]\ncertificate = '{file}.crt'\nkey = '{file}.key'\n\
+             roots = '{file}.roots'\ncluster = 'prod'\nnames = ['{NAMES}']\n"
+        );
+        for (ending, text) in [
+            ("crt", certificate.pem()),
+            ("key", key.serialize_pem()),
+            ("roots", self.root.clone()),
+            ("toml", settings),
+        ] {
+            fs::write(home.path().join(format!("{file}.{ending}")), text).unwrap();
+        }
+    }
+}
+
+/// A cluster of one node with the settings `node.toml`. It writes its log to the file `log`.
+struct Node {
+    _running: Running,
+    addr: String,
+}
+
+impl Node {
+    fn start(home: &Home) -> Self {
+        let addr = free_addresses(1)[0].to_string();
+        let script = r#"exec "$0" node --config node.toml --data-dir data --bind "$1" --member "1=$1" "$2" 2>log"#;
+        let args = ["-c", script, env!("CARGO_BIN_EXE_octopii"), &addr];
+        let running = Running::start(home.program("sh", &args).stdin(Stdio::null()));
+        Self { _running: running, addr }
+    }
+
+    fn ask(&self, home: &Home, identity: &str, words: &str) -> std::process::Output {
+        let mut args = Vec::from_iter(words.split(' '));
+        args.extend(["--node", &self.addr, "--identity", identity]);
+        home.run(&args)
+    }
+}
+
+fn wait_for_log(home: &Home, text: &str) {
+    let begun = Instant::now();
+    while let log = fs::read_to_string(home.path().join("log")).unwrap()
+        && !log.contains(text)
+    {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{text:?} is not in {log}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn an_operator_uses_a_certificate_of_the_company() {
+    let (home, company) = (Home::new(), Company::new());
+    company.issue(&home, "node", "member/1", DAY);
+    company.issue(&home, "me", "operator/100", DAY);
+    let node = Node::start(&home);
+
+    succeeded(&node.ask(&home, "me.toml", "kv put colour blue"));
+    succeeded(&node.ask(&home, "me.toml", "cluster status"));
+    succeeded(&node.ask(&home, "me.toml", "cluster backup saved"));
+    succeeded(&node.ask(&home, "me.toml", "http-token create"));
+
+    let mut command = home.command(&["kv", "get", "colour", "--node", &node.addr]);
+    for (name, value) in [
+        ("CERTIFICATE", "me.crt"),
+        ("KEY", "me.key"),
+        ("ROOTS", "me.roots"),
+        ("CLUSTER", "prod"),
+        ("NAMES", NAMES),
+    ] {
+        command.env(format!("OCTOPII_EXTERNAL_IDENTITY_{name}"), value);
+    }
+    assert_eq!(succeeded(&command.output().unwrap()).trim(), "blue");
+
+    fs::write(home.path().join("empty.toml"), "").unwrap();
+    failed(&node.ask(&home, "empty.toml", "kv get colour"), 1, "has no table [external_identity]");
+}
+
+#[test]
+fn a_node_takes_a_renewed_certificate_without_a_signal() {
+    let (home, company) = (Home::new(), Company::new());
+    company.issue(&home, "node", "member/1", 100);
+    company.issue(&home, "me", "operator/100", DAY);
+    let node = Node::start(&home);
+
+    // Only SIGHUP changes the trusted authorities.
+    let stranger = Company::new();
+    stranger.issue(&home, "node", "member/1", DAY);
+    wait_for_log(&home, "none of the trusted authorities has issued it");
+    succeeded(&node.ask(&home, "me.toml", "kv put colour blue"));
+
+    company.issue(&home, "node", "member/1", DAY);
+    fs::write(home.path().join("node.roots"), company.root.clone() + &stranger.root).unwrap();
+    wait_for_log(&home, "has been renewed");
+    succeeded(&node.ask(&home, "me.toml", "kv put colour red"));
+
+    stranger.issue(&home, "other", "operator/101", DAY);
+    fs::write(home.path().join("other.roots"), company.root.clone() + &stranger.root).unwrap();
+    assert!(!node.ask(&home, "other.toml", "kv put colour green --timeout 2s").status.success());
+}
