@@ -212,7 +212,7 @@ fn authority_is_replaced_in_a_running_cluster() {
     };
     issue("octopii-authority.pem", "old-client.pem");
     let printed = succeeded(&cluster.home.run(&["cluster", "replace-authority"]));
-    assert!(printed.contains("the operator needs the new identity"), "{printed}");
+    assert!(printed.contains("Between the first and the second round"), "{printed}");
     let steps = [
         "octopii-authority-1-announce.pem",
         "octopii-authority-2-transition.pem",
