@@ -10,7 +10,7 @@ use octopii::identity::{Identity, PeerRole};
 use octopii::network::ConnectError;
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
-use octopii::{Address, Config, IdentitySource, NodeId};
+use octopii::{Address, Config, DataDirError, IdentitySource, NodeId};
 
 use crate::exit::Failure;
 use crate::output::CommandLine;
@@ -31,13 +31,16 @@ pub(crate) fn load(file: Option<&Path>, id: Option<NodeId>) -> Result<Identity, 
 
 /// Reads a PEM file, or the certificate of a company that a file of settings names.
 pub(crate) fn read(path: &Path) -> Result<Identity, Failure> {
-    if path.extension().is_some_and(|ending| ending == "toml") {
-        let config = octopii::internal::load_file_alone(path).map_err(Failure::failed)?;
-        return read_external(config, &display_path(path));
+    let is_toml = path.extension().is_some_and(|ending| ending == "toml");
+    match octopii::identity::read_identity(&RealVfs, path) {
+        Ok(Some(identity)) => Ok(identity),
+        Ok(None) => Err(Failure::failed(format!("{}: no such file", path.display()))),
+        Err(DataDirError::WrongFile { .. }) if is_toml => {
+            let config = octopii::internal::load_file_alone(path).map_err(Failure::failed)?;
+            read_external(config, &display_path(path))
+        }
+        Err(error) => Err(Failure::failed(error)),
     }
-    octopii::identity::read_identity(&RealVfs, path)
-        .map_err(Failure::failed)?
-        .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())))
 }
 
 /// Returns whether the variables of a node's settings name the certificate of a company.

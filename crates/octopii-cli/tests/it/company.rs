@@ -112,6 +112,14 @@ fn an_operator_uses_a_certificate_of_the_company() {
 }
 
 #[test]
+fn a_pem_file_works_under_any_name() {
+    let home = Home::new();
+    succeeded(&home.run(&["cluster", "init"]));
+    fs::rename(home.path().join("octopii-operator.pem"), home.path().join("me.toml")).unwrap();
+    home.start(&["recv", "inbox", "--bind", "127.0.0.1:0", "--identity", "me.toml"]);
+}
+
+#[test]
 fn a_node_takes_a_renewed_certificate_without_a_signal() {
     let (home, company) = (Home::new(), Company::new());
     company.issue(&home, "node", "member/1", 100);
