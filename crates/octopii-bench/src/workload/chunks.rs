@@ -41,7 +41,8 @@ pub(crate) fn measure(dir: &Path, rounds: usize, chunks: u64) -> Outcome<()> {
         }
         Ok(FETCHES_PER_ROUND as f64 / begun.elapsed().as_secs_f64())
     };
-    let (mut next_path, mut next_digest) = (0, chunks / 2);
+    let mut next_path = 0;
+    let mut next_digest = chunks / 2;
     head("Fetches by digest, with fetches by path as the reference", "fetches/s");
     compare(
         format!("{chunks} chunks in one directory"),

@@ -111,17 +111,7 @@ async fn a_server_whose_streams_fail_gets_no_more_than_its_share() {
 async fn an_idempotent_stream_moves_until_its_first_response() {
     for when in FAILURES {
         let fleet = with_a_broken_server(when, Code::Unavailable).await;
-        for _ in 0..9 {
-            let options = CallOptions::new(SOON).idempotent();
-            subscribe(&fleet.client, &fleet.servers, options).await.0.unwrap();
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_broken_server_does_not_use_up_the_retries() {
-    for when in FAILURES {
-        let fleet = with_a_broken_server(when, Code::Unavailable).await;
+        // With its even share of these, the broken server would use up the retry budget.
         for _ in 0..300 {
             let options = CallOptions::new(SOON).idempotent();
             subscribe(&fleet.client, &fleet.servers, options).await.0.unwrap();

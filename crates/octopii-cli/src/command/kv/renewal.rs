@@ -32,16 +32,14 @@ async fn poll(client: Client, file: Option<PathBuf>) {
         tokio::time::sleep(PERIOD).await;
         let path = file.clone();
         // A file system that hangs must not delay the renewal of a lease.
-        let reloaded = executor
-            .blocking(move || identity::read_configured(path.as_deref()))
-            .await
-            .and_then(|found| {
-                if found.to_pem() != current {
-                    client.set_identity(&found).map_err(Failure::failed)?;
-                    current = found.to_pem();
-                }
-                Ok(())
-            });
+        let found = executor.blocking(move || identity::read_configured(path.as_deref())).await;
+        let reloaded = found.and_then(|found| {
+            if found.to_pem() != current {
+                client.set_identity(&found).map_err(Failure::failed)?;
+                current = found.to_pem();
+            }
+            Ok(())
+        });
         failures = if reloaded.is_ok() { 0 } else { failures.saturating_add(1) };
         // The first failure can be a file that is being replaced.
         if let (Err(e), 2) = (reloaded, failures) {
