@@ -202,7 +202,9 @@ impl RaftConfig {
             // A restarted leader must win an election again. It has lost its lease, and its stored
             // commit position can be too old for reads.
             enable_leader_restore: Some(false),
-            backoff: "50ms 100ms 200ms ...1s".to_owned(),
+            // `background::heartbeat` sends the heartbeats.
+            enable_tick: false,
+            backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             ..openraft::Config::default()
         };
         config.validate().map_err(|e| StartError::Config(e.to_string()))

@@ -1,36 +1,47 @@
-//! Calls into the consensus core that return an error after the core has stopped.
-//!
-//! The core stops on shutdown, on a disk error or on a panic of the state machine. The first caller
-//! that notices awaits the core's task to get the cause. If this caller is cancelled, the next one
-//! panics inside openraft (0.10.0-alpha.37, `RaftInner::get_core_stop_error`). This module converts
-//! that panic to [`Fatal::Stopped`].
+//! The consensus core, which is openraft.
 //!
 //! openraft stays replaceable. Its types appear neither in the API, nor on disk, nor on the wire.
 
-use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 
-use futures_util::FutureExt;
-use openraft::errors::Fatal;
+use octopii_transport::Executor;
+use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::TypeConfigExt;
 
 use crate::apply::adapter::RaftMachine;
 use crate::protocol::muting::{mute, polled_with};
-use crate::protocol::types::TypeConfig;
+use crate::protocol::types::{ServerMetrics, TypeConfig};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, RaftMachine>;
 
-/// Awaits a call into the core.
-pub(crate) async fn catch_core_panic<T, E>(call: impl Future<Output = Result<T, E>>) -> Result<T, E>
-where
-    E: From<Fatal<TypeConfig>>,
-{
-    let call = pin!(call);
-    let call = polled_with(mute, call);
-    AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| Err(Fatal::Stopped.into()))
+/// Awaits a call into the core, and keeps its log lines out of the application's log.
+pub(crate) async fn muted<F: Future>(call: F) -> F::Output {
+    polled_with(mute, pin!(call)).await
 }
 
 /// Stops the core and waits for its end. Idempotent.
 pub(crate) async fn shutdown(raft: &Raft) {
-    // The core has stopped, whether the call succeeds, fails or panics.
-    let _ = AssertUnwindSafe(polled_with(mute, pin!(raft.shutdown()))).catch_unwind().await;
+    // The core has stopped, whether the call succeeds or fails.
+    let _ = muted(raft.shutdown()).await;
+}
+
+/// Returns a channel that reports changes of the role, the vote and the membership. It closes when
+/// the core stops.
+///
+/// openraft's own channel also changes with every request of the leader, which would wake all the
+/// tasks that wait for an election.
+pub(crate) fn role_changes(raft: &Raft, executor: &Executor) -> ServerMetrics {
+    let without_contact = |metrics: &mut ServerMetrics| RaftServerMetrics {
+        last_leader_contact: None,
+        ..metrics.borrow_and_update().clone()
+    };
+    let mut metrics = raft.server_metrics();
+    let (sender, changes) = TypeConfig::watch_channel(without_contact(&mut metrics));
+    executor.spawn(async move {
+        while metrics.changed().await.is_ok() {
+            sender.send_if_different(without_contact(&mut metrics));
+        }
+    });
+    changes
 }

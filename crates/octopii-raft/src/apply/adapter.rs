@@ -2,17 +2,18 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, StreamExt};
-use octopii_transport::NodeId;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
 
 use crate::apply::state::SharedMachine;
-use crate::protocol::member::Member;
+use crate::log::store::LogStore;
 use crate::protocol::muting::mute;
-use crate::protocol::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::protocol::types::{
+    LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig,
+};
 use crate::snapshot::store::SnapshotData;
 
 /// Maximum number of entries that are applied in one step.
@@ -25,6 +26,41 @@ const MAX_UNSAVED: u64 = 96 << 20;
 #[derive(Clone)]
 pub(crate) struct RaftMachine {
     pub(crate) shared: Arc<SharedMachine>,
+    pub(crate) log: LogStore,
+    pub(crate) stop_reason: Arc<OnceLock<String>>,
+}
+
+impl RaftMachine {
+    async fn apply_step(
+        &self,
+        step: Vec<io::Result<EntryResponder<TypeConfig>>>,
+    ) -> io::Result<()> {
+        let mut entries = Vec::with_capacity(step.len());
+        for item in step {
+            let (entry, responder) = item?;
+            entries.push((self.log.resolve(entry).await?, responder));
+        }
+
+        let is_slow = entries.iter().any(|(entry, _)| self.shared.is_slow(entry));
+        let applying = self.shared.run_step(is_slow, |shared| {
+            for (entry, responder) in entries {
+                let outcomes = shared.apply(&entry)?;
+                if let Some(responder) = responder {
+                    // openraft warns if the proposer no longer waits.
+                    let _muted = mute();
+                    responder.send(outcomes);
+                }
+            }
+            io::Result::Ok(())
+        });
+        applying.await?;
+
+        if self.shared.applied().borrow().unsaved_bytes > MAX_UNSAVED {
+            let shared = Arc::clone(&self.shared);
+            self.shared.executor.blocking(move || shared.write_snapshot(false)).await?;
+        }
+        Ok(())
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for RaftMachine {
@@ -42,23 +78,10 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
     {
         let mut steps = entries.ready_chunks(STEP);
         while let Some(step) = steps.next().await {
-            let is_slow = step.iter().flatten().any(|(entry, _)| self.shared.is_slow(entry));
-            let applying = self.shared.run_step(is_slow, |shared| {
-                for item in step {
-                    let (entry, responder) = item?;
-                    let outcomes = shared.apply(&entry)?;
-                    if let Some(responder) = responder {
-                        // openraft warns if the proposer no longer waits.
-                        let _muted = mute();
-                        responder.send(outcomes);
-                    }
-                }
-                io::Result::Ok(())
-            });
-            applying.await?;
-            if self.shared.applied().borrow().unsaved_bytes > MAX_UNSAVED {
-                let shared = Arc::clone(&self.shared);
-                self.shared.executor.blocking(move || shared.write_snapshot(false)).await?;
+            if let Err(error) = self.apply_step(step).await {
+                // The core can notice the end of the state machine before it gets this error.
+                self.stop_reason.get_or_init(|| error.to_string());
+                return Err(error);
             }
         }
         Ok(())
@@ -87,7 +110,7 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> io::Result<Option<Snapshot<LeaderId, NodeId, Member, SnapshotData>>> {
+    ) -> io::Result<Option<Snapshot<LeaderId, Membership, SnapshotData>>> {
         Ok(self.shared.current_snapshot().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
@@ -95,9 +118,7 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
 impl RaftSnapshotBuilder<TypeConfig> for RaftMachine {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(
-        &mut self,
-    ) -> io::Result<Snapshot<LeaderId, NodeId, Member, SnapshotData>> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, Membership, SnapshotData>> {
         let shared = Arc::clone(&self.shared);
         if !std::mem::take(&mut self.shared.growth().is_unreported) {
             self.shared.executor.blocking(move || shared.write_snapshot(true)).await?;
@@ -130,7 +151,12 @@ mod tests {
         pub(crate) fn for_tests(store: SnapshotStore) -> Self {
             let executor = octopii_transport::Executor::new(tokio::runtime::Handle::current());
             let machine = Box::new(crate::testing::InMemory::new(crate::KvStore));
+            let vfs = octopii_vfs::sim::SimDisk::new(0).vfs();
+            let options = octopii_wal::Options { vfs, ..octopii_wal::Options::default() };
+            let wal = octopii_wal::WriteAheadLog::open("/wal", options).unwrap();
             Self {
+                log: LogStore::open(executor.clone(), wal).unwrap(),
+                stop_reason: Arc::default(),
                 shared: SharedMachine::new(
                     executor,
                     store,

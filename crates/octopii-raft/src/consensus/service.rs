@@ -10,7 +10,7 @@ use bytes::Bytes;
 use octopii_rpc::{Bincode, Code, Codec, Context, Router, Status};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest};
+use openraft::raft::{AppendError, TransferLeaderError, TransferLeaderRequest};
 use openraft::{Snapshot, raft};
 use serde_bytes::ByteBuf;
 
@@ -20,16 +20,16 @@ use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::Timers;
 use crate::consensus::survey::{self, MemberView};
-use crate::core::catch_core_panic;
+use crate::core::muted;
 use crate::log::store::LogStore;
 use crate::network::append_order::AppendOrder;
 use crate::network::local_node::{LocalNode, refused};
-use crate::network::member_client::Network;
+use crate::network::member_client::{Network, last_log_id};
 use crate::network::message::{
     self, Append, AppendReply, Hello, LeaderReply, MembershipReply, Proposed, Request,
 };
 use crate::network::removal::Removal;
-use crate::protocol::types::TypeConfig;
+use crate::protocol::types::{TypeConfig, Vote};
 use crate::protocol::wire::{self, WireVote};
 use crate::released_text::cause;
 use crate::snapshot::received::ReceivedSnapshots;
@@ -130,7 +130,8 @@ impl Service {
         if !self.machine.can_store(&request.entries).await {
             return Err(Status::new(Code::Unavailable, "the disk has no space for these entries"));
         }
-        let mut appended = pin!(catch_core_panic(self.local.raft.append_entries(request)));
+        let last = last_log_id(&request);
+        let mut appended = pin!(muted(self.local.raft.append_entries(request)));
         // The first poll passes the entries to the core, which preserves their order from then on.
         // The response follows when the entries are durable. The next request must not wait for
         // that.
@@ -141,10 +142,10 @@ impl Service {
             Poll::Pending => appended.await,
         };
         let reply = match answer.map_err(stopped)? {
-            AppendEntriesResponse::Success => AppendReply::Success,
-            AppendEntriesResponse::PartialSuccess(id) => AppendReply::Partial(id.map(Into::into)),
-            AppendEntriesResponse::Conflict => AppendReply::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
+            Ok(accepted) if accepted == last => AppendReply::Success,
+            Ok(accepted) => AppendReply::Partial(accepted.map(Into::into)),
+            Err(AppendError::Conflict { .. }) => AppendReply::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(vote.into()),
         };
         if !matches!(reply, AppendReply::HigherVote(_)) {
             self.removal.record_leader_request(commit);
@@ -158,7 +159,7 @@ impl Service {
         request: message::VoteRequest,
     ) -> Response<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
-        vote_reply(catch_core_panic(self.local.raft.vote(request)).await)
+        vote_reply(muted(self.local.raft.vote(request)).await)
     }
 
     async fn pre_vote(
@@ -167,7 +168,7 @@ impl Service {
         request: message::VoteRequest,
     ) -> Response<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
-        vote_reply(catch_core_panic(self.local.raft.pre_vote(request)).await)
+        vote_reply(muted(self.local.raft.pre_vote(request)).await)
     }
 
     fn checked_vote(
@@ -176,10 +177,16 @@ impl Service {
         request: message::VoteRequest,
     ) -> Response<raft::VoteRequest<TypeConfig>> {
         self.local.check_vote(context, &request.vote)?;
+        // The core ignores the lease of its leader only for that leader's successor. The request
+        // does not name the leader, but a successor campaigns in the next term.
+        let is_successor_of = |own: &Vote| {
+            let is_next_term = request.vote.leader.term.checked_sub(1) == Some(own.leader_id.term);
+            request.leadership_transfer && own.committed && is_next_term
+        };
         Ok(raft::VoteRequest {
             vote: request.vote.into(),
             last_log_id: request.last.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer_from: self.log.vote().filter(is_successor_of),
         })
     }
 
@@ -194,26 +201,21 @@ impl Service {
             request.to,
             request.last.map(Into::into),
         );
-        Ok(
-            match catch_core_panic(self.local.raft.handle_transfer_leader(request))
-                .await
-                .map_err(fatal)?
-            {
-                Ok(()) => message::TransferReply::Accepted,
-                Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                    message::TransferReply::VoteChanged {
-                        expected: expected.into(),
-                        actual: actual.into(),
-                    }
+        Ok(match muted(self.local.raft.handle_transfer_leader(request)).await.map_err(fatal)? {
+            Ok(()) => message::TransferReply::Accepted,
+            Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+                message::TransferReply::VoteChanged {
+                    expected: expected.into(),
+                    actual: actual.into(),
                 }
-                Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                    message::TransferReply::LogNotFlushed {
-                        expected: expected.map(Into::into),
-                        actual: actual.map(Into::into),
-                    }
+            }
+            Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+                message::TransferReply::LogNotFlushed {
+                    expected: expected.map(Into::into),
+                    actual: actual.map(Into::into),
                 }
-            },
-        )
+            }
+        })
     }
 
     async fn leader_gone(
@@ -250,10 +252,7 @@ impl Service {
             Ok(snapshot) if segment.is_last => {
                 let installing =
                     self.local.raft.install_full_snapshot(vote.into(), Snapshot { meta, snapshot });
-                catch_core_panic(installing)
-                    .await
-                    .map(|installed| installed.vote.into())
-                    .map_err(fatal)
+                muted(installing).await.map(|installed| installed.vote.into()).map_err(fatal)
             }
             Ok(_) => Ok(vote),
             Err(error) => {

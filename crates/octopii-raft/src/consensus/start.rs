@@ -14,7 +14,6 @@ use futures_util::future::BoxFuture;
 use octopii_rpc::{Client, Server, ServerOptions};
 use octopii_transport::StreamKind;
 use octopii_wal::Durability;
-use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -38,7 +37,7 @@ use crate::consensus::service::Service;
 use crate::consensus::start::earlier_cluster::stop_second_cluster;
 use crate::consensus::start::open::Storage;
 use crate::consensus::start::recovery::SnapshotRecovery;
-use crate::core::{Raft, catch_core_panic, shutdown};
+use crate::core::{Raft, muted, role_changes, shutdown};
 use crate::error::{SnapshotError, StartError};
 use crate::log::incarnation::ensure_incarnation;
 use crate::log::new_cluster;
@@ -47,9 +46,7 @@ use crate::network::append_order::AppendOrder;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::removal::Removal;
-use crate::protocol::muting::{mute, polled_with};
 use crate::protocol::proposal::Proposer;
-use crate::protocol::types::TypeConfig;
 use crate::released_text;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
@@ -119,17 +116,18 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         snapshot_damaged_at: Arc::default(),
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
+    let stop_reason = Arc::default();
     let raft = Raft::new(
         node_id,
         library_config,
         network.clone(),
         log.clone(),
-        RaftMachine { shared: machine },
+        RaftMachine { shared: machine, log: log.clone(), stop_reason: Arc::clone(&stop_reason) },
     );
-    let raft = polled_with(mute, Box::pin(raft)).await.map_err(invalid_state)?;
+    let raft = muted(Box::pin(raft)).await.map_err(invalid_state)?;
     // openraft publishes the state on disk before it answers its first request. Until then the
     // membership looks empty, and this node could not check the senders of requests.
-    catch_core_panic(raft.with_raft_state(|_| ())).await.map_err(invalid_state)?;
+    muted(raft.with_raft_state(|_| ())).await.map_err(invalid_state)?;
     network.metrics.get_or_init(|| raft.server_metrics());
     network.data_metrics.get_or_init(|| raft.data_metrics());
     if let Some(last) = old_log_end {
@@ -137,8 +135,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         new_cluster::end(&wal).await?;
     }
     let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);
-    let local =
-        LocalNode { node_id, incarnation, raft, earlier_member, stop_reason: Arc::default() };
+    let changes = role_changes(&raft, &executor);
+    let local = LocalNode { node_id, incarnation, raft, changes, earlier_member, stop_reason };
     // Only now is it certain that this program can read the state.
     let recorded = machine_record::update(&network.machine, is_blank).await;
     if let Some(error) = local.second_cluster().or(recorded.err()) {
@@ -321,7 +319,7 @@ fn background_tasks(
     let LeaderClient { operations, network, removal, .. } = leader;
     let local = &operations.local;
     let mut tasks: Vec<BoxFuture<'static, ()>> = vec![
-        Box::pin(heartbeat::run(operations.clone(), Arc::clone(removal))),
+        Box::pin(heartbeat::run(operations.clone())),
         Box::pin(dead_leader.run(Arc::clone(removal))),
         Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(removal))),
         Box::pin(events::run(local.clone(), network.clone(), Arc::clone(removal))),
@@ -344,7 +342,6 @@ fn background_tasks(
     tasks
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
-fn invalid_state(error: Fatal<TypeConfig>) -> StartError {
+fn invalid_state(error: impl std::fmt::Display) -> StartError {
     StartError::InvalidState(released_text::cause(&error))
 }

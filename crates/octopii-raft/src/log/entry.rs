@@ -101,6 +101,17 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
     Ok(Entry { log_id: LogId { leader_id, index }, payload })
 }
 
+/// Returns an entry without content that stands for the entry `log_id`. No stored entry looks like
+/// it, and a member that tried to apply it would stop.
+pub(crate) fn placeholder(log_id: LogId) -> Entry {
+    let nothing = Commands::Newer { kind: BLANK, content: Bytes::new() };
+    Entry { log_id, payload: EntryPayload::Normal(nothing) }
+}
+
+pub(crate) fn is_placeholder(entry: &Entry) -> bool {
+    matches!(entry.payload, EntryPayload::Normal(Commands::Newer { kind: BLANK, .. }))
+}
+
 fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
@@ -115,7 +126,7 @@ mod tests {
     use crate::protocol::types::Membership;
     use crate::protocol::version::Upgrade;
 
-    fn round_trip(payload: EntryPayload<Commands, u64, Member>) {
+    fn round_trip(payload: EntryPayload<Commands, Membership>) {
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 77 },
             payload,

@@ -21,11 +21,12 @@ use futures_util::{FutureExt, Stream, TryStreamExt, stream};
 use octopii_transport::{Executor, Histogram, NodeId};
 use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
-use openraft::{LogState, OptionalSend};
+use openraft::{EntryPayload, LogState, OptionalSend};
 use parking_lot::Mutex;
 
 use crate::log::entry;
 use crate::log::entry_cache::EntryCache;
+use crate::protocol::proposal::Command;
 use crate::protocol::types::{Entry, LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireLogId, WireVote};
 
@@ -39,6 +40,9 @@ pub(super) const EARLIER_MEMBER: &str = "earlier-member";
 
 /// Maximum size of the entries in one append request, in bytes. A larger entry is sent alone.
 const BATCH_BYTES: usize = 1 << 20;
+
+/// Maximum size of the commands in an entry that waits in memory for the state machine, in bytes.
+const MAX_READ_AHEAD: usize = 16 << 10;
 
 /// The consensus log. Clones share the same log.
 #[derive(Clone)]
@@ -150,6 +154,17 @@ impl LogStore {
         Ok(())
     }
 
+    /// Returns `entry` itself, or the stored entry if it is a placeholder.
+    pub(crate) async fn resolve(&self, entry: Entry) -> io::Result<Entry> {
+        if !entry::is_placeholder(&entry) {
+            return Ok(entry);
+        }
+        let index = entry.log_id.index;
+        let stored = self.shared.read(index, index + 1, usize::MAX).await?.pop();
+        let stored = stored.filter(|stored| stored.log_id == entry.log_id);
+        stored.ok_or_else(|| io::Error::other(format!("the log lacks the committed entry {index}")))
+    }
+
     /// Writes the commit position if the log has an older one. This shortens the next start.
     pub(crate) async fn flush_committed(&self) {
         let mut batch = self.shared.wal.batch();
@@ -239,6 +254,12 @@ fn decode(index: u64, bytes: Bytes) -> io::Result<Entry> {
     Ok(entry)
 }
 
+fn small_or_placeholder(entry: Entry) -> Entry {
+    let EntryPayload::Normal(commands) = &entry.payload else { return entry };
+    let size: usize = commands.as_slice().iter().map(Command::encoded_len).sum();
+    if size > MAX_READ_AHEAD { entry::placeholder(entry.log_id) } else { entry }
+}
+
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -262,7 +283,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.shared.read(start, end, usize::MAX).await
     }
 
-    /// Reads in steps, because a member that catches up can have gigabytes to apply.
+    /// Reads the entries that the state machine will apply. openraft keeps thousands of them in
+    /// memory, which can be gigabytes. So it gets placeholders for the large ones; see
+    /// [`LogStore::resolve`].
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -275,7 +298,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let steps = stream::try_unfold(start, move |next| async move {
             let entries = shared.read(next, end, BATCH_BYTES).await?;
             let next = entries.last().map(|last| last.log_id.index + 1);
-            io::Result::Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
+            let entries = entries.into_iter().map(|entry| Ok(small_or_placeholder(entry)));
+            io::Result::Ok(next.map(|next| (stream::iter(entries), next)))
         });
         steps.try_flatten()
     }

@@ -11,7 +11,7 @@ use crate::core::Raft;
 use crate::error::StartError;
 use crate::network::message::RequestHeader;
 use crate::protocol::member::Member;
-use crate::protocol::types::StoredMembership;
+use crate::protocol::types::{ServerMetrics, StoredMembership};
 use crate::protocol::wire::WireVote;
 
 /// This node as a member of the group.
@@ -20,10 +20,11 @@ pub(crate) struct LocalNode {
     pub(crate) node_id: NodeId,
     pub(crate) incarnation: u64,
     pub(crate) raft: Raft,
+    /// See [`role_changes`](crate::core::role_changes).
+    pub(crate) changes: ServerMetrics,
     /// A member of an earlier cluster that has called this node; see `earlier_cluster`.
     pub(crate) earlier_member: watch::Sender<Option<NodeId>>,
-    /// Reason why this node has stopped its own consensus. The core knows only that it was shut
-    /// down.
+    /// Reason why consensus has stopped, where the core may know only that it was shut down.
     pub(crate) stop_reason: Arc<OnceLock<String>>,
 }
 
@@ -44,6 +45,13 @@ impl LocalNode {
         self.raft.server_metrics().borrow_watched().state.is_leader()
     }
 
+    /// Returns a channel that reports later changes of the role, the vote and the membership.
+    pub(crate) fn role_changes(&self) -> ServerMetrics {
+        let mut changes = self.changes.clone();
+        drop(changes.borrow_and_update());
+        changes
+    }
+
     /// Waits while this node leads and is the only member.
     pub(crate) async fn wait_while_alone(&self) {
         self.wait_while(|| self.is_leader() && self.membership().nodes().count() == 1).await;
@@ -51,7 +59,7 @@ impl LocalNode {
 
     /// Waits while a condition on the role or the membership holds, and consensus runs.
     pub(crate) async fn wait_while(&self, condition: impl Fn() -> bool) {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.role_changes();
         while condition() && metrics.changed().await.is_ok() {}
     }
 

@@ -18,8 +18,8 @@ use openraft::errors::{
 };
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use tokio::sync::{Notify, watch};
@@ -32,7 +32,9 @@ use crate::network::message::{self, Append, AppendPosition, AppendReply, Request
 use crate::network::snapshot_pause::SnapshotPause;
 use crate::protocol::member::Member;
 use crate::protocol::muting::{polled_with, unmute};
-use crate::protocol::types::{DataMetrics, LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
+use crate::protocol::types::{
+    DataMetrics, LeaderId, LogId, Membership, ServerMetrics, TypeConfig, Vote,
+};
 use crate::protocol::wire;
 use crate::snapshot::store::SnapshotData;
 
@@ -109,16 +111,24 @@ impl MemberClient {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         position: Option<(AppendPosition, &MemberInstance)>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        option: &RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if !request.entries.is_empty() && self.network.holds_back(self.target, &request.entries) {
             return Err(no_room());
         }
+        let previous = request.prev_log_id;
+        let last = last_log_id(&request);
         let header = self.network.header(self.target, &self.member);
         let body =
             Append { header, position: position.map(|(position, _)| position), request }.encode();
-        // With a fixed limit, large requests would never arrive over a slow link.
-        let deadline = self.network.config.append_timeout
-            + Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
+        let deadline = if self.is_ordered {
+            // With a fixed limit, large requests would never arrive over a slow link.
+            let transmission = Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
+            self.network.config.append_timeout + transmission
+        } else {
+            // openraft sends the next heartbeat only after this one has ended.
+            option.hard_ttl()
+        };
         let end = Instant::now() + deadline;
         let failed = |status: Status| self.to_rpc_error(RPCTypes::AppendEntries, &status, deadline);
         let connection =
@@ -134,10 +144,14 @@ impl MemberClient {
         let reply: AppendReply =
             wire::decode(&reply).map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
         Ok(match reply {
-            AppendReply::Success => AppendEntriesResponse::Success,
-            AppendReply::Partial(id) => AppendEntriesResponse::PartialSuccess(id.map(Into::into)),
-            AppendReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+            AppendReply::Success => Ok(last),
+            AppendReply::Partial(accepted) => Ok(accepted.map(Into::into)),
+            AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+            AppendReply::Conflict => {
+                let invalid = "the member reported a conflict before the first entry";
+                let log_id = previous.ok_or_else(|| NetworkError::from_string(invalid))?;
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
         })
     }
 
@@ -150,7 +164,7 @@ impl MemberClient {
         let body = message::VoteRequest {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         };
         let reply: message::VoteReply = self
             .network
@@ -259,19 +273,19 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.append(request, None).await
+        option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        self.append(request, None, &option).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
             RPCError<TypeConfig>,
         >,
     >
@@ -287,32 +301,22 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 let sequence = (request.vote.leader_id.term, sequence);
                 let position = client.is_ordered.then_some(AppendPosition { sequence, number });
                 number += 1;
-                let previous = request.prev_log_id;
-                let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+                let last = last_log_id(&request);
+                let option = option.clone();
                 let instance = Arc::clone(&instance);
                 async move {
                     let position = position.map(|position| (position, &*instance));
-                    client.append(request, position).await.map(|answer| (answer, previous, last))
+                    (client.append(request, position, &option).await, last)
                 }
             })
             .buffered(if self.is_ordered { MAX_CONCURRENT_APPENDS } else { 1 });
         let results = stream::unfold(Some(Box::pin(answers)), |answers| async move {
             let mut answers = answers?;
-            Some(match answers.next().await? {
-                Err(e) => (Err(e), None),
-                Ok((answer, previous, last)) => {
-                    let whole = match &answer {
-                        AppendEntriesResponse::Success => true,
-                        AppendEntriesResponse::PartialSuccess(accepted) => *accepted == last,
-                        AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {
-                            false
-                        }
-                    };
-                    // After an incomplete response, the later requests do not match the member's
-                    // log. The end of the stream makes the leader start again.
-                    (stream_result(answer, previous, last), whole.then_some(answers))
-                }
-            })
+            let (answer, last) = answers.next().await?;
+            // After an incomplete response, the later requests do not match the member's log. The
+            // end of the stream makes the leader start again.
+            let is_complete = matches!(answer, Ok(Ok(accepted)) if accepted == last);
+            Some((answer, is_complete.then_some(answers)))
         });
         async move { Ok(results.boxed()) }.boxed()
     }
@@ -336,7 +340,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, NodeId, Member, SnapshotData>,
+        snapshot: Snapshot<LeaderId, Membership, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -419,16 +423,7 @@ fn no_room() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the member has no room"))
 }
 
-/// Converts a response for openraft. A conflict before the first entry is an error of the member
-/// and must not stop this node.
-fn stream_result(
-    answer: AppendEntriesResponse<TypeConfig>,
-    previous: Option<LogId>,
-    last: Option<LogId>,
-) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
-    if answer.is_conflict() && previous.is_none() {
-        let invalid = "the member reported a conflict before the first entry";
-        return Err(RPCError::Network(NetworkError::from_string(invalid)));
-    }
-    Ok(answer.into_stream_result(previous, last))
+/// Returns the last entry that a member has after it has accepted all of `request`.
+pub(crate) fn last_log_id(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }

@@ -18,7 +18,7 @@ use crate::apply::room::SHORT;
 use crate::network::member_client::Network;
 use crate::network::message;
 use crate::protocol::member::Member;
-use crate::protocol::types::LeaderId;
+use crate::protocol::types::{LeaderId, Membership};
 use crate::protocol::wire::WireVote;
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::segment::Segment;
@@ -39,7 +39,7 @@ impl Network {
         to: NodeId,
         member: &Member,
         vote: WireVote,
-        Snapshot { meta, snapshot }: Snapshot<LeaderId, NodeId, Member, SnapshotData>,
+        Snapshot { meta, snapshot }: Snapshot<LeaderId, Membership, SnapshotData>,
     ) -> Result<WireVote, Status> {
         let timeout = self.config.snapshot_timeout;
         let addr = self.connect(to, member, Instant::now() + timeout).await?.remote_addr();

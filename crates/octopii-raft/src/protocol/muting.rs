@@ -11,7 +11,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use openraft_rt::AsyncRuntime;
+use openraft::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use tracing::Level;
 use tracing::callsite::{DefaultCallsite, rebuild_interest_cache};

@@ -7,7 +7,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
-use crate::core::{Raft, catch_core_panic};
+use crate::core::{Raft, muted};
 use crate::network::member_client::Network;
 use crate::protocol::types::TypeConfig;
 
@@ -23,7 +23,7 @@ const SHORT_KEEP: u64 = 16 << 20;
 /// Runs until it is cancelled, or a request finds consensus stopped.
 pub(crate) async fn run(raft: Raft, network: Network) {
     let mut applied = network.machine.applied();
-    while let Ok(has_work) = catch_core_panic(compact(&raft, &network)).await {
+    while let Ok(has_work) = muted(compact(&raft, &network)).await {
         if !has_work {
             tokio::select! {
                 biased;

@@ -23,7 +23,7 @@ use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use crate::core::catch_core_panic;
+use crate::core::muted;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::message::{self, LeaderGoneReply, MembershipReply};
@@ -143,8 +143,7 @@ impl DeadLeader {
                 // The core ignores this if its vote has changed. The status reports a core that has
                 // stopped.
                 let succession = TransferLeaderRequest::new(vote, self.local.node_id, None);
-                let started =
-                    catch_core_panic(self.local.raft.handle_transfer_leader(succession)).await;
+                let started = muted(self.local.raft.handle_transfer_leader(succession)).await;
                 tracing::debug!(
                     ?started,
                     "the process of the leader has ended, so this node starts an election"

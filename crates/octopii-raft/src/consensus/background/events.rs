@@ -31,7 +31,7 @@ const CAUGHT_UP: u64 = 100;
 
 /// Runs until consensus stops.
 pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
-    let mut changes = local.raft.server_metrics();
+    let mut changes = local.role_changes();
     let mut observer = Observer {
         network: &network,
         was_member: local.member(local.node_id).is_some(),
@@ -63,8 +63,12 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         }
     }
     let state = local.raft.metrics().borrow_watched().running_state.clone();
-    if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
-        tracing::error!(target: "octopii::node", node = local.node_id, "consensus has stopped: {}", released_text::cause(&error));
+    let cause = match state {
+        Ok(()) | Err(Fatal::Stopped) => local.stop_reason.get().cloned(),
+        Err(error) => Some(released_text::cause(&error)),
+    };
+    if let Some(cause) = cause {
+        tracing::error!(target: "octopii::node", node = local.node_id, "consensus has stopped: {cause}");
     }
 }
 

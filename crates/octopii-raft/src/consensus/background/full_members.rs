@@ -10,7 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
-use crate::core::catch_core_panic;
+use crate::core::muted;
 
 /// Pause between two checks. The members have reported to a new leader by then.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -109,6 +109,6 @@ async fn replace_log(leader: &LeaderOperations, next: u64, limit: u64) -> io::Re
     let is_known =
         waiting.metrics(|now| now.snapshot.is_some_and(|id| id.index >= next), "a snapshot");
     is_known.await.map_err(io::Error::other)?;
-    catch_core_panic(raft.trigger().purge_log(next)).await.map_err(io::Error::other)?;
+    muted(raft.trigger().purge_log(next)).await.map_err(io::Error::other)?;
     Ok(true)
 }

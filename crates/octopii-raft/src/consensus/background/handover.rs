@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
-use crate::core::catch_core_panic;
+use crate::core::muted;
 use crate::network::message;
 use crate::protocol::types::is_majority;
 use crate::protocol::wire::WireVote;
@@ -63,7 +63,7 @@ async fn hand_over(
     });
     let asking = Some(Vec::from_iter(asking)).filter(|asking| !asking.is_empty())?;
     let ((to, connection), _) = select_ok(asking).await.ok()?;
-    catch_core_panic(local.raft.trigger().transfer_leader(to)).await.ok()?;
+    muted(local.raft.trigger().transfer_leader(to)).await.ok()?;
     tokio::select! {
         biased;
         // The successor may need the latest entries and the vote of this node.

@@ -66,7 +66,7 @@ impl LeaderClient {
         // The request may have waited in a queue, and that time counts too.
         let start =
             deadline.checked_sub(self.network.config.request_timeout).unwrap_or_else(Instant::now);
-        let mut leaders = LeaderWatch { metrics: self.operations.local.raft.server_metrics() };
+        let mut leaders = LeaderWatch { metrics: self.operations.local.role_changes() };
         let mut failures = 0_u32;
         let mut asked = None;
         let mut last: Option<String> = None;

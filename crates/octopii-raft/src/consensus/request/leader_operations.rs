@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{MAX_LAG, check_majority};
-use crate::core::catch_core_panic;
+use crate::core::muted;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
@@ -53,7 +53,7 @@ pub(crate) struct LeaderOperations {
 impl LeaderOperations {
     /// Commits and applies one entry.
     pub(super) async fn write(&self, commands: Commands) -> Attempt<Vec<Outcome>> {
-        match catch_core_panic(self.local.raft.client_write(commands)).await {
+        match muted(self.local.raft.client_write(commands)).await {
             Ok(response) => Attempt::Done(response.data),
             Err(error) => from_write_error(error),
         }
@@ -63,7 +63,7 @@ impl LeaderOperations {
     pub(crate) async fn write_in_term(&self, leader: LeaderId, commands: Commands) -> Attempt<()> {
         let (responder, applied) = ProgressResponder::complete_only();
         let writing = self.local.raft.write(commands).with_leader(leader).responder(responder);
-        if let Err(error) = catch_core_panic(writing.into_future()).await {
+        if let Err(error) = muted(writing.into_future()).await {
             return Attempt::Stopped(cause(&error));
         }
         match applied.await {
@@ -207,7 +207,7 @@ impl LeaderOperations {
             Attempt::Done(()) => {}
             refused => return refused,
         }
-        match catch_core_panic(self.local.raft.add_learner(id, member, false)).await {
+        match muted(self.local.raft.add_learner(id, member, false)).await {
             Ok(_) => Attempt::Done(()),
             Err(error) => from_write_error(error),
         }
@@ -426,7 +426,7 @@ impl LeaderOperations {
 
     /// Commits a change. The caller holds `change_lock`.
     async fn commit_change(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Attempt<()> {
-        match catch_core_panic(self.local.raft.change_membership(change, retain)).await {
+        match muted(self.local.raft.change_membership(change, retain)).await {
             Ok(_) => Attempt::Done(()),
             Err(error) => from_write_error(error),
         }
@@ -448,7 +448,7 @@ impl LeaderOperations {
     /// A change of voters writes a joint membership first, then the new one. While the joint
     /// membership is in effect, every commit also needs a majority of the old voters.
     pub(crate) async fn complete_changes(self) {
-        let mut metrics = self.local.raft.server_metrics();
+        let mut metrics = self.local.role_changes();
         loop {
             let is_incomplete = {
                 let metrics = metrics.borrow_and_update();
@@ -467,8 +467,7 @@ impl LeaderOperations {
             }
             // A change without new voters replaces the joint membership by the new one.
             let no_voters = ChangeMembers::<u64, Member>::AddVoterIds(BTreeSet::new());
-            let completed =
-                catch_core_panic(self.local.raft.change_membership(no_voters, false)).await;
+            let completed = muted(self.local.raft.change_membership(no_voters, false)).await;
             drop(changing);
             match completed {
                 Ok(_) => tracing::info!("completed an interrupted membership change"),
@@ -494,7 +493,7 @@ impl LeaderOperations {
         if !self.local.raft.is_leader() {
             return Attempt::NotLeader;
         }
-        if let Err(error) = catch_core_panic(self.local.raft.trigger().transfer_leader(to)).await {
+        if let Err(error) = muted(self.local.raft.trigger().transfer_leader(to)).await {
             return Attempt::Stopped(cause(&error));
         }
         Attempt::Done(())

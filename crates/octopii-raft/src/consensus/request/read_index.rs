@@ -16,7 +16,7 @@ use octopii_transport::NodeId;
 use parking_lot::Mutex;
 
 use crate::consensus::request::leader_operations::Attempt;
-use crate::core::catch_core_panic;
+use crate::core::muted;
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
@@ -57,7 +57,7 @@ impl ReadIndex {
                 .is_leader()
                 .then(|| (state.vote_ref().leader_id, committed, membership))
         });
-        let (leader, committed, membership) = match catch_core_panic(state).await {
+        let (leader, committed, membership) = match muted(state).await {
             Ok(Some(state)) => state,
             Ok(None) => return Attempt::NotLeader,
             Err(error) => return Attempt::Stopped(cause(&error)),

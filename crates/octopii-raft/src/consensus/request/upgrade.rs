@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 impl LeaderOperations {
     /// Runs until the cluster uses the newest version of this program, or consensus stops.
     pub(crate) async fn upgrade_when_possible(self) {
-        let mut metrics = self.local.raft.server_metrics();
+        let mut metrics = self.local.role_changes();
         let machine = &self.network.machine;
         let newest = machine.typed.as_ref().map_or(&[][..], |typed| typed.newest());
         let mut logged = None;

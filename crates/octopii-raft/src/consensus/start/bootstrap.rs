@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::consensus::request::leader_operations::{Attempt, HelloError, LeaderOperations};
-use crate::core::catch_core_panic;
+use crate::core::muted;
 use crate::error::{BootstrapError, SHUT_DOWN, UnreachableMember};
 use crate::log::store::LogStore;
 use crate::network::message::{HELLO_TIMEOUT, Hello};
@@ -71,7 +71,7 @@ pub(crate) async fn bootstrap(
                 false => BootstrapError::Unreachable { waited, missing },
             });
         }
-        let mut metrics = node.local.raft.server_metrics();
+        let mut metrics = node.local.role_changes();
         let pause = deadline.min(Instant::now() + PAUSE);
         if let Ok(Err(_)) = timeout_at(pause, metrics.changed()).await {
             return Err(BootstrapError::Stopped(SHUT_DOWN.to_owned()));
@@ -155,7 +155,7 @@ async fn initialize(
         // The next round asks a silent member again.
         _ => return Ok(()),
     }
-    match catch_core_panic(node.local.raft.initialize(members)).await {
+    match muted(node.local.raft.initialize(members)).await {
         // `NotAllowed`: this node has already received the first membership from another member.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(error) => Err(BootstrapError::Stopped(error.to_string())),

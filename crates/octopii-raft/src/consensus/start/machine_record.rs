@@ -145,8 +145,7 @@ async fn stop(node: &LeaderOperations, other: MachineKind) {
     let reason = format!(
         "most voters run a {other}, but this node runs a {own}. If its program is wrong, {remedy}"
     );
-    let reason = node.local.stop_reason.get_or_init(|| reason);
-    tracing::error!("{reason}");
+    node.local.stop_reason.get_or_init(|| reason);
     crate::core::shutdown(&node.local.raft).await;
 }
 
