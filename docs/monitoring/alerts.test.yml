@@ -42,6 +42,10 @@ tests:
       - { series: 'octopii_store_refuses_writes{instance="healthy"}', values: 0x40 }
       - { series: 'octopii_member_revoked{member="2"}', values: 1x40 }
       - { series: 'octopii_member_revoked{member="3"}', values: 0x40 }
+      - { series: 'octopii_member_refused{member="2"}', values: 1x40 }
+      - { series: 'octopii_member_refused{member="3"}', values: 0x40 }
+      - { series: 'octopii_sync_stall_seconds{instance="sick"}', values: 0+60x40 }
+      - { series: 'octopii_sync_stall_seconds{instance="healthy"}', values: 0.2x40 }
       - { series: 'octopii_http_tokens_expiring{job="octopii-sick"}', values: 2x40 }
       - { series: 'octopii_http_tokens_expiring{job="octopii-healthy"}', values: 0x40 }
       - { series: 'octopii_certificates_expiring{job="octopii-sick"}', values: 1x40 }
@@ -76,6 +80,8 @@ tests:
           - { labels: '{alertname="OctopiiStoreFull",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiWritesRefused",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiMemberRevoked"}', value: 1 }
+          - { labels: '{alertname="OctopiiCertificateRefused"}', value: 1 }
+          - { labels: '{alertname="OctopiiDiskHangs",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiTokensExpire"}', value: 1 }
           - { labels: '{alertname="OctopiiCertificatesExpire"}', value: 1 }
           - { labels: '{alertname="OctopiiDiskLow",instance="sick"}', value: 1 }

@@ -10,7 +10,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The cluster {{ $labels.job }} has no quorum, so reads and writes fail."
-          description: "Run `octopii cluster status`, and start the voters that do not answer."
+          description: "Run `octopii cluster status`, which names the cause."
 
       - alert: OctopiiNodeDown
         expr: up{job=~"octopii.*"} == 0
@@ -67,6 +67,14 @@ groups:
           summary: "The member {{ $labels.member }} of {{ $labels.job }} is revoked, so it cannot take part."
           description: "Use `octopii cluster replace` or `octopii cluster remove`."
 
+      - alert: OctopiiCertificateRefused
+        expr: max by (job, member) (octopii_member_refused) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Members of {{ $labels.job }} cannot connect to the member {{ $labels.member }}, because a certificate is refused."
+          description: "`octopii cluster status` has the reason. Compare expiry dates, clocks and trusted authorities."
+
       - alert: OctopiiTokensExpire
         expr: max by (job) (octopii_http_tokens_expiring) > 0
         for: 30m
@@ -80,7 +88,7 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "Certificates of nodes or clients of {{ $labels.job }} expire soon."
+          summary: "Certificates of nodes, HTTP ports or clients of {{ $labels.job }} expire soon."
           description: "`octopii cluster status` names them. Issue new ones."
 
       - alert: OctopiiDiskLow
@@ -92,6 +100,14 @@ groups:
         annotations:
           summary: "The {{ $labels.directory }} directory of {{ $labels.instance }} has under 1 GiB free, or fills within 4 hours."
           description: "Free some disk space."
+
+      # A sync that never ends is missing from the histogram of the next rule.
+      - alert: OctopiiDiskHangs
+        expr: octopii_sync_stall_seconds > 10
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has completed no sync for more than 10 s."
+          description: "Writes stop if this happens on a majority of the voters. Check the disk."
 
       - alert: OctopiiSlowDisk
         expr: histogram_quantile(0.99, rate(octopii_sync_duration_seconds_bucket[5m])) > 0.5 or octopii_disk_answers == 0

@@ -3,6 +3,7 @@
 pub(crate) mod prometheus;
 mod status;
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,10 +60,17 @@ async fn live(app: State<Arc<App>>) -> (StatusCode, String) {
 }
 
 async fn ready(app: State<Arc<App>>) -> (StatusCode, String) {
-    health(app.node.check_ready(READY_TIMEOUT).await, "ready")
+    let checked = app.node.check_ready(READY_TIMEOUT).await.map_err(|reason| {
+        let mut parts = vec![reason.to_string()];
+        if matches!(reason, NotReady::NoQuorum | NotReady::ReadFailed(_)) {
+            parts.extend(app.node.causes_of_outage());
+        }
+        parts.join("; ")
+    });
+    health(checked, "ready")
 }
 
-fn health(result: Result<(), NotReady>, state: &str) -> (StatusCode, String) {
+fn health(result: Result<(), impl Display>, state: &str) -> (StatusCode, String) {
     match result {
         Ok(()) => (StatusCode::OK, format!("{state}\n")),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not {state}: {reason}\n")),

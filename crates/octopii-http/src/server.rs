@@ -152,9 +152,9 @@ impl std::fmt::Debug for HttpServer {
     }
 }
 
-/// Takes the renewals of the port's certificate, if it has one.
+/// Takes the renewals of the port's certificate, if it has one, and reports its expiry.
 async fn follow_tls(shared: Arc<Shared>) {
-    let Some(tls) = shared.tls.as_ref().filter(|tls| tls.is_renewable) else { return };
+    let Some(tls) = shared.tls.as_ref() else { return };
     let renew = || {
         let own = Arc::clone(&shared);
         shared
@@ -163,8 +163,13 @@ async fn follow_tls(shared: Arc<Shared>) {
             .executor()
             .blocking(move || own.tls.as_ref().map_or(Ok(false), Tls::take_renewal))
     };
-    let node = shared.app.node.node_id();
-    follow_renewals(node, "the certificate of HTTP", || tls.expiry(), renew).await;
+    let node = &shared.app.node;
+    let expiry = || {
+        let expiry = tls.expiry();
+        node.monitor().set_https_expiry(expiry);
+        expiry
+    };
+    follow_renewals(node.node_id(), node.monitor(), "the certificate of HTTP", expiry, renew).await;
 }
 
 /// Returns a listener that belongs to the current runtime.

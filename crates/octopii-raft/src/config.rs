@@ -46,8 +46,8 @@ pub struct RaftConfig {
     /// 350 ms.
     ///
     /// The members replace a silent leader after `max + (min … max)`, by default after 0.55 to
-    /// 0.7 s. A lower value is faster, but every disk stall longer than this value costs an
-    /// election.
+    /// 0.7 s. A lower value is faster, but every pause of the leader that is longer than this value
+    /// costs an election. Slow disks need no higher value, because an election waits for its syncs.
     pub election_timeout_max: Duration,
     /// Time limit of [`propose`](crate::Consensus::propose), [`query`](crate::Consensus::query) and
     /// membership changes. Includes the wait for a leader and a quorum. Default: 5 s.

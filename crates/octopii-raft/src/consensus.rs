@@ -3,6 +3,7 @@
 pub(crate) mod background;
 mod changes;
 pub(crate) mod formation;
+mod health;
 mod leadership;
 mod position;
 pub(crate) mod request;
@@ -33,7 +34,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::apply::room::SHORT;
 use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
@@ -51,7 +51,7 @@ use crate::protocol::proposal::{Command, ProposalId, Proposer};
 use crate::released_text::{is_normal_stop, is_shut_down};
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
-use crate::stats::{self, Stats, Troubles};
+use crate::stats;
 use crate::store::disk_machine::AnyStateMachine;
 
 /// Resources and settings for [`Consensus::start`].
@@ -197,9 +197,7 @@ impl Consensus {
     /// machine does not see it. Fails like [`propose`](Self::propose).
     #[compile_once]
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
-        // The members take a command that is settled already for a copy.
-        let id = ProposalId { client: 0, sequence: 0, settled: 1, seen: None };
-        match self.submit_unchecked(Command::new(id, Bytes::new()), false).await {
+        match self.submit_unchecked(Command::no_op(), false).await {
             Ok(_) | Err(ConsensusError::ReplyLost) => Ok(()),
             Err(error) => Err(error),
         }
@@ -395,37 +393,6 @@ impl Consensus {
             Some(reason) => Status { role: Role::Stopped, stopped: Some(reason), ..status },
             None => status,
         }
-    }
-
-    /// Returns counters, latencies and the size of the store. Sends no requests.
-    pub fn stats(&self) -> Stats {
-        let Inner { leader, machine, removal, config, log, .. } = &*self.inner;
-        let counters = &leader.network.counters;
-        let applied = *machine.applied().borrow();
-        Stats {
-            has_quorum: background::events::has_quorum(&leader.operations.local, removal, config),
-            leader_changes: counters.leader_changes.load(std::sync::atomic::Ordering::Relaxed),
-            revision: applied.revision,
-            proposals: counters.proposals.stats(),
-            queries: counters.queries.stats(),
-            syncs: log.syncs(),
-            store_bytes: machine.is_on_disk.then(|| machine.stored_bytes()),
-            store_unsaved_bytes: machine.is_on_disk.then_some(applied.unsaved_bytes),
-            store_room: machine.is_on_disk.then(|| machine.room.own().max(0).unsigned_abs()),
-        }
-    }
-
-    /// Returns the obstacles to writes that this node knows of. Sends no requests.
-    #[doc(hidden)]
-    pub fn troubles(&self) -> Troubles {
-        let Inner { leader, machine, config, node_id, .. } = &*self.inner;
-        let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
-        let silent = background::events::silent_members(&leader.operations.local, config);
-        let refusal = match leader.network.admit(0) {
-            Err(refusal) if self.inner.raft.is_leader() => Some(refusal),
-            _ => None,
-        };
-        Troubles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }
     }
 
     /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a

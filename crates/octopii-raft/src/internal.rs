@@ -6,8 +6,7 @@
 
 pub use crate::apply::room::STILL_WORKING;
 pub use crate::consensus::formation::Formation;
-pub use crate::consensus::request::working_members::MAX_LAG;
-pub use crate::consensus::survey::Survey;
+pub use crate::consensus::survey::{MAX_LAG, Survey};
 pub use crate::kv::access::message::{HttpToken, Idempotency, TokenRefusal};
 pub use crate::kv::release_requests::surviving_releases;
 pub use crate::kv::releases;
@@ -15,6 +14,7 @@ pub use crate::kv::rights::StoreCaller;
 pub use crate::kv::token_requests::staged_http_tokens;
 pub use crate::kv::watch;
 pub use crate::log::store::TOPIC;
+pub use crate::log::sync_watch::DISK_HANGS;
 pub use crate::standing::{Cut, Standing};
 pub use crate::state_machine::typed::TypedMachine;
 pub use crate::stats::Troubles;

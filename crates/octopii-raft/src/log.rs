@@ -7,3 +7,4 @@ mod entry_cache;
 pub(crate) mod incarnation;
 pub(crate) mod new_cluster;
 pub(crate) mod store;
+pub(crate) mod sync_watch;

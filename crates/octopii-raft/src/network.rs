@@ -2,6 +2,7 @@
 
 pub(crate) mod append_order;
 mod commit_notice;
+pub(crate) mod failures;
 pub(crate) mod local_node;
 pub(crate) mod member_client;
 pub(crate) mod message;

@@ -1,5 +1,5 @@
-//! Decides how many voters may fail. This is the one rule behind the status, the page and the
-//! metrics.
+//! Decides how many voters may fail or go. This is the one rule behind the status, the page, the
+//! metrics and the changes of voters.
 //!
 //! It only computes. `consensus/survey.rs` collects the facts from the members.
 
@@ -59,6 +59,47 @@ impl Standing {
         let mut others = self.sound_voters();
         others.remove(&id);
         self.surplus(&self.connected(others)).is_some()
+    }
+
+    /// Returns whether the voters take writes, and can elect a leader.
+    pub(crate) fn takes_writes(&self) -> bool {
+        self.surplus(&self.connected(self.sound_voters())).is_some()
+    }
+
+    /// Returns the condition that the same members would have with other `voters`.
+    pub(crate) fn with_voters(&self, voters: &BTreeSet<NodeId>) -> Self {
+        Self { voters: vec![voters.clone()], ..self.clone() }
+    }
+
+    /// Returns whether a change to `voters` keeps the quorum, and the writes if they work now.
+    pub(crate) fn allows_change(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let mut after = self.with_voters(voters);
+        if !self.takes_writes() {
+            // Such members keep the quorum, and the operator must be able to remove them one by
+            // one.
+            after.full.clear();
+            after.damaged.clear();
+        }
+        after.takes_writes()
+    }
+
+    /// Returns in a few words why members that run do not count, the most urgent reason first.
+    pub fn ailments(&self) -> Vec<String> {
+        let mut ailments = Vec::new();
+        for (ids, ailment) in [
+            (&self.damaged, "has a damaged store"),
+            (&self.full, "has a full disk"),
+            (&self.behind, "is behind"),
+        ] {
+            ailments.extend(ids.iter().map(|id| format!("node {id} {ailment}")));
+        }
+        for Cut { from, to } in &self.cuts {
+            ailments.push(format!("node {from} does not reach node {to}"));
+        }
+        for id in &self.unchecked {
+            ailments.push(format!("node {id} has not reported its links"));
+        }
+        ailments
     }
 
     /// Returns the voters that run.
@@ -162,6 +203,22 @@ mod tests {
         assert_eq!(with_cuts(2, &[[1, 2], [2, 1]]).may_fail(), None);
         assert_eq!(Standing { running: [1, 4].into(), ..healthy(3) }.may_fail(), None);
         assert_eq!(Standing::default().may_fail(), None);
+    }
+
+    #[test]
+    fn a_removal_keeps_the_quorum_and_the_writes_that_work() {
+        let may_go = |standing: &Standing| {
+            [[2, 3], [1, 3], [1, 2]].map(|rest| standing.allows_change(&rest.into()))
+        };
+        assert_eq!(may_go(&healthy(3)), [true; 3]);
+        assert_eq!(may_go(&with_cuts(3, &[[2, 3]])), [false, true, true]);
+        assert_eq!(may_go(&Standing { behind: [3].into(), ..healthy(3) }), [false, false, true]);
+        assert_eq!(may_go(&Standing { full: [3].into(), ..healthy(3) }), [false, false, true]);
+        assert_eq!(may_go(&Standing { full: [2, 3].into(), ..healthy(3) }), [true; 3]);
+
+        let full_and_hung = Standing { full: [2].into(), behind: [3].into(), ..healthy(3) };
+        assert_eq!(may_go(&full_and_hung), [false, false, true]);
+        assert!(healthy(2).allows_change(&[2].into()));
     }
 
     #[test]

@@ -27,6 +27,7 @@ mod connection;
 mod endpoint;
 mod error;
 mod executor;
+mod expiry;
 mod identity;
 #[doc(hidden)]
 pub mod internal;

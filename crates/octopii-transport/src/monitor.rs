@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::NodeId;
+use crate::expiry::Expiry;
 
 /// Number of events that a node keeps.
 const MAX_EVENTS: usize = 100;
@@ -65,6 +66,7 @@ struct State {
     events: VecDeque<Event>,
     limits: BTreeMap<&'static str, u64>,
     last_repeated: BTreeMap<EventKind, Instant>,
+    https_expiry: Option<Expiry>,
 }
 
 /// A change that matters to an operator. Each one is also a line of the log, with the target
@@ -110,6 +112,10 @@ pub enum EventKind {
     ClusterVersion,
     /// This node cannot read a part of its store.
     Damaged,
+    /// Writes to the log of this node have waited for seconds without any sync ending.
+    DiskStalled,
+    /// A certificate of this node expires soon, or has expired.
+    CertificateExpiry,
 }
 
 impl EventKind {
@@ -128,6 +134,8 @@ impl EventKind {
             Self::DiskRecovered => "disk_recovered",
             Self::ClusterVersion => "cluster_version",
             Self::Damaged => "damaged",
+            Self::DiskStalled => "disk_stalled",
+            Self::CertificateExpiry => "certificate_expiry",
         }
     }
 
@@ -141,6 +149,8 @@ impl EventKind {
                 | Self::Revoked
                 | Self::DiskLow
                 | Self::Damaged
+                | Self::DiskStalled
+                | Self::CertificateExpiry
         )
     }
 }
@@ -191,6 +201,18 @@ impl Monitor {
             drop(state);
             self.record(kind, message);
         }
+    }
+
+    /// Stores when the certificate of the node's HTTP port expires.
+    #[doc(hidden)]
+    pub fn set_https_expiry(&self, expiry: Expiry) {
+        self.state.lock().https_expiry = Some(expiry);
+    }
+
+    /// Returns when the certificate of the node's HTTP port expires, if it has one.
+    #[doc(hidden)]
+    pub fn https_expiry(&self) -> Option<Expiry> {
+        self.state.lock().https_expiry
     }
 
     /// Returns the latest 100 events, the oldest first.

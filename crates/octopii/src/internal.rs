@@ -9,8 +9,8 @@ pub use octopii_transfer::internal::{
 };
 pub use octopii_transport::RevocationStore;
 pub use octopii_transport::internal::{
-    BulkRoute, BulkTotals, DescriptorPermit, MemoryLink, Probe, ProbeSize, ProbeToken, Way,
-    check_server_renewal, expiry_of_chain, pipe,
+    BulkRoute, BulkTotals, DescriptorPermit, Expiry, MemoryLink, Probe, ProbeSize, ProbeToken, Way,
+    check_server_renewal, expiry_of, expiry_of_chain, pipe, renewal_of,
 };
 pub use octopii_vfs::internal::{
     ContentKind, check_creatable, classify_content, create_dir_durable, real_path,

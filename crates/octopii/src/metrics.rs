@@ -22,6 +22,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use crate::certificates::now;
+use crate::certificates::renewal::describe_expiry;
 pub use crate::release::metrics::ReleaseMetrics;
 use crate::service::health::Report;
 pub use octopii_raft::{RequestStats, Stats as ConsensusStats};
@@ -31,7 +33,9 @@ pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
 
 use futures_util::future::join;
 use octopii_macros::compile_once;
+use octopii_raft::internal::DISK_HANGS;
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
+use octopii_transport::internal::expiry_of;
 use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
 use octopii_wal::Stats as LogStats;
 
@@ -237,6 +241,21 @@ impl OctopiiNode {
                 lag => format!("it is catching up, and has {lag} entries to apply"),
             },
         ))
+    }
+
+    /// Returns what this node knows about the causes of a lost quorum. Sends no requests.
+    #[doc(hidden)]
+    pub fn causes_of_outage(&self) -> Vec<String> {
+        let Ok(consensus) = self.consensus() else { return Vec::new() };
+        let mut causes = Vec::new();
+        if expiry_of(&self.parts.endpoint.identity()).at <= now() {
+            causes.push(describe_expiry("this node's certificate", 0));
+        }
+        if consensus.disk_stall() >= DISK_HANGS {
+            causes.push("the disk of this node hangs".to_owned());
+        }
+        causes.extend(consensus.describe_silent_members());
+        causes
     }
 
     async fn disk_metrics(&self) -> Option<DiskMetrics> {

@@ -96,11 +96,24 @@ impl Text {
             "member",
             status.members.iter().map(|it| (it.id, u8::from(verdict.revoked.contains(&it.id)))),
         );
+        self.gauge(
+            "member_refused",
+            "Whether a refused certificate keeps this node from a member.",
+        )
+        .by(
+            "member",
+            status.members.iter().map(|it| (it.id, u8::from(verdict.refused.contains(&it.id)))),
+        );
+        self.gauge(
+            "sync_stall_seconds",
+            "Time for which writes have waited without any sync ending.",
+        )
+        .value(report.disk_stall().as_secs_f64());
         self.gauge("http_tokens_expiring", "HTTP tokens that expire within 7 days.")
             .value(verdict.expiring_tokens);
         self.gauge(
             "certificates_expiring",
-            "Certificates that expire soon: that of this node, and those of connected clients.",
+            "Certificates that expire soon: those of this node, its HTTP port and connected clients.",
         )
         .value(verdict.expiring_certificates);
         // Only the leader hears from all members.

@@ -10,8 +10,10 @@ use axum::Json;
 use axum::extract::State;
 use futures_util::future::{join, join_all};
 use octopii::internal::{Report, Survey, Verdict};
-use octopii::metrics::{ConsensusMetrics, Event, Histogram, ReleaseMetrics, RunningTransfer};
-use octopii::raft::NodeStatus;
+use octopii::metrics::{
+    ConsensusMetrics, Event, Histogram, NotReady, ReleaseMetrics, RunningTransfer,
+};
+use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, NodeId, OctopiiNode, Peer, Status};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -72,7 +74,7 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
         "http_responses": report.traffic.http_responses.iter().sum::<u64>(),
         "running": transfers.running.len(),
         "transfers": transfers.running.iter().take(MAX_TRANSFERS).map(transfer).collect::<Value>(),
-        "cluster": metrics.consensus.as_ref().map(|consensus| cluster(consensus, own, &statuses, &reports, survey.as_ref())),
+        "cluster": metrics.consensus.as_ref().map(|consensus| cluster(node, consensus, own, &statuses, &reports, survey.as_ref())),
         "releases": releases.map(|it| release(it, caller.can_read_release(&it.name))).collect::<Value>(),
         "events": node.monitor().events().iter().map(event).collect::<Value>(),
     })))
@@ -100,6 +102,7 @@ async fn ask<T>(
 }
 
 fn cluster(
+    node: &OctopiiNode,
     ConsensusMetrics { status, stats, watches, .. }: &ConsensusMetrics,
     own: &NodeStatus,
     statuses: &[&NodeStatus],
@@ -107,12 +110,23 @@ fn cluster(
     survey: Option<&Survey>,
 ) -> Value {
     let answer = |id| statuses.iter().find(|answer| answer.node_id == id);
-    let verdict = match survey {
+    let mut verdict = match survey {
         Some(survey) => Verdict::surveyed(survey, &own.members, statuses, reports),
         None => Verdict::new(&own.members, statuses, reports, &|id| {
             !answer(id).is_some_and(|it| it.is_active())
         }),
     };
+    if let Some(listed) = node.unreachable_member_address() {
+        verdict.warnings.insert(0, NotReady::Unreachable(listed).to_string());
+    }
+    if verdict.may_fail.is_none() {
+        let silent = own.members.iter().filter(|it| verdict.silent.contains(&it.id));
+        let unexplained = silent
+            .filter(|it| !verdict.refused.contains(&it.id) && !verdict.revoked.contains(&it.id));
+        verdict.warnings.extend(unexplained.map(|Member { id, addr, .. }| {
+            format!("node {id} does not answer at {addr}: check that it runs at this address, and the network and the firewall")
+        }));
+    }
     // Until the first checkpoint, all keys are only in the log.
     let store_bytes =
         stats.store_bytes.zip(stats.store_unsaved_bytes).map(|(saved, unsaved)| saved + unsaved);

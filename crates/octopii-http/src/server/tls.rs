@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::internal::{FileKind, check_server_renewal, expiry_of_chain};
+use octopii::internal::{Expiry, FileKind, check_server_renewal, expiry_of_chain};
 use octopii::vfs::{RealVfs, Vfs, read_file};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -19,7 +19,7 @@ pub(super) struct Tls {
     certificate: PathBuf,
     key: PathBuf,
     /// Whether both are regular files. A pipe can be read only once.
-    pub(super) is_renewable: bool,
+    is_renewable: bool,
     current: Mutex<Loaded>,
 }
 
@@ -47,6 +47,9 @@ impl Tls {
     /// Uses the certificate in the files, if it renews the current one. Returns whether it is new.
     /// Blocks.
     pub(super) fn take_renewal(&self) -> Result<bool, String> {
+        if !self.is_renewable {
+            return Ok(false);
+        }
         let found = read(&self.certificate, &self.key).map_err(|error| error.to_string())?;
         let mut current = self.current.lock();
         if found.chain == current.chain {
@@ -58,8 +61,7 @@ impl Tls {
         Ok(true)
     }
 
-    /// Returns the last second in which the certificate is valid, counted from 1970.
-    pub(super) fn expiry(&self) -> u64 {
+    pub(super) fn expiry(&self) -> Expiry {
         expiry_of_chain(&self.current.lock().chain)
     }
 

@@ -30,8 +30,8 @@ impl Consensus {
     /// [`request_timeout`](crate::RaftConfig::request_timeout). Succeeds if the node is a voter
     /// already.
     ///
-    /// The leader refuses this and every other change of voters unless a majority of the new voters
-    /// works.
+    /// The leader refuses this and every other change of voters if it would end the quorum, or stop
+    /// writes that work now.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::Promote { id }).await
     }

@@ -168,7 +168,9 @@ impl Service {
         request: message::VoteRequest,
     ) -> Response<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
-        vote_reply(muted(self.local.raft.pre_vote(request)).await)
+        let reply = vote_reply(muted(self.local.raft.pre_vote(request)).await)?;
+        // The request may have waited for the sync of a vote, so this check comes last.
+        Ok(message::VoteReply { granted: reply.granted && !self.log.is_electing(), ..reply })
     }
 
     fn checked_vote(

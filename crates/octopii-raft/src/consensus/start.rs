@@ -106,6 +106,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         transfer,
         config,
         machine: Arc::clone(&machine),
+        log: log.clone(),
+        failures: Arc::default(),
         counters: Arc::default(),
         sequences: Arc::default(),
         announced_commit: Arc::default(),

@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{Consensus, SHUTTING_DOWN};
-use crate::consensus::request::working_members::MAX_LAG;
 use crate::consensus::status::peer_progress;
 use crate::error::ConsensusError;
 use crate::network::local_node::LocalNode;
@@ -28,6 +27,9 @@ use crate::protocol::version;
 use crate::protocol::wire::WireVote;
 use crate::released_text::cause;
 use crate::standing::{Cut, Standing};
+
+/// Maximum lag of a working member in entries. A learner that lags more cannot be promoted.
+pub const MAX_LAG: u64 = 100;
 
 /// Pause before a probe is repeated. The first one can fail on a connection from before a restart.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -116,7 +118,10 @@ impl Consensus {
     }
 }
 
-async fn collect(local: &LocalNode, network: &Network) -> Result<Survey, ConsensusError> {
+pub(super) async fn collect(
+    local: &LocalNode,
+    network: &Network,
+) -> Result<Survey, ConsensusError> {
     let membership = local.membership();
     let applied = network.machine.applied().borrow().index.unwrap_or(0);
     let committed = network.announced_commit.load(Ordering::Relaxed).max(applied);
@@ -210,15 +215,21 @@ pub(crate) async fn view(
     let own = Contact { supports: version::LATEST, applied: machine.applied().borrow().index };
     let mut contacts = BTreeMap::from_iter(contacts);
     contacts.insert(local.node_id, Some(own));
-    let mut rooms = if replication.is_some() { machine.room.reports() } else { BTreeMap::new() };
-    rooms.insert(local.node_id, machine.room.own());
     Ok(MemberView {
         contacts,
-        full: rooms.into_iter().filter(|(_, room)| *room < 0).map(|(id, _)| id).collect(),
+        full: full_members(network, replication.is_some()),
         is_damaged: machine.is_damaged(),
         cluster_version: machine.version().number,
         replication,
     })
+}
+
+/// Returns the members without room. Only the leader gets the reports of the others.
+pub(super) fn full_members(network: &Network, is_leader: bool) -> BTreeSet<NodeId> {
+    let room = &network.machine.room;
+    let mut rooms = if is_leader { room.reports() } else { BTreeMap::new() };
+    rooms.insert(network.node_id, room.own());
+    rooms.into_iter().filter(|(_, room)| *room < 0).map(|(id, _)| id).collect()
 }
 
 /// On the leader, gives the members the time `limit` to store the entries that exist now.

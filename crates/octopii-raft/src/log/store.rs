@@ -15,6 +15,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, TryStreamExt, stream};
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 
 use crate::log::entry;
 use crate::log::entry_cache::EntryCache;
+use crate::log::sync_watch::SyncWatch;
 use crate::protocol::proposal::Command;
 use crate::protocol::types::{Entry, LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireLogId, WireVote};
@@ -65,8 +67,7 @@ struct LogContent {
     committed_unsaved: bool,
     purged: Option<LogId>,
     cache: EntryCache,
-    /// The log has no clock, so the durations of its syncs are measured here.
-    syncs: Histogram,
+    syncs: SyncWatch,
 }
 
 impl LogStore {
@@ -103,7 +104,21 @@ impl LogStore {
     }
 
     pub(crate) fn syncs(&self) -> Histogram {
-        self.shared.state.lock().syncs.clone()
+        self.shared.state.lock().syncs.appends.clone()
+    }
+
+    /// Returns how long writes have waited without any sync ending.
+    pub(crate) fn stall(&self) -> Duration {
+        self.shared.state.lock().syncs.stall()
+    }
+
+    /// Returns whether the election in which this node has last voted may still be under way, if
+    /// the other disks are as slow as this one.
+    ///
+    /// The node neither asks for nor grants pre-votes meanwhile. Otherwise, with syncs that take
+    /// longer than the election timeout, each election would be interrupted by the next one.
+    pub(crate) fn is_electing(&self) -> bool {
+        self.shared.state.lock().syncs.is_electing()
     }
 
     /// Returns the latest durable vote.
@@ -337,8 +352,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut batch = self.shared.wal.batch();
         batch.set_metadata(&self.shared.topic, VOTE, wire::encode(&WireVote::from(*vote)));
         let ticket = self.shared.wal.commit_async(batch).await.map_err(io::Error::other)?;
-        ticket.durable().await.map_err(io::Error::other)?;
-        self.shared.state.lock().vote = Some(*vote);
+        let begun = self.shared.state.lock().syncs.begin();
+        let synced = ticket.durable().await;
+
+        let mut state = self.shared.state.lock();
+        state.syncs.end_vote(begun);
+        synced.map_err(io::Error::other)?;
+        state.vote = Some(*vote);
         Ok(())
     }
 
@@ -388,18 +408,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let ticket =
             if batch.is_empty() { shared.wal.sync() } else { shared.wal.commit_async(batch).await };
         let ticket = ticket.map_err(io::Error::other)?;
-        {
+        let begun = {
             let mut state = shared.state.lock();
             for (entry, len) in appended {
                 state.cache.push(entry, len);
             }
-        }
-        let begun = tokio::time::Instant::now();
+            state.syncs.begin()
+        };
         let log = Arc::downgrade(shared);
         let mut flushing = Box::pin(async move {
             callback.io_completed(ticket.durable().await.map_err(io::Error::other));
             if let Some(log) = log.upgrade() {
-                log.state.lock().syncs.record(begun.elapsed(), 1);
+                log.state.lock().syncs.end_append(begun);
             }
         });
         // The first poll starts the write. It must not wait behind other tasks.

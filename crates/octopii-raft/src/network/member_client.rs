@@ -27,7 +27,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
+use crate::log::store::LogStore;
+use crate::log::sync_watch::LONGEST_ELECTION;
 use crate::network::commit_notice::merge_notices;
+use crate::network::failures::Failures;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
 use crate::network::snapshot_pause::SnapshotPause;
 use crate::protocol::member::Member;
@@ -58,6 +61,8 @@ pub(crate) struct Network {
     pub(crate) transfer: Transfer,
     pub(crate) config: Arc<RaftConfig>,
     pub(crate) machine: Arc<SharedMachine>,
+    pub(crate) log: LogStore,
+    pub(crate) failures: Arc<Failures>,
     pub(crate) counters: Arc<crate::stats::Counters>,
     /// Number of append sequences and snapshots so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
@@ -184,6 +189,9 @@ impl MemberClient {
         status: &Status,
         timeout: Duration,
     ) -> RPCError<TypeConfig> {
+        if matches!(status.code, Code::DeadlineExceeded | Code::Unavailable) {
+            self.network.failures.record_silence(self.target);
+        }
         match status.code {
             Code::DeadlineExceeded => RPCError::Timeout(Timeout {
                 action,
@@ -259,7 +267,11 @@ impl Network {
         };
         let addr = self.metrics.get().and_then(current).unwrap_or_else(|| member.addr.clone());
         match timeout_at(end, self.endpoint.connect_to(to, &addr)).await {
-            Ok(connected) => connected.map_err(|e| unavailable(e.to_string())),
+            Ok(Ok(connection)) => Ok(connection),
+            Ok(Err(error)) => {
+                self.failures.record_dial(to, &error);
+                Err(unavailable(error.to_string()))
+            }
             Err(_) => Err(unavailable(format!(
                 "no connection to node {to} at {addr} before the deadline"
             ))),
@@ -326,7 +338,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(message::VOTE, request, option.hard_ttl()).await
+        // The voter answers after a sync. openraft counts a late vote while the candidacy lasts.
+        let deadline = option.hard_ttl().max(LONGEST_ELECTION);
+        self.request_vote(message::VOTE, request, deadline).await
     }
 
     async fn pre_vote(
@@ -334,6 +348,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.network.log.is_electing() {
+            return Err(NetworkError::from_string("an election is under way").into());
+        }
         self.request_vote(message::PRE_VOTE, request, option.hard_ttl()).await
     }
 

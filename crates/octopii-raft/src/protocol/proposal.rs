@@ -57,6 +57,12 @@ impl Command {
         Self { id, payload, is_typed: false, is_refused: false }
     }
 
+    /// Returns a command that changes nothing. It is settled already, so the members take it for a
+    /// copy.
+    pub(crate) fn no_op() -> Self {
+        Self::new(ProposalId { client: 0, sequence: 0, settled: 1, seen: None }, Bytes::new())
+    }
+
     pub(crate) fn encoded_len(&self) -> usize {
         Self::HEADER + self.payload.len()
     }

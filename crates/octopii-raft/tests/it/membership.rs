@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use octopii_raft::{BootstrapError, ConsensusError, RaftConfig, Role};
 
-use crate::cluster::{Cluster, Node, eventually, form, leader, members, put, without_elections};
+use crate::cluster::{Cluster, Node, eventually, leader, members, put, without_elections};
 
 /// Takes snapshots often enough for a short test.
 fn compacting() -> RaftConfig {

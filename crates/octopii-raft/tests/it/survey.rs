@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use octopii_raft::internal::Standing;
+use octopii_raft::internal::{DISK_HANGS, Standing};
 use octopii_raft::{KvQuery, RaftConfig};
 use octopii_transport::EventKind;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
@@ -145,5 +145,8 @@ async fn leader_whose_log_hangs_hands_over_and_is_not_spare() {
     other.put("key", "afterwards").await.unwrap();
     let standing = standing(other, |now| now.may_stop(nodes[at].id)).await;
     assert_eq!(standing.may_fail(), Some(0), "{standing:?}");
+    let events = || nodes[at].endpoint.monitor().events();
+    eventually("an event", || events().iter().any(|it| it.kind == EventKind::DiskStalled)).await;
+    assert!(nodes[at].consensus.disk_stall() >= DISK_HANGS);
     disks[at].set_hanging(false);
 }

@@ -63,9 +63,16 @@ async fn version_rises_only_when_every_member_supports_it() {
     nodes[0].put("k", "v").await.unwrap();
     assert_eq!(nodes.each_ref().map(version), [2, 2]);
 
+    let [first, second] = nodes;
+    second.stop().await;
+    let nodes = [first, cluster.start(2).await];
+    nodes[1].put("k", "w").await.unwrap();
     nodes[0].consensus.remove(3).await.unwrap();
     eventually("the upgrade", || nodes.each_ref().map(version) == [5, 5]).await;
-    eventually("events", || nodes.iter().all(|node| has_logged(node, "has risen from 2"))).await;
+    // A node that has started without data has no older version to return to.
+    eventually("the first version", || has_logged(&nodes[0], "version is 5")).await;
+    eventually("the rise", || has_logged(&nodes[1], "has risen from 2")).await;
+    assert!(!has_logged(&nodes[0], "has risen"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

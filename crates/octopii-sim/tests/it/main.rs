@@ -17,5 +17,6 @@ mod scenarios;
 mod simulator;
 mod trees;
 mod vfs_conformance;
+mod voters;
 mod wal;
 mod world;

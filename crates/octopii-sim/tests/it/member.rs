@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,21 +19,40 @@ pub(crate) const PORT: u16 = 7000;
 /// The machines of a group. The first one has the id 1.
 pub(crate) const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
-/// Starts consensus from the state on the machine's disk. Syncs take longer while `is_slow` is
-/// true.
+/// The milliseconds that a sync of a machine's log takes. Clones share the value.
+#[derive(Clone, Default)]
+pub(crate) struct SyncTime(Arc<Mutex<Option<Range<u64>>>>);
+
+impl SyncTime {
+    pub(crate) fn set(&self, milliseconds: Range<u64>) {
+        *self.0.lock().unwrap() = Some(milliseconds);
+    }
+
+    pub(crate) fn reset(&self) {
+        *self.0.lock().unwrap() = None;
+    }
+
+    /// Even a fast sync takes time, so that a power cut can happen between a write and its
+    /// acknowledgement.
+    fn get(&self) -> Range<u64> {
+        self.0.lock().unwrap().clone().unwrap_or(0..16)
+    }
+}
+
+/// Starts consensus from the state on the machine's disk.
 pub(crate) async fn start(
     machine: &Machine,
     identity: &Identity,
     config: RaftConfig,
     state_machine: AnyStateMachine,
-    is_slow: Arc<AtomicBool>,
+    sync_time: SyncTime,
 ) -> Result<Consensus, Box<dyn Error>> {
     let wal = octopii_wal::Options {
         vfs: machine.vfs(),
         committer: Committer::Caller,
         segment_size: 64 << 10,
         seed: Some(machine.rng("wal").next()),
-        commit_delay: Some(commit_delay(machine, is_slow)),
+        commit_delay: Some(commit_delay(machine, sync_time)),
         ..octopii_wal::Options::default()
     };
     let endpoint = EndpointOptions {
@@ -59,13 +78,11 @@ pub(crate) fn members(machine: &Machine) -> BTreeMap<NodeId, SocketAddr> {
     NODES.into_iter().zip(1..).map(|(name, id)| (id, machine.lookup(name, PORT))).collect()
 }
 
-/// Delays every sync by up to 15 ms, so that a power cut can happen between a write and its
-/// acknowledgement.
-fn commit_delay(machine: &Machine, is_slow: Arc<AtomicBool>) -> CommitDelay {
+fn commit_delay(machine: &Machine, sync_time: SyncTime) -> CommitDelay {
     let rng = Mutex::new(machine.rng("disk latency"));
     CommitDelay::new(move || {
-        let limit = if is_slow.load(Ordering::Relaxed) { 600 } else { 16 };
-        let latency = Duration::from_millis(rng.lock().unwrap().below(limit));
+        let Range { start, end } = sync_time.get();
+        let latency = Duration::from_millis(start + rng.lock().unwrap().below(end - start));
         async move { tokio::time::sleep(latency).await }
     })
 }

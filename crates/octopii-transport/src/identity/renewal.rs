@@ -7,22 +7,27 @@ use webpki::EndEntityCert;
 
 use super::check::validity_of;
 use super::{Identity, PeerRole};
+use crate::expiry::Expiry;
 
-/// Returns the last second before the next certificate of a chain expires, counted from 1970.
+/// Returns the expiry of the certificate in a chain that expires first.
 ///
 /// A further certificate that has expired does not count, because peers may not need it.
-pub fn expiry_of_chain(chain: &[CertificateDer<'_>]) -> u64 {
+pub fn expiry_of_chain(chain: &[CertificateDer<'_>]) -> Expiry {
     let now = UnixTime::now().as_secs();
-    chain[1..].iter().map(expiry).filter(|end| *end >= now).fold(expiry(&chain[0]), u64::min)
+    let further = chain[1..].iter().filter(|it| expiry(it) >= now);
+    let first = further.fold(&chain[0], |a, b| std::cmp::min_by_key(a, b, |it| expiry(it)));
+    let (begin, end) = validity_of(first).into_inner();
+    Expiry { at: end, lifetime: end.checked_sub(begin) }
 }
 
 fn expiry(certificate: &CertificateDer<'_>) -> u64 {
     *validity_of(certificate).end()
 }
 
-/// Returns the last second in which peers accept an identity, counted from 1970.
-pub fn expiry_of(identity: &Identity) -> u64 {
-    expiry_of_chain(&identity.chain())
+/// Returns when peers stop accepting an identity.
+pub fn expiry_of(identity: &Identity) -> Expiry {
+    let expiry = expiry_of_chain(&identity.chain());
+    Expiry { lifetime: identity.rights().lifetime().or(expiry.lifetime), ..expiry }
 }
 
 /// Returns `current` with the certificate and key of `found`, or `None` if it has them already. The
@@ -109,7 +114,7 @@ mod tests {
     fn an_expired_cross_certificate_blocks_no_renewal() {
         let cross = certificate(2001, false);
         let current = [certificate(2200, false), cross.clone()];
-        assert_eq!(expiry_of_chain(&current), expiry(&current[0]));
+        assert_eq!(expiry_of_chain(&current).at, expiry(&current[0]));
         assert_eq!(check_server_renewal(&current, &[certificate(2201, false), cross]), Ok(()));
     }
 

@@ -1,8 +1,10 @@
-//! Looks for a renewed certificate in its files. Agents such as cert-manager send no signal.
+//! Looks for a renewed certificate in its files, and warns if none comes in time. Agents such as
+//! cert-manager send no signal.
 
 use std::time::Duration;
 
-use octopii_transport::NodeId;
+use octopii_transport::internal::Expiry;
+use octopii_transport::{EventKind, Monitor, NodeId};
 
 use super::now;
 
@@ -17,18 +19,28 @@ const TEN_YEARS: u64 = 10 * 365 * 24 * 3600;
 
 /// Calls `renew` from time to time, for ever, and logs the outcomes.
 ///
-/// `expiry` returns the last second of the certificate in use, and `renew` whether it has replaced
-/// that. `what` names the certificate in the log.
+/// `expiry` describes the certificate in use, and `renew` returns whether it has replaced that
+/// certificate. `what` names the certificate in the log.
 pub async fn follow_renewals<F: Future<Output = Result<bool, String>>>(
     node: NodeId,
+    monitor: &Monitor,
     what: &str,
-    expiry: impl Fn() -> u64,
+    expiry: impl Fn() -> Expiry,
     renew: impl Fn() -> F,
 ) {
     let mut is_failing = false;
     let mut warned = String::new();
+    let mut announced = None;
     loop {
-        let left = expiry().saturating_sub(now());
+        let current = expiry();
+        if let Some(left) = current.left_if_soon(now()) {
+            let stage = (current, left == 0);
+            if announced.replace(stage) != Some(stage) {
+                monitor.record(EventKind::CertificateExpiry, describe_expiry(what, left));
+            }
+        }
+
+        let left = current.at.saturating_sub(now());
         let pause = (left / CHECKS_UNTIL_EXPIRY).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
         tokio::time::sleep(Duration::from_secs(pause)).await;
         if left > TEN_YEARS {
@@ -52,6 +64,14 @@ pub async fn follow_renewals<F: Future<Output = Result<bool, String>>>(
             }
             Err(reason) => warn_once(what, &reason, &mut warned),
         }
+    }
+}
+
+/// Returns the warning for the certificate `what`, which has `left` seconds.
+pub(crate) fn describe_expiry(what: &str, left: u64) -> String {
+    match left.div_ceil(3600) {
+        0 => format!("{what} has expired: issue a new one"),
+        hours => format!("{what} expires within {hours} h: issue a new one"),
     }
 }
 

@@ -221,24 +221,19 @@ impl Rotation {
         Ok(changed)
     }
 
-    /// Spawns the task that takes renewed certificates, if somebody else manages the files.
-    pub(crate) fn follow_renewals(&self) -> Option<AbortHandle> {
+    /// Spawns the task that warns of the expiry of the certificate. It also takes renewals, if
+    /// somebody else manages the files.
+    pub(crate) fn follow_renewals(&self) -> AbortHandle {
         let inner = Arc::clone(&self.0);
-        if !matches!(inner.location, IdentityLocation::UserFile(_) | IdentityLocation::External(_))
-        {
-            return None;
-        }
         let following = async move {
-            let own = Arc::clone(&inner);
-            let checking = move || own.location.require_regular_files(&*own.vfs);
-            if let Err(error) = inner.endpoint.executor().blocking(checking).await {
-                return tracing::debug!("this node cannot look for renewals: {error}");
-            }
+            let is_renewable = inner.is_renewable().await;
             let expiry = || expiry_of(&inner.endpoint.identity());
+            let renew = || async { Ok(is_renewable && inner.take_renewal().await?) };
             let node = inner.endpoint.node_id();
-            follow_renewals(node, "this node's certificate", expiry, || inner.take_renewal()).await;
+            let monitor = inner.endpoint.monitor();
+            follow_renewals(node, monitor, "this node's certificate", expiry, renew).await;
         };
-        Some(self.0.endpoint.executor().spawn(following).abort_handle())
+        self.0.endpoint.executor().spawn(following).abort_handle()
     }
 
     pub(crate) fn register(&self, router: &mut Builtins) {
@@ -257,6 +252,17 @@ impl Rotation {
 }
 
 impl Inner {
+    async fn is_renewable(&self) -> bool {
+        let location = self.location.clone();
+        if !matches!(location, IdentityLocation::UserFile(_) | IdentityLocation::External(_)) {
+            return false;
+        }
+        let vfs = Arc::clone(&self.vfs);
+        let checking = move || location.require_regular_files(&*vfs);
+        let checked = self.endpoint.executor().blocking(checking).await;
+        checked.inspect_err(|e| tracing::debug!("this node cannot look for renewals: {e}")).is_ok()
+    }
+
     async fn read(&self) -> Result<(Identity, PathBuf), RotateError> {
         let location = self.location.clone();
         let vfs = Arc::clone(&self.vfs);

@@ -5,19 +5,24 @@
 //! earlier releases take no survey. The verdict then rests on the leader's report, which lacks the
 //! links between followers.
 
+mod causes;
 mod rise;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use octopii_macros::compile_once;
 use octopii_raft::internal::{Cut, MAX_LAG, STILL_WORKING, Standing, Survey};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
+use serde::de::DeserializeOwned;
 
+use self::causes::Causes;
 use self::rise::Rise;
-use crate::service::health::{HEALTH, Report, earliest};
+use crate::certificates::renewal::describe_expiry;
+use crate::service::health::{FAULTS, Faults, HEALTH, Report, earliest};
 use crate::service::{Member, NodeStatus, STATUS, SURVEY};
 use crate::{Client, OctopiiNode, Peer};
 
@@ -33,6 +38,8 @@ pub struct Verdict {
     pub refusal: Option<String>,
     /// Members that are revoked.
     pub revoked: BTreeSet<NodeId>,
+    /// Members that another member cannot connect to, because a certificate is refused.
+    pub refused: BTreeSet<NodeId>,
     /// Members whose store has no room.
     pub full: BTreeSet<NodeId>,
     /// Entries that each member lacks. A leader does not know that for a member that has never
@@ -40,7 +47,7 @@ pub struct Verdict {
     pub lag: BTreeMap<NodeId, u64>,
     /// Number of HTTP tokens that expire within seven days.
     pub expiring_tokens: usize,
-    /// Number of nodes and connected clients with a certificate that expires soon.
+    /// Number of certificates of nodes, HTTP ports and connected clients that expire soon.
     pub expiring_certificates: usize,
     /// All findings as sentences with their next step, the most urgent first.
     pub warnings: Vec<String>,
@@ -52,6 +59,7 @@ pub struct Verdict {
     pub dialled: BTreeSet<NodeId>,
     /// The cluster version. `None` without a survey.
     pub version: Option<Rise>,
+    causes: Causes,
 }
 
 impl Verdict {
@@ -125,6 +133,8 @@ impl Verdict {
             .collect();
         standing.running.retain(|id| !revoked.contains(id));
         standing.full.extend(short.iter().filter(|(_, room)| **room < 0).map(|(id, _)| *id));
+        let causes = Causes::new(reports, &revoked);
+        standing.behind.extend(causes.hung_disks.keys().filter(|id| is_member(id)));
         // The leader cannot know whether reads work.
         let refusal = of_leader.and_then(|it| it.troubles.refusal.as_deref());
         let refusal = refusal.map(|why| why.trim_end_matches(STILL_WORKING).to_owned());
@@ -137,7 +147,8 @@ impl Verdict {
         warnings.extend(revoked.iter().map(|id| {
             format!("node {id} is revoked, so it cannot take part: `octopii cluster replace {id}`, or `octopii cluster remove {id}`")
         }));
-        warnings.extend(member_warnings(&standing, &lag));
+        warnings.extend(causes.warnings());
+        warnings.extend(member_warnings(&without_hung_disks(&standing, &causes), &lag));
         warnings.extend(short.iter().filter(|(id, _)| !standing.full.contains(id)).map(
             |(id, room)| {
                 format!(
@@ -147,20 +158,25 @@ impl Verdict {
             },
         ));
         warnings.extend(certificate_warnings(&certificates));
+        let https_warnings = https_warnings(reports);
+        let expiring_certificates = certificates.len() + https_warnings.len();
+        warnings.extend(https_warnings);
         warnings.extend(with_tokens.into_iter().flat_map(token_warnings));
         Self {
             may_fail: standing.may_fail(),
             refusal,
             revoked,
+            refused: causes.refused_members(),
             full: standing.full.clone(),
             lag,
             expiring_tokens: with_tokens.map_or(0, |it| it.expiring.len()),
-            expiring_certificates: certificates.len(),
+            expiring_certificates,
             warnings,
             standing,
             silent: BTreeSet::new(),
             dialled: BTreeSet::new(),
             version: None,
+            causes,
         }
     }
 
@@ -175,20 +191,10 @@ impl Verdict {
     /// Returns in a few words why members do not count, except silent ones. The most urgent reason
     /// comes first.
     pub fn ailments(&self) -> Vec<String> {
-        let Standing { damaged, full, behind, cuts, unchecked, .. } = &self.standing;
-        let mut ailments = Vec::new();
-        for (ids, ailment) in [
-            (&self.revoked, "is revoked"),
-            (damaged, "has a damaged store"),
-            (full, "has a full disk"),
-            (behind, "is behind"),
-        ] {
-            ailments.extend(ids.iter().map(|id| format!("node {id} {ailment}")));
-        }
-        ailments.extend(
-            cuts.iter().map(|Cut { from, to }| format!("node {from} does not reach node {to}")),
-        );
-        ailments.extend(unchecked.iter().map(|id| format!("node {id} has not reported its links")));
+        let mut ailments: Vec<_> =
+            self.revoked.iter().map(|id| format!("node {id} is revoked")).collect();
+        ailments.extend(self.causes.ailments());
+        ailments.extend(without_hung_disks(&self.standing, &self.causes).ailments());
         ailments
     }
 }
@@ -207,6 +213,13 @@ fn lag_behind(leader: &NodeStatus) -> BTreeMap<NodeId, u64> {
 fn leader_report<'a>(statuses: &[&NodeStatus], reports: &'a [Report]) -> Option<&'a Report> {
     let leader = latest_leader(statuses)?;
     reports.iter().find(|report| report.node_id == leader.node_id)
+}
+
+/// A member with a hung disk is behind too, but that would not tell the operator what to repair.
+fn without_hung_disks(standing: &Standing, causes: &Causes) -> Standing {
+    let mut standing = standing.clone();
+    standing.behind.retain(|id| !causes.hung_disks.contains_key(id));
+    standing
 }
 
 /// Explains why members that run do not count.
@@ -248,18 +261,22 @@ fn member_warnings(standing: &Standing, lag: &BTreeMap<NodeId, u64>) -> Vec<Stri
 
 /// `certificates` has each node with the seconds that it has left, the most urgent first.
 fn certificate_warnings(certificates: &[(NodeId, u64)]) -> Vec<String> {
+    let named = certificates.iter().take(NAMED_TOKENS);
     let named =
-        certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
-            0 => format!("the certificate of node {id} has expired: issue a new one"),
-            hours => {
-                format!("the certificate of node {id} expires within {hours} h: issue a new one")
-            }
-        });
+        named.map(|(id, left)| describe_expiry(&format!("the certificate of node {id}"), *left));
     let mut warnings = Vec::from_iter(named);
     if certificates.len() > NAMED_TOKENS {
         warnings.push(format!("{} certificates expire within 7 days", certificates.len()));
     }
     warnings
+}
+
+fn https_warnings(reports: &[Report]) -> Vec<String> {
+    let warning = |report: &Report| {
+        let what = format!("the HTTPS certificate of node {}", report.node_id);
+        Some(describe_expiry(&what, report.faults.https_certificate?))
+    };
+    reports.iter().filter_map(warning).collect()
 }
 
 fn token_warnings(Report { expiring, .. }: &Report) -> Vec<String> {
@@ -302,7 +319,9 @@ impl Peer {
     #[doc(hidden)]
     #[compile_once]
     pub async fn member_report(&self, limit: Duration) -> Result<Report, Status> {
-        self.call(HEALTH, &(), limit).await
+        let (report, faults) =
+            join(self.call(HEALTH, &(), limit), self.call(FAULTS, &(), limit)).await;
+        Ok(Report { faults: or_none_known(faults), ..report? })
     }
 }
 
@@ -312,8 +331,8 @@ impl Client {
     #[doc(hidden)]
     #[compile_once]
     pub async fn report_of(&self, node: &Address) -> Result<Report, Status> {
-        let body = self.ask_one(node, HEALTH, Bytes::new()).await?;
-        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+        let (report, faults) = join(self.ask_for(node, HEALTH), self.ask_for(node, FAULTS)).await;
+        Ok(Report { faults: or_none_known(faults), ..report? })
     }
 
     /// Lets one node survey the members. A node of an earlier release answers with
@@ -321,9 +340,24 @@ impl Client {
     #[doc(hidden)]
     #[compile_once]
     pub async fn survey_at(&self, node: &Address) -> Result<Survey, Status> {
-        let body = self.ask_one(node, SURVEY, Bytes::new()).await?;
+        self.ask_for(node, SURVEY).await
+    }
+
+    async fn ask_for<T: DeserializeOwned>(
+        &self,
+        node: &Address,
+        method: &str,
+    ) -> Result<T, Status> {
+        let body = self.ask_one(node, method, Bytes::new()).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
+}
+
+/// A node of an earlier release reports no faults, and the rest of its report still counts.
+fn or_none_known(faults: Result<Faults, Status>) -> Faults {
+    faults
+        .inspect_err(|status| tracing::debug!("a node reports no faults: {status}"))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -438,6 +472,32 @@ mod tests {
     #[test]
     fn unknown_lag_is_no_figure() {
         assert_eq!(judge(&[], |_| {}).lag, [(1, 5), (2, 4), (3, 3), (4, 2), (5, 1)].into());
+    }
+
+    #[test]
+    fn hung_disks_and_refused_certificates_are_named() {
+        let status = leader(1, 2);
+        let mut reports = [1, 2, 3].map(|node_id| Report { node_id, ..Report::default() });
+        reports[0].faults.disk_stall = 7000;
+        reports[1].faults.disk_stall = 2500;
+        reports[2].faults.disk_stall = 900;
+        let judge =
+            |reports: &[Report]| Verdict::new(&status.members, &[&status], reports, &|id| id == 6);
+        let verdict = judge(&reports);
+        assert_eq!(verdict.ailments(), ["the disks of node 1 and node 2 hang"]);
+        assert_eq!((verdict.may_fail, verdict.warnings.len()), (Some(0), 2));
+
+        reports[2].faults.refusals =
+            [(4, "UnknownIssuer".to_owned()), (5, "revoked".to_owned())].into();
+        reports[2].revoked = [5].into();
+        reports[2].faults.https_certificate = Some(0);
+        let verdict = judge(&reports[2..]);
+        assert_eq!((&verdict.refused, verdict.expiring_certificates), (&[4].into(), 1));
+        assert!(verdict.warnings[1].contains("node 4, because one of them refuses"), "{verdict:?}");
+        assert!(
+            verdict.warnings[2].contains("HTTPS certificate of node 3 has expired"),
+            "{verdict:?}"
+        );
     }
 
     #[test]

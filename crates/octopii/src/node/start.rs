@@ -142,6 +142,9 @@ async fn start(
     let advertiser = advertiser(&config, &settings, consensus.as_ref(), &endpoint, &rpc);
     let (begin, joining, joined) =
         spawn_join(executor, consensus.clone(), members, members_given, advertiser);
+    // The node of a single command has neither a file to read again nor a log that is watched.
+    let is_lasting = consensus.is_some() || !matches!(config.identity, IdentitySource::Identity(_));
+    let following_renewals = is_lasting.then(|| rotation.follow_renewals());
     let parts = Parts {
         config,
         advertised: settings.advertise,
@@ -168,7 +171,7 @@ async fn start(
         renewals: service::renewals::Renewals::default(),
         lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::internal::TOPIC)),
         wal,
-        following_renewals: rotation.follow_renewals(),
+        following_renewals,
         rotation,
         endpoint,
         runtime,

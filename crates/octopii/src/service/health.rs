@@ -3,23 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use octopii_raft::Consensus;
 use octopii_raft::internal::Troubles;
-use octopii_transport::internal::Traffic;
+use octopii_transport::internal::{Expiry, Traffic, expiry_of};
 use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right};
 use octopii_vfs::Vfs;
 use serde::{Deserialize, Serialize};
 
 use super::builtins::Builtins;
+use crate::certificates::now;
 
 pub(crate) const HEALTH: &str = "octopii.health";
+pub(crate) const FAULTS: &str = "octopii.faults";
 
 /// Time for which a report waits for the disk.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A token or a certificate expires soon if it has at most this many seconds left.
+/// A token expires soon if it has at most this many seconds left.
 const SOON: u64 = 7 * 24 * 3600;
 
 /// Report of one node. Nodes exchange it in bincode, so further fields need a new method.
@@ -43,6 +45,32 @@ pub struct Report {
     pub(crate) expiring: Vec<(u64, Option<(u64, String)>)>,
     /// Seconds left for the certificates that expire soon, of this node and of its limited peers.
     pub(crate) expiring_certificates: BTreeMap<NodeId, u64>,
+    /// Sent by the method [`FAULTS`], which nodes before 0.1.4 lack.
+    #[serde(skip)]
+    pub(crate) faults: Faults,
+}
+
+/// The second part of a [`Report`]. Further fields need a new method here too.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Faults {
+    /// Milliseconds for which writes to the log have waited without any sync ending.
+    pub(crate) disk_stall: u64,
+    /// Members that the node cannot connect to because a certificate is refused, with the reason.
+    pub(crate) refusals: BTreeMap<NodeId, String>,
+    /// Seconds left for the certificate of its HTTP port, if that expires soon.
+    pub(crate) https_certificate: Option<u64>,
+}
+
+impl Faults {
+    fn new(endpoint: &Endpoint, consensus: Option<&Consensus>) -> Self {
+        let disk_stall = consensus.map(Consensus::disk_stall).unwrap_or_default();
+        let https_expiry = endpoint.monitor().https_expiry();
+        Self {
+            disk_stall: disk_stall.as_millis() as u64,
+            refusals: consensus.map(Consensus::refusals).unwrap_or_default(),
+            https_certificate: https_expiry.and_then(|it| it.left_if_soon(now())),
+        }
+    }
 }
 
 impl Report {
@@ -57,7 +85,7 @@ impl Report {
         let certificate = endpoint.identity().hash().to_string();
         let troubles = consensus.map(Consensus::troubles).unwrap_or_default();
         let mut expiring = Vec::new();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = now();
         let subjects: Vec<_> = endpoint.revocations().iter().map(Revocation::subject).collect();
         // The revocation of a certificate names no node. The leader finds out when it dials the
         // silent member.
@@ -104,7 +132,13 @@ impl Report {
             revoked,
             expiring,
             expiring_certificates,
+            faults: Faults::new(endpoint, consensus),
         }
+    }
+
+    /// Returns how long writes to the node's log have waited without any sync ending.
+    pub fn disk_stall(&self) -> Duration {
+        Duration::from_millis(self.faults.disk_stall)
     }
 
     /// Returns the report for a reader. Only operators learn the ids and names of tokens.
@@ -119,17 +153,13 @@ impl Report {
 }
 
 fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64> {
-    let identity = endpoint.identity();
-    let (begin, end) = identity.validity().into_inner();
-    let own = (identity.node_id(), end, identity.rights().lifetime().or(end.checked_sub(begin)));
-    let peers = endpoint.connections().into_iter();
-    let peers =
-        peers.filter_map(|it| Some((it.peer.node_id, it.rights.expires()?, it.rights.lifetime())));
-    // A certificate can last for a day, and is usually replaced after two thirds of it.
-    let soon = peers.chain([own]).filter_map(|(id, end, lifetime)| {
-        let left = end.saturating_sub(now);
-        (left <= SOON && lifetime.is_none_or(|lifetime| left <= lifetime / 4)).then_some((id, left))
-    });
+    let mut expiries = vec![(endpoint.node_id(), expiry_of(&endpoint.identity()))];
+    for connection in endpoint.connections() {
+        let lifetime = connection.rights.lifetime();
+        let expiry = connection.rights.expires().map(|at| Expiry { at, lifetime });
+        expiries.extend(expiry.map(|expiry| (connection.peer.node_id, expiry)));
+    }
+    let soon = expiries.into_iter().filter_map(|(id, it)| Some((id, it.left_if_soon(now)?)));
     earliest(soon).into_iter().collect()
 }
 
@@ -169,4 +199,10 @@ pub(crate) fn register(
         },
     );
     router.describe_response::<Report>(HEALTH);
+
+    let state = (endpoint.clone(), consensus.cloned());
+    router.add(FAULTS, Right::Connect, &state, async |(endpoint, consensus), _, (): ()| {
+        Ok(Faults::new(&endpoint, consensus.as_ref()))
+    });
+    router.describe_response::<Faults>(FAULTS);
 }

@@ -1,5 +1,6 @@
 //! `octopii cluster status`.
 
+mod addresses;
 mod advice;
 mod health;
 
@@ -92,8 +93,9 @@ fn print(health: &Health, output: Output) {
         if let Some(leader) = cluster.unseen_leader() {
             output.line(format_args!("node {leader} is the leader"));
         }
-        let members = cluster.members.iter().filter(|member| !verdict.revoked.contains(&member.id));
-        members
+        cluster
+            .members
+            .iter()
             .filter_map(|member| advice::for_member(health, member))
             .for_each(|advice| output.line(advice));
     }

@@ -148,10 +148,12 @@ function state({ cluster, node }) {
   if (!cluster.members.some((member) => member.id === node)) return ["Not in a cluster yet", "bad"];
   const voters = cluster.members.filter((member) => member.voter);
   const answering = voters.filter((member) => member.answers).length;
-  if (!cluster.has_quorum) return [`No quorum: ${answering} of ${voters.length} voters answer`, "bad"];
+  const [ailment] = cluster.ailments;
+  const cause = ailment ? `, and ${ailment}` : "";
+  if (!cluster.has_quorum) return [`No quorum: ${answering} of ${voters.length} voters answer${cause}`, "bad"];
   if (cluster.leader === null) return ["Electing a leader", "bad"];
   if (cluster.refuses_writes) return ["The store refuses writes", "bad"];
-  if (cluster.ailments.length) return [cluster.ailments[0].replace(/^n/, "N"), "bad"];
+  if (ailment) return [ailment[0].toUpperCase() + ailment.slice(1), "bad"];
   const silent = cluster.members.filter((member) => !member.answers).map((member) => member.id);
   if (silent.length === 0) return [`Healthy, node ${cluster.leader} leads`, "good"];
   return [`No answer from node ${silent.join(", ")}`, "bad"];

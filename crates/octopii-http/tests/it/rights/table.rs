@@ -102,6 +102,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.fetch", Failing(fetch.clone(), "missing"), FETCHERS),
         ("octopii.formation", none(), ALL),
         ("octopii.health", none(), ALL),
+        ("octopii.faults", none(), ALL),
         ("octopii.incarnations", none(), ALL),
         ("octopii.issued", none(), ADMINISTRATORS),
         ("octopii.issued_rights", none(), ADMINISTRATORS),

@@ -14,6 +14,7 @@ use openraft::errors::Fatal;
 use tokio::time::{Instant, timeout};
 
 use crate::config::RaftConfig;
+use crate::log::sync_watch::DISK_HANGS;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::removal::Removal;
@@ -33,6 +34,7 @@ const CAUGHT_UP: u64 = 100;
 pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
     let mut changes = local.role_changes();
     let mut observer = Observer {
+        local: &local,
         network: &network,
         was_member: local.member(local.node_id).is_some(),
         leader: None,
@@ -40,6 +42,7 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         last_contact: Instant::now(),
         has_lost_quorum: false,
         is_damaged: false,
+        is_disk_hanging: false,
         membership: None,
         lagging: BTreeSet::new(),
     };
@@ -122,6 +125,7 @@ fn patience(config: &RaftConfig) -> Duration {
 
 /// The state that the events so far describe.
 struct Observer<'a> {
+    local: &'a LocalNode,
     network: &'a Network,
     /// Whether this node was a member at its start.
     was_member: bool,
@@ -131,6 +135,7 @@ struct Observer<'a> {
     last_contact: Instant,
     has_lost_quorum: bool,
     is_damaged: bool,
+    is_disk_hanging: bool,
     /// `None` until this node has caught up. The memberships before that are history.
     membership: Option<Arc<StoredMembership>>,
     /// On the leader: members that are new or were silent, until they have caught up.
@@ -147,6 +152,19 @@ impl Observer<'_> {
         self.observe_membership(metrics);
         self.observe_members(metrics);
         self.observe_store();
+        self.observe_disk();
+    }
+
+    fn observe_disk(&mut self) {
+        let is_hanging = self.network.log.stall() >= DISK_HANGS;
+        if is_hanging && !self.is_disk_hanging {
+            let message = format!(
+                "the disk of this node has completed no sync for {DISK_HANGS:?}. Writes stop if a majority of the voters \
+                 waits for its disks"
+            );
+            self.network.endpoint.monitor().record_repeated(EventKind::DiskStalled, message);
+        }
+        self.is_disk_hanging = is_hanging;
     }
 
     fn observe_store(&mut self) {
@@ -189,11 +207,14 @@ impl Observer<'_> {
             (false, true) => {
                 let voters = metrics.membership_config.voter_ids().count();
                 let silent = if metrics.state.is_leader() { "majority" } else { "leader" };
-                let message = format!(
+                let mut message = format!(
                     "no quorum: no {silent} has answered for {patience:?}. Reads and writes need {} of {voters} voters: see \
                      `octopii cluster status`",
                     voters / 2 + 1
                 );
+                for cause in self.network.describe_silent_members(self.local) {
+                    message += &format!("; {cause}");
+                }
                 self.record(EventKind::QuorumLost, message);
             }
             (true, false) => {
@@ -271,8 +292,7 @@ impl Observer<'_> {
         };
         let patience = patience(&self.network.config);
         let last = metrics.last_log_index.unwrap_or(0);
-        for (&id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id)
-        {
+        for (&id, _) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id) {
             let silence = answers.get(&id).copied().flatten().map(|at| at.elapsed());
             let matched =
                 matches.get(&id).copied().flatten().filter(|entry| entry.index + CAUGHT_UP >= last);
@@ -281,10 +301,8 @@ impl Observer<'_> {
                 self.membership.as_ref().is_none_or(|known| known.get_node(&id).is_some());
             if silence.unwrap_or(self.leader_since.elapsed()) >= patience {
                 if is_known && self.lagging.insert(id) {
-                    self.record(
-                        EventKind::Unreachable,
-                        format!("node {id} at {} does not answer", member.addr),
-                    );
+                    let message = self.network.describe_silence(self.local, id);
+                    self.record(EventKind::Unreachable, message);
                 }
             } else if let (Some(_), Some(entry)) = (silence, matched)
                 && self.lagging.remove(&id)

@@ -8,19 +8,21 @@ use crate::network::member_client::Network;
 pub(crate) async fn run(network: Network, is_member: bool) {
     let record =
         |message: String| network.endpoint.monitor().record(EventKind::ClusterVersion, message);
-    let mut known = network.machine.version().number;
-    if is_member {
+    // A node without a membership has yet to learn the version of its cluster.
+    let mut known = is_member.then(|| network.machine.version().number);
+    if let Some(known) = known {
         record(format!("the cluster version is {known}"));
     }
     loop {
         network.machine.version_changed.notified().await;
         let now = network.machine.version().number;
-        if now > known {
-            record(format!(
-                "the cluster version has risen from {known} to {now}: a version of Octopii that lacks it can no longer start on \
+        match known.replace(now) {
+            None => record(format!("the cluster version is {now}")),
+            Some(before) if now > before => record(format!(
+                "the cluster version has risen from {before} to {now}: a version of Octopii that lacks it can no longer start on \
                  this data, or join"
-            ));
+            )),
+            Some(_) => {}
         }
-        known = now;
     }
 }

@@ -13,14 +13,15 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
-use crate::consensus::request::working_members::{MAX_LAG, check_majority};
+use crate::consensus::request::working_members::{Obstacle, check_change, check_member};
+use crate::consensus::survey::MAX_LAG;
 use crate::core::muted;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::message::{self, Change, Hello, HelloRequest};
 use crate::protocol::member::Member;
-use crate::protocol::proposal::{Commands, Outcome};
+use crate::protocol::proposal::{Command, Commands, Outcome};
 use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::protocol::wire;
 use crate::released_text::cause;
@@ -46,7 +47,7 @@ pub(crate) struct LeaderOperations {
     pub(crate) local: LocalNode,
     pub(crate) network: Network,
     pub(crate) config: Arc<RaftConfig>,
-    /// Serializes the membership changes of this node. A change of voters takes two entries.
+    /// Serializes the membership changes of this node. A replacement takes two entries.
     pub(crate) change_lock: Arc<Mutex<()>>,
 }
 
@@ -254,8 +255,8 @@ impl LeaderOperations {
         if voters.len() >= enough || !voters.insert(id) {
             return Attempt::Done(());
         }
-        if let Err(reason) = self.check_new_voters(&voters, Some(id), None, deadline).await {
-            return Attempt::Refused(reason);
+        if let Err(attempt) = self.check_new_voters(&voters, Some(id), None, deadline).await {
+            return attempt;
         }
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
@@ -357,14 +358,10 @@ impl LeaderOperations {
             }
             return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
         }
-        // Without a quorum, the change would stay in the log and take effect at some later time.
-        if let Err(faults) = self.check_working(&voters, deadline).await {
-            return Attempt::Failed(format!("no majority of the voters works: {faults}"));
-        }
         voters.remove(&old);
         voters.extend(successor);
-        if let Err(reason) = self.check_new_voters(&voters, successor, Some(old), deadline).await {
-            return Attempt::Refused(reason);
+        if let Err(attempt) = self.check_new_voters(&voters, successor, Some(old), deadline).await {
+            return attempt;
         }
         self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
@@ -377,27 +374,52 @@ impl LeaderOperations {
         added: Option<NodeId>,
         removed: Option<NodeId>,
         deadline: Instant,
-    ) -> Result<(), String> {
+    ) -> Result<(), Attempt<()>> {
         if let Some(id) = added {
-            let checked = self.check_working(&[id].into(), deadline).await;
-            checked.map_err(|fault| format!("{fault}, so it cannot vote: start it first"))?;
+            let checked = check_member(&self.local, &self.network, id, deadline).await;
+            checked.map_err(|fault| {
+                Attempt::Refused(format!("{fault}, so it cannot vote: start it first"))
+            })?;
             // An earlier release may have added the learner.
             if let Some(member) = self.local.member(id)
                 && let Attempt::Refused(reason) | Attempt::Failed(reason) =
                     self.check_kind(id, &member).await
             {
-                return Err(reason);
+                return Err(Attempt::Refused(reason));
             }
         }
-        self.check_working(voters, deadline).await.map_err(|faults| {
-            format!(
-                "the change would leave the cluster without a quorum: {faults}. First start, replace or remove the voters \
-                 that do not work"
-            )
+        self.test_voters(voters, deadline).await.map_err(|obstacle| match obstacle {
+            Obstacle::NoQuorum(faults) => {
+                Attempt::Failed(format!("no majority of the voters works: {faults}"))
+            }
+            Obstacle::Harmful(faults) => Attempt::Refused(format!(
+                "the change would leave the cluster without a quorum for writes: {faults}. First repair, replace or \
+                 remove the voters that do not work"
+            )),
         })?;
         // This check is the last one, so that the state cannot change much before the membership
         // does.
-        self.ask_machine(voters, removed).await
+        self.ask_machine(voters, removed).await.map_err(Attempt::Refused)
+    }
+
+    /// Writes an entry that changes nothing, and judges `voters` by the members that store it.
+    async fn test_voters(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> Result<(), Obstacle> {
+        let last = self.local.raft.metrics().borrow_watched().last_log_index;
+        let test_entry = last.map_or(0, |last| last + 1);
+        let writing = async {
+            // If this fails, no member stores the entry, and the check says so.
+            drop(Box::pin(self.propose([Command::no_op()].into(), deadline)).await);
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            never = writing => never,
+            checked = check_change(&self.local, &self.network, voters, test_entry, deadline) => checked,
+        }
     }
 
     async fn ask_machine(
@@ -414,14 +436,6 @@ impl LeaderOperations {
             .machine
             .read(move |state| machine.check_voters(state, &members, &voters, removed));
         checking.await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
-    }
-
-    async fn check_working(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        deadline: Instant,
-    ) -> Result<(), String> {
-        check_majority(&self.local, &self.network, voters, deadline).await
     }
 
     /// Commits a change. The caller holds `change_lock`.
@@ -445,7 +459,7 @@ impl LeaderOperations {
     /// Completes changes of voters that another leader or a cancelled request left unfinished.
     /// Returns when consensus stops.
     ///
-    /// A change of voters writes a joint membership first, then the new one. While the joint
+    /// A replacement writes a joint membership first, then the new one. While the joint
     /// membership is in effect, every commit also needs a majority of the old voters.
     pub(crate) async fn complete_changes(self) {
         let mut metrics = self.local.role_changes();
@@ -486,7 +500,7 @@ impl LeaderOperations {
             return Attempt::Done(());
         }
         // The leader accepts no writes from here on, until the next election.
-        if let Err(fault) = self.check_working(&[to].into(), deadline).await {
+        if let Err(fault) = check_member(&self.local, &self.network, to, deadline).await {
             return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
         }
         // openraft would ignore the request without an error.

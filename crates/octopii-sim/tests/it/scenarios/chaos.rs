@@ -14,7 +14,6 @@ mod workload;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -46,10 +45,22 @@ struct World {
     is_ending: Cell<bool>,
 }
 
+impl World {
+    /// Gives all nodes a busy storage system, on which each sync takes up to a second.
+    fn slow_down_disks(&self, rng: &mut Rng) {
+        let shortest = 100 + rng.below(800);
+        self.nodes.iter().for_each(|node| node.sync_time.set(shortest..shortest + 100));
+    }
+
+    fn reset_disks(&self) {
+        self.nodes.iter().for_each(|node| node.sync_time.reset());
+    }
+}
+
 #[derive(Default)]
 struct Node {
     consensus: RefCell<Option<Consensus>>,
-    has_slow_disk: Arc<AtomicBool>,
+    sync_time: member::SyncTime,
     has_full_disk: Cell<bool>,
     is_stopping: Cell<bool>,
     has_ended: Cell<bool>,
@@ -119,7 +130,7 @@ fn run_with(seed: u64, faults: usize) -> Trace {
     })
 }
 
-/// Causes a fault, and ends it after up to 2 s.
+/// Causes a fault, and ends it after up to 2 s more.
 fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut Rng) {
     let (name, node) = (HOSTS[victim], &world.nodes[victim]);
     let others = || HOSTS.into_iter().filter(|other| *other != name);
@@ -127,7 +138,7 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
         world.history.lock().unwrap().short.insert(name);
         scenario.disk(name).set_capacity(bytes);
     };
-    match rng.below(13) {
+    match rng.below(14) {
         0 => scenario.disk(name).kill_after(rng.below(60)),
         1 => scenario.crash_after(name, rng.below(60)),
         2 => HOSTS.into_iter().for_each(|name| scenario.crash(name)),
@@ -139,7 +150,7 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
                 }
             }
         }
-        6 => node.has_slow_disk.store(true, Ordering::Relaxed),
+        6 => node.sync_time.set(0..600),
         // The store refuses to grow. The node must neither stop nor need a restart.
         7 => shrink(scenario, 48 << 20),
         8 if scenario.is_up(name) => scenario.kill(name),
@@ -156,6 +167,7 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
             scenario.reject(name, other);
         }),
         11 => node.is_stopping.set(true),
+        12 => fail_over_on_slow_disks(scenario, world, victim, rng),
         _ => {
             // The larger disk has room for the log, but not for checkpoints.
             shrink(scenario, if rng.one_in(2) { 0 } else { 8 << 20 });
@@ -164,18 +176,35 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
     }
     scenario.run_for(Duration::from_millis(200 + rng.below(1800)));
     others().for_each(|other| scenario.repair(name, other));
-    node.has_slow_disk.store(false, Ordering::Relaxed);
+    world.reset_disks();
     scenario.disk(name).cancel_scheduled_end();
     scenario.disk(name).set_capacity(1 << 40);
     if node.has_full_disk.take() | node.is_stopping.take() {
         scenario.kill(name);
     }
+    boot_stopped_nodes(scenario, world);
+}
+
+fn boot_stopped_nodes(scenario: &mut Scenario, world: &World) {
     for (name, node) in HOSTS.into_iter().zip(&world.nodes) {
         if !scenario.is_up(name) {
             node.consensus.take();
             scenario.boot(name);
         }
     }
+}
+
+/// Restarts the `victim` or all nodes on slow disks, and waits until the cluster works on them.
+fn fail_over_on_slow_disks(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut Rng) {
+    world.slow_down_disks(rng);
+    let victims = if rng.one_in(3) { 0..HOSTS.len() } else { victim..victim + 1 };
+    victims.for_each(|at| scenario.crash(HOSTS[at]));
+    scenario.run_for(Duration::from_millis(rng.below(2000)));
+    boot_stopped_nodes(scenario, world);
+
+    let goal = world.history.lock().unwrap().acknowledged + 3;
+    let works = || world.history.lock().unwrap().acknowledged >= goal;
+    scenario.run_until(PATIENCE, works).expect("the cluster works on slow disks");
 }
 
 async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome {
@@ -197,9 +226,7 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
     let store = RecordingStore { machine: machine.clone(), history: Arc::clone(&world.history) };
     let store = AnyStateMachine::on_disk(store);
     let consensus =
-        match member::start(&machine, &identity, config, store, Arc::clone(&node.has_slow_disk))
-            .await
-        {
+        match member::start(&machine, &identity, config, store, node.sync_time.clone()).await {
             Err(_) if node.has_full_disk.get() => std::future::pending().await,
             started => started?,
         };

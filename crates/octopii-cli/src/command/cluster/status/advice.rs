@@ -1,20 +1,24 @@
-//! The next step for a member of a cluster that commits writes. A cause is named only if there is
-//! evidence for it.
+//! The next step for a member that does not work. A cause is named only if there is evidence for
+//! it.
 
-use octopii::Address;
-use octopii::raft::{Member, NodeStatus};
+use octopii::raft::Member;
 
+use super::addresses::has_moved;
 use super::health::Health;
 use crate::output::CommandLine;
 
 /// Returns the next step for a member that does not work as a voter, or that the command does not
-/// reach.
+/// reach. The cluster commits writes.
 pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     let Member { id, addr, voter, .. } = member;
     let verdict = &health.verdict;
     let command = |words| CommandLine::new(words).arg(id).same_peers();
     let promotion =
         || format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote"));
+    // The warnings of the verdict explain these.
+    if verdict.revoked.contains(id) || verdict.refused.contains(id) {
+        return None;
+    }
     let Some((found, node)) = health.cluster.answering_at().find(|(_, node)| node.node_id == *id)
     else {
         return Some(if verdict.standing.running.contains(id) {
@@ -36,7 +40,7 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
             command("cluster replace")
         ));
     }
-    if has_moved(health, member, found, node) {
+    if has_moved(&health.cluster, verdict, member, found, node) {
         let change = CommandLine::new("cluster move").arg(id).arg(found).same_peers();
         return Some(format!("node {id} has moved: `{change}`"));
     }
@@ -48,25 +52,16 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
     if let Some(cause) = health.failed_writes.get(id) {
         return Some(format!("a write through node {id} has failed: {cause}"));
     }
-    (!voter).then(promotion)
+    is_vote_needed(&health.cluster.members, member).then(promotion)
 }
 
-/// Returns whether the `member`, which has answered at `found`, is no longer at its address. A
-/// forwarded port or a balancer is no move.
-fn has_moved(health: &Health, member: &Member, found: &Address, node: &NodeStatus) -> bool {
-    let at_its_address = health.cluster.answers.get(&member.addr);
-    let is_there =
-        at_its_address.is_none_or(|answer| answer.as_ref().is_ok_and(|it| it.node_id == member.id));
-    if is_there || health.verdict.dialled.contains(&member.id) {
-        return false;
-    }
-    let listens_at_found = found.ip() == Some(node.addr);
-    let is_forwarded = is_loopback(found) && !is_loopback(&member.addr);
-    !is_forwarded && (listens_at_found || health.verdict.silent.contains(&member.id))
-}
-
-fn is_loopback(addr: &Address) -> bool {
-    addr.ip().is_some_and(|addr| addr.ip().is_loopback())
+/// Returns whether the votes of this learner and of those before it would let one more voter fail.
+/// With an even number of voters, no more may fail than with one less.
+fn is_vote_needed(members: &[Member], member: &Member) -> bool {
+    let (voters, learners): (Vec<_>, Vec<_>) = members.iter().partition(|it| it.voter);
+    let wanted = (voters.len() | 1).max(3);
+    let promoted = learners.get(..wanted - voters.len()).unwrap_or_default();
+    promoted.iter().any(|learner| learner.id == member.id)
 }
 
 #[cfg(test)]
@@ -75,6 +70,7 @@ mod tests {
     use octopii::{Code, Status};
     use serde_json::json;
 
+    use super::super::addresses::causes_of_outage;
     use super::*;
     use crate::members::ClusterStatus;
 
@@ -93,6 +89,11 @@ mod tests {
     const UNSEEN: Case = Case { listed: LISTED, found: None, listens: LISTED, is_dialled: None };
 
     fn advice(case: &Case) -> Option<String> {
+        let health = health(case);
+        for_member(&health, &health.cluster.members[0])
+    }
+
+    fn health(case: &Case) -> Health {
         let member =
             Member { id: 1, addr: case.listed.parse().unwrap(), voter: true, matched: None };
         let status = json!({
@@ -102,15 +103,15 @@ mod tests {
             .found
             .map(|found| (found.parse().unwrap(), Ok(serde_json::from_value(status).unwrap())));
         let listed = (member.addr.clone(), Err(Status::new(Code::Unavailable, "no answer")));
-        let answers = found.into_iter().chain([listed]).collect();
-        let cluster = ClusterStatus { answers, members: vec![member.clone()] };
+        let answers = [listed].into_iter().chain(found).collect();
+        let cluster = ClusterStatus { answers, members: vec![member] };
         let survey = case.is_dialled.map(|is_dialled| {
             let mut survey = Survey::default();
             survey.dialled.extend(is_dialled.then_some(1));
             survey.standing.running.clone_from(&survey.dialled);
             survey
         });
-        let health = Health {
+        Health {
             verdict: cluster.verdict(survey.as_ref(), &[]),
             cluster,
             reports: Vec::new(),
@@ -118,8 +119,39 @@ mod tests {
             failed_writes: [].into(),
             has_majority: true,
             outcome: Ok(()),
+        }
+    }
+
+    #[test]
+    fn an_outage_names_new_addresses_and_cut_links() {
+        let causes = |case: &Case| {
+            let health = health(case);
+            causes_of_outage(&health.cluster, &health.verdict).concat()
         };
-        for_member(&health, &member)
+        let silent = Case { is_dialled: Some(false), ..UNSEEN };
+        assert_eq!(causes(&silent), "");
+        let moved = causes(&Case { found: Some(OTHER), listens: OTHER, ..silent });
+        assert!(
+            moved.starts_with(&format!("node 1 has moved from {LISTED} to {OTHER}")),
+            "{moved}"
+        );
+        assert!(causes(&Case { found: Some(LISTED), ..silent }).contains("firewall"));
+    }
+
+    #[test]
+    fn no_promotion_ends_with_an_even_number_of_voters() {
+        let promoted = |voters: u64, learners: u64| {
+            let member = |id| Member {
+                id,
+                addr: LISTED.parse().unwrap(),
+                voter: id <= voters,
+                matched: None,
+            };
+            let members = Vec::from_iter((1..=voters + learners).map(member));
+            members.iter().filter(|member| is_vote_needed(&members, member)).count()
+        };
+        assert_eq!([promoted(1, 1), promoted(3, 1), promoted(3, 2)], [0; 3]);
+        assert_eq!([promoted(1, 2), promoted(2, 2), promoted(4, 1)], [2, 1, 1]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use octopii::internal::{Report, Verdict};
 use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, Client, NodeId, Status};
 
+use super::addresses::causes_of_outage;
 use crate::exit::{Failure, one_line};
 use crate::members::{ClusterStatus, ask_all};
 
@@ -98,7 +99,8 @@ impl Health {
         let running = &self.verdict.standing.running;
         let voters = self.cluster.members.iter().filter(|member| member.voter && member.id != id);
         let missing = voters.filter(|voter| {
-            !running.contains(&voter.id) && !self.verdict.revoked.contains(&voter.id)
+            let explained = [running, &self.verdict.revoked, &self.verdict.refused];
+            explained.iter().all(|ids| !ids.contains(&voter.id))
         });
         let mut causes: Vec<_> =
             missing.map(|voter| format!("node {} does not answer", voter.id)).collect();
@@ -109,7 +111,7 @@ impl Health {
             )));
         }
         let remedy = match causes.is_empty() {
-            true => "the cluster has too few voters. Add another one first".to_owned(),
+            true => "the cluster has too few voters. Grow it to three first".to_owned(),
             false => format!("{}. Resolve that first", causes.join(", ")),
         };
         Err(Failure::failed(format!("writes could stop without node {id}: {remedy}")))
@@ -202,7 +204,8 @@ fn explain_outage(
     }
     let Some(down) = lacks_majority(cluster, verdict) else {
         let cause = failed.values().next().map(|cause| format!(" ({cause})")).unwrap_or_default();
-        let ailments = verdict.ailments();
+        let mut ailments = verdict.ailments();
+        ailments.extend(causes_of_outage(cluster, verdict));
         let evidence = match ailments.is_empty() {
             true => "Read the logs of the members".to_owned(),
             false => format!("Resolve this: {}", ailments.join(", ")),
@@ -212,9 +215,14 @@ fn explain_outage(
         ));
     };
     let voters = cluster.members.iter().filter(|member| member.voter).count();
-    let step = |Member { id, addr, .. }: &&Member| match verdict.revoked.contains(id) {
-        true => format!("node {id} is revoked"),
-        false => format!("start node {id} at {addr}"),
+    let step = |Member { id, addr, .. }: &&Member| {
+        if verdict.revoked.contains(id) {
+            format!("node {id} is revoked")
+        } else if verdict.refused.contains(id) {
+            format!("node {id} runs, but a certificate is refused")
+        } else {
+            format!("start node {id} at {addr}")
+        }
     };
     Failure::failed(format!(
         "no quorum: {} of {voters} voters work, but reads and writes need {}; {}. If they run, ask them too, and check the network to them. Only \

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::TryStreamExt;
 use octopii_transport::Executor;
 use octopii_vfs::RealVfs;
 use octopii_wal::{Options, WriteAheadLog};
@@ -106,6 +107,23 @@ async fn purge_beyond_the_end_moves_the_log() {
     let (mut log, _) = open(&dir);
     let state = log.get_log_state().await.unwrap();
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(id(4, 99)), Some(id(5, 100))));
+}
+
+/// openraft collects this stream before it applies the entries.
+#[tokio::test]
+async fn large_entries_stay_on_disk_until_they_are_applied() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, _) = open(&dir);
+    let entries =
+        Vec::from_iter((0..8).map(|i| entry(1, i, if i % 2 == 0 { 10 } else { 400 << 10 })));
+    append(&mut log, entries.clone()).await;
+
+    let ahead: Vec<_> = log.entries_stream(0..8).await.try_collect().await.unwrap();
+    let size: usize = ahead.iter().map(|entry| crate::log::entry::encode(entry).len()).sum();
+    assert!(size < 1000, "{size} bytes wait in memory");
+    for (waiting, stored) in ahead.into_iter().zip(entries) {
+        assert!(log.resolve(waiting).await.unwrap() == stored);
+    }
 }
 
 #[tokio::test]

@@ -20,6 +20,9 @@ const SETTLING: Duration = Duration::from_secs(3);
 /// Time for an election and a write. A snapshot for a lagging member takes much longer.
 const WRITE_TIME: Duration = Duration::from_secs(10);
 
+/// The same while the disks are slow.
+const SLOW_WRITE_TIME: Duration = Duration::from_secs(30);
+
 /// Work that the test asks of the software of a node, and its result.
 #[derive(Default)]
 pub(super) struct Errands {
@@ -70,7 +73,7 @@ pub(super) fn check(scenario: &mut Scenario, world: &World, mut members: [usize;
         .expect("the replacement ends");
     for round in 1..=ROUNDS {
         members.rotate_left(rng.below(3) as usize);
-        let mut trial = Trial { scenario, world, members };
+        let mut trial = Trial { scenario, world, members, write_time: WRITE_TIME };
         trial.wait_for_spare_voter();
         trial.begin_fault(&mut rng, round == ROUNDS);
         trial.scenario.run_for(SETTLING);
@@ -83,6 +86,7 @@ struct Trial<'a> {
     scenario: &'a mut Scenario,
     world: &'a World,
     members: [usize; 3],
+    write_time: Duration,
 }
 
 impl Trial<'_> {
@@ -103,7 +107,7 @@ impl Trial<'_> {
     /// A member needs long to catch up, so only the last round lets one fall behind.
     fn begin_fault(&mut self, rng: &mut Rng, is_last: bool) {
         let [first, second, third] = self.members.map(|at| HOSTS[at]);
-        match rng.below(if is_last { 12 } else { 8 }) {
+        match rng.below(if is_last { 14 } else { 10 }) {
             0 => {}
             1 | 2 => self.scenario.partition(first, second),
             3 => self.scenario.reject(first, second),
@@ -115,6 +119,14 @@ impl Trial<'_> {
             7 => {
                 self.stop(self.members[0], rng);
                 self.scenario.partition(second, third);
+            }
+            8 => {
+                self.world.slow_down_disks(rng);
+                self.write_time = SLOW_WRITE_TIME;
+            }
+            9 => {
+                self.world.nodes[self.members[0]].sync_time.set(100..2000);
+                self.write_time = SLOW_WRITE_TIME;
             }
             _ => {
                 self.stop(self.members[0], rng);
@@ -158,6 +170,7 @@ impl Trial<'_> {
     }
 
     fn end_faults(&mut self) {
+        self.world.reset_disks();
         for (at, name) in self.members.map(|at| HOSTS[at]).into_iter().enumerate() {
             self.scenario.repair(name, HOSTS[self.members[(at + 1) % 3]]);
             self.scenario.disk(name).set_capacity(1 << 40);
@@ -176,9 +189,9 @@ impl Trial<'_> {
         self.world.nodes[at].consensus.take();
     }
 
-    /// Returns whether the `put` commits through any running member, within [`WRITE_TIME`].
+    /// Returns whether the `put` commits through any running member, within the `write_time`.
     fn writes(&mut self, put: Errand) -> bool {
-        let end = self.scenario.elapsed() + WRITE_TIME;
+        let end = self.scenario.elapsed() + self.write_time;
         let mut members = self.running().into_iter().cycle();
         while let Some(at) = members.next()
             && self.scenario.elapsed() < end

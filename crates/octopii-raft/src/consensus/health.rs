@@ -1,0 +1,64 @@
+//! What this node knows about the health of its cluster. Nothing here sends a request.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use octopii_transport::NodeId;
+
+use super::{Consensus, Inner, background};
+use crate::apply::room::SHORT;
+use crate::stats::{Stats, Troubles};
+
+impl Consensus {
+    /// Returns counters, latencies and the size of the store. Sends no requests.
+    pub fn stats(&self) -> Stats {
+        let Inner { leader, machine, removal, config, log, .. } = &*self.inner;
+        let counters = &leader.network.counters;
+        let applied = *machine.applied().borrow();
+        Stats {
+            has_quorum: background::events::has_quorum(&leader.operations.local, removal, config),
+            leader_changes: counters.leader_changes.load(std::sync::atomic::Ordering::Relaxed),
+            revision: applied.revision,
+            proposals: counters.proposals.stats(),
+            queries: counters.queries.stats(),
+            syncs: log.syncs(),
+            store_bytes: machine.is_on_disk.then(|| machine.stored_bytes()),
+            store_unsaved_bytes: machine.is_on_disk.then_some(applied.unsaved_bytes),
+            store_room: machine.is_on_disk.then(|| machine.room.own().max(0).unsigned_abs()),
+        }
+    }
+
+    /// Returns the obstacles to writes that this node knows of. Sends no requests.
+    #[doc(hidden)]
+    pub fn troubles(&self) -> Troubles {
+        let Inner { leader, machine, config, node_id, .. } = &*self.inner;
+        let rooms = machine.room.reports().into_iter().chain([(*node_id, machine.room.own())]);
+        let silent = background::events::silent_members(&leader.operations.local, config);
+        let refusal = match leader.network.admit(0) {
+            Err(refusal) if self.inner.raft.is_leader() => Some(refusal),
+            _ => None,
+        };
+        Troubles { silent, refusal, short: rooms.filter(|(_, room)| *room < SHORT).collect() }
+    }
+
+    /// Returns how long writes to the log have waited without any sync ending.
+    #[doc(hidden)]
+    pub fn disk_stall(&self) -> Duration {
+        self.inner.log.stall()
+    }
+
+    /// Returns the members that this node cannot connect to because a certificate is refused, each
+    /// with the reason.
+    #[doc(hidden)]
+    pub fn refusals(&self) -> BTreeMap<NodeId, String> {
+        let leader = &self.inner.leader;
+        leader.network.refusals(&leader.operations.local)
+    }
+
+    /// Returns a sentence for each member that has recently left a request of this node unanswered.
+    #[doc(hidden)]
+    pub fn describe_silent_members(&self) -> Vec<String> {
+        let leader = &self.inner.leader;
+        leader.network.describe_silent_members(&leader.operations.local)
+    }
+}

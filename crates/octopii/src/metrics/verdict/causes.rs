@@ -1,0 +1,81 @@
+//! Causes that make a member look silent or behind, and that only the reports can tell apart from
+//! a fault of the network.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use octopii_raft::internal::DISK_HANGS;
+use octopii_transport::NodeId;
+
+use crate::service::health::Report;
+
+/// Hung disks, and certificates that are refused or have expired.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Causes {
+    /// Seconds for which the disk of each of these members has completed no sync.
+    pub(super) hung_disks: BTreeMap<NodeId, u64>,
+    /// For each member that cannot be dialled, a member that has tried, and the reason.
+    refused: BTreeMap<NodeId, (NodeId, String)>,
+    /// Nodes that report that their own certificate has expired.
+    expired: BTreeSet<NodeId>,
+}
+
+impl Causes {
+    /// Leaves out the members that are `revoked`, because they have a warning of their own.
+    pub(super) fn new(reports: &[Report], revoked: &BTreeSet<NodeId>) -> Self {
+        let mut causes = Self::default();
+        for report in reports.iter().filter(|report| !revoked.contains(&report.node_id)) {
+            let id = report.node_id;
+            if report.disk_stall() >= DISK_HANGS {
+                causes.hung_disks.insert(id, report.disk_stall().as_secs());
+            }
+            if report.expiring_certificates.get(&id) == Some(&0) {
+                causes.expired.insert(id);
+            }
+            for (&to, reason) in &report.faults.refusals {
+                if !revoked.contains(&to) {
+                    causes.refused.insert(to, (id, reason.clone()));
+                }
+            }
+        }
+        causes
+    }
+
+    pub(super) fn refused_members(&self) -> BTreeSet<NodeId> {
+        self.refused.keys().copied().collect()
+    }
+
+    /// Returns the causes in a few words, the most urgent one first.
+    pub(super) fn ailments(&self) -> Vec<String> {
+        let mut ailments = Vec::new();
+        for id in &self.expired {
+            ailments.push(format!("the certificate of node {id} has expired"));
+        }
+        for (to, (from, _)) in &self.refused {
+            ailments.push(format!("a certificate is refused between node {from} and node {to}"));
+        }
+        let nodes: Vec<_> = self.hung_disks.keys().map(|id| format!("node {id}")).collect();
+        match &nodes[..] {
+            [] => {}
+            [node] => ailments.push(format!("the disk of {node} hangs")),
+            nodes => ailments.push(format!("the disks of {} hang", nodes.join(" and "))),
+        }
+        ailments
+    }
+
+    /// Returns the causes with their next step. An expired certificate has its warning elsewhere.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (to, (from, reason)) in &self.refused {
+            warnings.push(format!(
+                "node {from} cannot connect to node {to}, because one of them refuses the other's certificate ({reason}): \
+                 compare their expiry dates, clocks and trusted authorities"
+            ));
+        }
+        for (id, seconds) in &self.hung_disks {
+            warnings.push(format!(
+                "the disk of node {id} has completed no sync for {seconds} s, so the node stores no writes: check that disk"
+            ));
+        }
+        warnings
+    }
+}
