@@ -5,13 +5,17 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use octopii::identity::Identity;
 use octopii::internal::{temporary_config, transfer_options};
+use octopii::network::client_bind_address;
 use octopii::release::Releases;
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
 use octopii::{
-    Address, Client, HttpSettings, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime, Settings,
+    Address, Advice, Client, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
+    OctopiiRuntime, Settings,
 };
 use octopii_http::HttpServer;
 use serde_json::{Value, json};
@@ -23,6 +27,9 @@ use crate::{identity, revocations, setting_names};
 
 /// Start of the line with the URL of the HTTP port.
 pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
+
+/// Time in which a node on loopback completes a handshake.
+const HANDSHAKE: Duration = Duration::from_secs(1);
 
 /// Owns the nodes, clients and HTTP port of a command. `main` closes them, so a command can return
 /// at any point.
@@ -59,32 +66,65 @@ impl Context {
         file: Option<&Path>,
         timeout: Duration,
     ) -> Result<Client, Failure> {
-        let own = if file.is_none() && identity::is_in_variables() {
-            identity::read_configured(None)?
-        } else {
-            identity::require(nodes, file)?;
-            identity::load(file, None)?
-        };
+        let own = self.identity_for(nodes, file, None)?;
         let client = Client::with_settings(&self.runtime, &own, nodes, timeout, &self.settings)
             .map_err(Failure::failed)?;
         self.clients.push(client.clone());
         Ok(client)
     }
 
-    /// Prepares a node that only dials. Without an identity `file`, it has the `id` or that of a
-    /// client.
+    /// Returns the identity for calling `nodes`. A temporary one has the `id` or that of a client.
+    fn identity_for(
+        &self,
+        nodes: &[Address],
+        file: Option<&Path>,
+        id: Option<NodeId>,
+    ) -> Result<Identity, Failure> {
+        if file.is_none() && identity::is_in_variables() && !self.are_local(nodes)? {
+            return identity::read_configured(None);
+        }
+        identity::require(nodes, file)?;
+        identity::load(file, id)
+    }
+
+    /// Returns whether `nodes` may belong to the user's local authority, as those of `octopii up`
+    /// do. A company's node can listen on loopback too, so only a handshake can tell.
+    fn are_local(&self, nodes: &[Address]) -> Result<bool, Failure> {
+        let has_authority = octopii::identity::state_dir().is_ok_and(|dir| dir.is_dir());
+        if !has_authority || !nodes.iter().all(Address::is_loopback) {
+            return Ok(false);
+        }
+        let own = identity::load(None, None)?;
+        let client = Client::with_settings(&self.runtime, &own, nodes, HANDSHAKE, &self.settings)
+            .map_err(Failure::failed)?;
+        Ok(self.runtime.block_on(async {
+            let mut answers: FuturesUnordered<_> =
+                nodes.iter().map(|it| client.status_of(it)).collect();
+            let mut is_refused = false;
+            while !is_refused && let Some(Err(status)) = answers.next().await {
+                is_refused = status.advice == Advice::Never;
+            }
+            drop(answers);
+            client.close().await;
+            !is_refused
+        }))
+    }
+
+    /// Prepares a node that only dials `peers`, with an identity as for a [`client`](Self::client).
+    /// A temporary one has the `id`.
     pub(crate) fn temporary_node(
         &mut self,
-        bind: SocketAddr,
+        peers: &[Address],
         file: Option<&Path>,
         id: Option<NodeId>,
     ) -> Result<NodeBuilder, Failure> {
-        let own = identity::load(file, id)?;
-        Ok(self.node_builder(bind, own, 0)?.revocations(Vec::new(), None))
+        let own = self.identity_for(peers, file, id)?;
+        let builder = self.node_builder(client_bind_address(peers), own, None, 0)?;
+        Ok(builder.revocations(Vec::new(), None))
     }
 
     /// Prepares a node like [`temporary_node`](Self::temporary_node), for peers that dial it. It
-    /// remembers revocations.
+    /// remembers revocations, and takes a renewed certificate from its `file`.
     pub(crate) fn listening_node(
         &mut self,
         bind: SocketAddr,
@@ -92,18 +132,22 @@ impl Context {
         min_free_space: u64,
     ) -> Result<NodeBuilder, Failure> {
         let own = identity::load(file, identity::listener_id(bind))?;
-        revocations::remember(self.node_builder(bind, own.clone(), min_free_space)?, &own)
+        // A pipe can be read only once.
+        let source = file.filter(|file| file.is_file()).map(identity::source).transpose()?;
+        revocations::remember(self.node_builder(bind, own.clone(), source, min_free_space)?, &own)
     }
 
     fn node_builder(
         &mut self,
         bind: SocketAddr,
         own: Identity,
+        source: Option<IdentitySource>,
         min_free_space: u64,
     ) -> Result<NodeBuilder, Failure> {
         let dir = tempfile::tempdir()
             .map_err(|e| Failure::failed(format!("cannot make a temporary directory: {e}")))?;
         let mut config = temporary_config(dir.path(), bind, own);
+        config.identity = source.unwrap_or(config.identity);
         config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
         Ok(OctopiiNode::builder(config)

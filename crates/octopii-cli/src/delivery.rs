@@ -11,7 +11,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use octopii::network::{ConnectError, client_bind_address};
+use octopii::network::ConnectError;
 use octopii::transfer::{Pairing, TransferPlan, TreeReport};
 use octopii::{Address, NodeId, OctopiiNode, TransferError};
 use octopii_ssh::internal::{Hosts, Session, Stop};
@@ -20,7 +20,6 @@ use self::printer::{is_host, is_skipped};
 pub(crate) use self::stream::Producer;
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
-use crate::identity;
 use crate::output::Output;
 use crate::output::progress::TransferBars;
 use crate::ticket::Meeting;
@@ -74,9 +73,7 @@ impl Route {
         let output = cx.output;
         Ok(match self {
             Self::Peers { peers, identity, id } => {
-                identity::require(peers, identity.as_deref())?;
-                let builder =
-                    cx.temporary_node(client_bind_address(peers), identity.as_deref(), *id)?;
+                let builder = cx.temporary_node(peers, identity.as_deref(), *id)?;
                 let peers = peers.iter().map(|peer| (peer.to_string(), peer.clone())).collect();
                 Delivery::new(cx.start(builder).await?, peers, output, stop)
             }

@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use octopii::identity::{Identity, PeerRole};
+use octopii::identity::{Identity, PeerRole, read_identity};
 use octopii::network::ConnectError;
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
-use octopii::{Address, Config, DataDirError, IdentitySource, NodeId};
+use octopii::{Address, Config, DataDirError, ExternalIdentity, IdentitySource, NodeId};
 
 use crate::exit::Failure;
 use crate::output::CommandLine;
@@ -31,11 +31,10 @@ pub(crate) fn load(file: Option<&Path>, id: Option<NodeId>) -> Result<Identity, 
 
 /// Reads a PEM file, or the certificate of a company that a file of settings names.
 pub(crate) fn read(path: &Path) -> Result<Identity, Failure> {
-    let is_toml = path.extension().is_some_and(|ending| ending == "toml");
-    match octopii::identity::read_identity(&RealVfs, path) {
+    match read_identity(&RealVfs, path) {
         Ok(Some(identity)) => Ok(identity),
         Ok(None) => Err(Failure::failed(format!("{}: no such file", path.display()))),
-        Err(DataDirError::WrongFile { .. }) if is_toml => {
+        Err(DataDirError::WrongFile { .. }) if is_toml(path) => {
             let config = octopii::internal::load_file_alone(path).map_err(Failure::failed)?;
             read_external(config, &display_path(path))
         }
@@ -48,6 +47,25 @@ pub(crate) fn is_in_variables() -> bool {
     std::env::var_os("OCTOPII_EXTERNAL_IDENTITY_CERTIFICATE").is_some_and(|it| !it.is_empty())
 }
 
+/// Returns whether the identity of a command without `--identity` comes from those variables.
+pub(crate) fn is_from_variables(identity: &Identity) -> bool {
+    is_in_variables() && identity.node_id() != client_id()
+}
+
+/// Returns where a node finds the identity in `file`, at its start and after a renewal.
+pub(crate) fn source(file: &Path) -> Result<IdentitySource, Failure> {
+    let is_pem = || !matches!(read_identity(&RealVfs, file), Err(DataDirError::WrongFile { .. }));
+    if !is_toml(file) || !file.is_file() || is_pem() {
+        return Ok(IdentitySource::File(file.to_owned()));
+    }
+    let config = octopii::internal::load_file_alone(file).map_err(Failure::failed)?;
+    external_files(config, &display_path(file)).map(IdentitySource::External)
+}
+
+fn is_toml(file: &Path) -> bool {
+    file.extension().is_some_and(|ending| ending == "toml")
+}
+
 /// Reads the identity in `file`, or without a file the one that the variables name.
 pub(crate) fn read_configured(file: Option<&Path>) -> Result<Identity, Failure> {
     match file {
@@ -57,12 +75,17 @@ pub(crate) fn read_configured(file: Option<&Path>) -> Result<Identity, Failure> 
 }
 
 fn read_external(config: Config, origin: &str) -> Result<Identity, Failure> {
+    let files = external_files(config, origin)?;
+    octopii::internal::read_external(&RealVfs, &files).map_err(Failure::failed)
+}
+
+fn external_files(config: Config, origin: &str) -> Result<ExternalIdentity, Failure> {
     let IdentitySource::External(files) = config.identity else {
         return Err(Failure::failed(format!(
             "{origin} has no table [external_identity]: add it, or name a PEM file with --identity"
         )));
     };
-    octopii::internal::read_external(&RealVfs, &files).map_err(Failure::failed)
+    Ok(files)
 }
 
 pub(crate) fn issue_temporary(

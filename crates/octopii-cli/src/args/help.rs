@@ -64,6 +64,8 @@ Environment (`octopii node --help` has the variables of a node):
   OCTOPII_NODES      nodes to ask, for client commands (--node)
   OCTOPII_TRANSPORT  auto, udp or tcp, for commands that dial (--transport)
   OCTOPII_IDENTITY   certificate and key of clients (--identity), not of nodes
+  OCTOPII_EXTERNAL_IDENTITY_*
+                     a company's certificate, for clients without --identity
   OCTOPII_TICKET     ticket for `send` and `recv`, hidden from other users
   OCTOPII_SSH        command that logs in to a host (-e)
   OCTOPII_DATA_PORT  UDP port on a host of ssh (--data-port)

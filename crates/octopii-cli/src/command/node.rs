@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::{CommandLine, Output};
-use crate::setting_names;
+use crate::{identity, setting_names};
 
 pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
@@ -199,7 +199,7 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
         // The node has joined before, so its identity is in the data directory.
         config.identity = IdentitySource::Auto;
     } else if let Some(path) = args.identity {
-        config.identity = IdentitySource::File(path);
+        config.identity = identity::source(&path)?;
     } else if let Some(dir) = args.authority_dir {
         config.identity = IdentitySource::LocalAuthority(dir);
     }

@@ -5,6 +5,9 @@ mod status;
 use std::path::Path;
 use std::pin::pin;
 
+use octopii::internal::{expiry_of, follow_renewals, renewal_of};
+use octopii::metrics::Monitor;
+use octopii::network::Executor;
 use octopii::release::{Follow, FollowEvent, Put, Releases, SwitchOptions};
 use octopii::transfer::{TransferPlan, display_path};
 use octopii::{Client, Code, Status};
@@ -36,6 +39,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
         tokio::select! {
             biased;
             ended = reload(&client, args.target.identity.as_deref()), if is_service => ended,
+            () = renew(&client, args.target.identity.as_deref()), if is_service => Ok(()),
             ended = execute(releases, output, args.command, end) => ended,
         }
     });
@@ -53,11 +57,32 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
     outcome
 }
 
+/// Takes a renewed certificate from its file, as a node does. Never returns.
+async fn renew(client: &Client, file: Option<&Path>) {
+    let is_renewable =
+        file.map_or_else(|| identity::is_from_variables(&client.identity()), Path::is_file);
+    let executor = Executor::new(tokio::runtime::Handle::current());
+    let renew = || async {
+        if !is_renewable {
+            return Ok(false);
+        }
+        let file = file.map(Path::to_owned);
+        let found = executor.blocking(move || identity::read_configured(file.as_deref())).await;
+        let found = found.map_err(|failure| failure.to_string())?;
+        let Some(renewal) = renewal_of(&client.identity(), &found)? else { return Ok(false) };
+        client.set_identity(&renewal).map_err(|error| error.to_string())?;
+        Ok(true)
+    };
+    let id = client.identity().node_id();
+    let expiry = || expiry_of(&client.identity());
+    follow_renewals(id, &Monitor::new(id), "this follower's certificate", expiry, renew).await;
+}
+
 /// Reads the identity again after each SIGHUP, as a node does.
 async fn reload(client: &Client, file: Option<&Path>) -> Result<(), Failure> {
     let mut hangup = listen(SignalKind::hangup())?;
     while hangup.recv().await.is_some() {
-        if file.is_none() && !identity::is_in_variables() {
+        if file.is_none() && !identity::is_from_variables(&client.identity()) {
             continue;
         }
         let found = identity::read_configured(file);

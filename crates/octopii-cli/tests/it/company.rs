@@ -25,7 +25,8 @@ impl Company {
         Self { root, issuer: Issuer::new(params, key) }
     }
 
-    /// Writes the certificate, the key, the roots and the settings of `subject`, such as `member/1`.
+    /// Writes the certificate, the key, the roots and the settings of `subject`, such as
+    /// `member/1`.
     fn issue(&self, home: &Home, file: &str, subject: &str, seconds: u64) {
         let mut params = CertificateParams::default();
         let uri = format!("spiffe://example.com/octopii/{subject}");
@@ -73,6 +74,21 @@ impl Node {
     }
 }
 
+/// Runs a command with the variables that name the certificate `me`.
+fn run_with_variables(home: &Home, args: &[&str]) -> std::process::Output {
+    let mut command = home.command(args);
+    for (name, value) in [
+        ("CERTIFICATE", "me.crt"),
+        ("KEY", "me.key"),
+        ("ROOTS", "me.roots"),
+        ("CLUSTER", "prod"),
+        ("NAMES", NAMES),
+    ] {
+        command.env(format!("OCTOPII_EXTERNAL_IDENTITY_{name}"), value);
+    }
+    command.output().unwrap()
+}
+
 fn wait_for_log(home: &Home, text: &str) {
     let begun = Instant::now();
     while let log = fs::read_to_string(home.path().join("log")).unwrap()
@@ -95,17 +111,8 @@ fn an_operator_uses_a_certificate_of_the_company() {
     succeeded(&node.ask(&home, "me.toml", "cluster backup saved"));
     succeeded(&node.ask(&home, "me.toml", "http-token create"));
 
-    let mut command = home.command(&["kv", "get", "colour", "--node", &node.addr]);
-    for (name, value) in [
-        ("CERTIFICATE", "me.crt"),
-        ("KEY", "me.key"),
-        ("ROOTS", "me.roots"),
-        ("CLUSTER", "prod"),
-        ("NAMES", NAMES),
-    ] {
-        command.env(format!("OCTOPII_EXTERNAL_IDENTITY_{name}"), value);
-    }
-    assert_eq!(succeeded(&command.output().unwrap()).trim(), "blue");
+    let get = run_with_variables(&home, &["kv", "get", "colour", "--node", &node.addr]);
+    assert_eq!(succeeded(&get).trim(), "blue");
 
     fs::write(home.path().join("empty.toml"), "").unwrap();
     failed(&node.ask(&home, "empty.toml", "kv get colour"), 1, "has no table [external_identity]");
@@ -140,4 +147,71 @@ fn a_node_takes_a_renewed_certificate_without_a_signal() {
     stranger.issue(&home, "other", "operator/101", DAY);
     fs::write(home.path().join("other.roots"), company.root.clone() + &stranger.root).unwrap();
     assert!(!node.ask(&home, "other.toml", "kv put colour green --timeout 2s").status.success());
+}
+
+#[test]
+fn the_variables_serve_the_company_and_leave_local_nodes_alone() {
+    let (home, company) = (Home::new(), Company::new());
+    company.issue(&home, "node", "member/1", DAY);
+    company.issue(&home, "me", "operator/100", DAY);
+    let node = Node::start(&home);
+    let local = free_addresses(1)[0].to_string();
+    let member = format!("1={local}");
+    let args = ["node", "--data-dir", "local", "--id", "1", "--bind", &local, "--member", &member];
+    let _local = home.start(&args);
+
+    fs::write(home.path().join("file"), "content").unwrap();
+    for (addr, dir) in [(&local, "local"), (&node.addr, "data")] {
+        succeeded(&run_with_variables(&home, &["kv", "put", "key", "value", "--node", addr]));
+        succeeded(&run_with_variables(&home, &["send", "file", "--to-all", "--node", addr]));
+        assert!(home.path().join(dir).join("inbox/file").exists());
+    }
+}
+
+#[test]
+fn a_receiver_and_a_follower_take_their_renewed_certificates() {
+    let (home, company) = (Home::new(), Company::new());
+    company.issue(&home, "node", "member/1", DAY);
+    let node = Node::start(&home);
+    let follow = format!("release follow site into --node {}", node.addr);
+    for words in ["recv inbox --bind 127.0.0.1:0", &follow] {
+        company.issue(&home, "own", "operator/100", 100);
+        let script = format!(r#"exec "$0" {words} --identity own.toml 2>log"#);
+        fs::write(home.path().join("log"), "").unwrap();
+        let args = ["-c", &script, env!("CARGO_BIN_EXE_octopii")];
+        let _running = Running::spawn(home.program("sh", &args).stdin(Stdio::null()));
+        wait_for_log(&home, "certificate expires within 1 h");
+
+        company.issue(&home, "own", "operator/100", DAY);
+        wait_for_log(&home, "has been renewed");
+    }
+}
+
+#[test]
+fn an_expired_member_is_named_by_itself_and_by_the_status() {
+    let (home, company) = (Home::new(), Company::new());
+    company.issue(&home, "me", "operator/100", DAY);
+    let addresses = free_addresses(3);
+    let members = (1..).zip(&addresses).map(|(id, addr)| format!("--member {id}={addr}"));
+    let members = members.collect::<Vec<_>>().join(" ");
+    let mut nodes = Vec::new();
+    for (id, addr) in (1..).zip(&addresses) {
+        let (seconds, log) = if id == 3 { (8, "log") } else { (DAY, "/dev/null") };
+        company.issue(&home, &format!("n{id}"), &format!("member/{id}"), seconds);
+        let script = format!(
+            r#"exec "$0" node --identity n{id}.toml --data-dir d{id} --bind {addr} {members} 2>{log} >&2"#
+        );
+        fs::write(home.path().join("log"), "").unwrap();
+        let args = ["-c", &script, env!("CARGO_BIN_EXE_octopii")];
+        nodes.push(Running::spawn(home.program("sh", &args).stdin(Stdio::null())));
+    }
+    wait_for_log(&home, "this node's certificate has expired");
+    wait_for_log(&home, "no quorum");
+
+    let first = addresses[0].to_string();
+    let args = ["cluster", "status", "--wait", "30s", "--node", &first, "--identity", "me.toml"];
+    let status = succeeded(&home.run(&args));
+    assert!(status.contains("connect to node 3, because one of them refuses"), "{status}");
+    assert!(!status.contains("start it"), "{status}");
+    assert!(!fs::read_to_string(home.path().join("log")).unwrap().contains("has risen"));
 }

@@ -1,7 +1,6 @@
 //! Lets a command that keeps running use the renewed certificate in its file.
 //!
-//! A node reads its identity again at SIGHUP. These commands end at that signal, with their
-//! terminal, so they poll.
+//! SIGHUP ends these commands with their terminal, so they take any new identity without it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// ends.
 pub(super) fn follow(runtime: &OctopiiRuntime, client: &Client, file: Option<&Path>) {
     // A pipe can be read only once.
-    if file.map_or_else(identity::is_in_variables, Path::is_file) {
+    if file.map_or_else(|| identity::is_from_variables(&client.identity()), Path::is_file) {
         runtime.spawn(poll(client.clone(), file.map(Path::to_owned)));
     }
 }
