@@ -68,11 +68,11 @@ groups:
           description: "Use `octopii cluster replace` or `octopii cluster remove`."
 
       - alert: OctopiiCertificateRefused
-        expr: max by (job, member) (octopii_member_refused) == 1
+        expr: octopii_member_refused == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "Members of {{ $labels.job }} cannot connect to the member {{ $labels.member }}, because a certificate is refused."
+          summary: "A certificate is refused between {{ $labels.instance }} and the member {{ $labels.member }}."
           description: "`octopii cluster status` has the reason. Compare expiry dates, clocks and trusted authorities."
 
       - alert: OctopiiTokensExpire

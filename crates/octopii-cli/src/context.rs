@@ -14,7 +14,7 @@ use octopii::release::Releases;
 use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
 use octopii::{
-    Address, Advice, Client, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
+    Address, Advice, Client, Code, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode,
     OctopiiRuntime, Settings,
 };
 use octopii_http::HttpServer;
@@ -28,8 +28,8 @@ use crate::{identity, revocations, setting_names};
 /// Start of the line with the URL of the HTTP port.
 pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
 
-/// Time in which a node on loopback completes a handshake.
-const HANDSHAKE: Duration = Duration::from_secs(1);
+/// Time in which a node on loopback completes a handshake, even if it is still starting.
+const HANDSHAKE: Duration = Duration::from_secs(5);
 
 /// Owns the nodes, clients and HTTP port of a command. `main` closes them, so a command can return
 /// at any point.
@@ -87,7 +87,7 @@ impl Context {
         identity::load(file, id)
     }
 
-    /// Returns whether `nodes` may belong to the user's local authority, as those of `octopii up`
+    /// Returns whether `nodes` belong to the user's local authority, as those of `octopii up`
     /// do. A company's node can listen on loopback too, so only a handshake can tell.
     fn are_local(&self, nodes: &[Address]) -> Result<bool, Failure> {
         let has_authority = octopii::identity::state_dir().is_ok_and(|dir| dir.is_dir());
@@ -100,13 +100,19 @@ impl Context {
         Ok(self.runtime.block_on(async {
             let mut answers: FuturesUnordered<_> =
                 nodes.iter().map(|it| client.status_of(it)).collect();
-            let mut is_refused = false;
-            while !is_refused && let Some(Err(status)) = answers.next().await {
-                is_refused = status.advice == Advice::Never;
-            }
+            let is_local = loop {
+                match answers.next().await {
+                    Some(Ok(_)) => break true,
+                    Some(Err(status)) if status.advice == Advice::Never => break false,
+                    // Only a node that has accepted the certificate can answer with another code.
+                    Some(Err(status)) if status.code != Code::Unavailable => break true,
+                    Some(Err(_)) => {}
+                    None => break false,
+                }
+            };
             drop(answers);
             client.close().await;
-            !is_refused
+            is_local
         }))
     }
 

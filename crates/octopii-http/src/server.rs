@@ -164,12 +164,20 @@ async fn follow_tls(shared: Arc<Shared>) {
             .blocking(move || own.tls.as_ref().map_or(Ok(false), Tls::take_renewal))
     };
     let node = &shared.app.node;
-    let expiry = || {
+    // The status and the metrics read the expiry from the monitor.
+    let report_expiry = || {
         let expiry = tls.expiry();
         node.monitor().set_https_expiry(expiry);
         expiry
     };
-    follow_renewals(node.node_id(), node.monitor(), "the certificate of HTTP", expiry, renew).await;
+    follow_renewals(
+        node.node_id(),
+        node.monitor(),
+        "the certificate of HTTP",
+        report_expiry,
+        renew,
+    )
+    .await;
 }
 
 /// Returns a listener that belongs to the current runtime.

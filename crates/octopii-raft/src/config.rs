@@ -49,8 +49,9 @@ pub struct RaftConfig {
     /// 0.7 s. A lower value is faster, but every pause of the leader that is longer than this value
     /// costs an election. Slow disks need no higher value, because an election waits for its syncs.
     pub election_timeout_max: Duration,
-    /// Time limit of [`propose`](crate::Consensus::propose), [`query`](crate::Consensus::query) and
-    /// membership changes. Includes the wait for a leader and a quorum. Default: 5 s.
+    /// Time limit of [`propose`](crate::Consensus::propose) and [`query`](crate::Consensus::query).
+    /// Includes the wait for a leader and a quorum. Membership changes get half as much again.
+    /// Default: 5 s.
     pub request_timeout: Duration,
     /// Time limit of [`bootstrap`](crate::Consensus::bootstrap), which can exceed it by up to a
     /// second. Default: 30 s.

@@ -480,7 +480,12 @@ impl Consensus {
     ) -> impl Future<Output = Result<LeaderAnswer, ConsensusError>> {
         let inner = Arc::clone(&self.inner);
         let answer = self.run(async move {
-            inner.leader.ask(&request, Instant::now() + inner.config.request_timeout).await
+            let mut limit = inner.config.request_timeout;
+            // A change of voters first waits for a test entry, which takes seconds on slow disks.
+            if matches!(request, LeaderRequest::Change(_)) {
+                limit += limit / 2;
+            }
+            inner.leader.ask(&request, Instant::now() + limit).await
         });
         async { answer.await.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN))) }
     }

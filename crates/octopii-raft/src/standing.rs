@@ -74,7 +74,9 @@ impl Standing {
     /// Returns whether a change to `voters` keeps the quorum, and the writes if they work now.
     pub(crate) fn allows_change(&self, voters: &BTreeSet<NodeId>) -> bool {
         let mut after = self.with_voters(voters);
-        if !self.takes_writes() {
+        // A leader needs no links between its followers.
+        let now = Self { cuts: BTreeSet::new(), unchecked: BTreeSet::new(), ..self.clone() };
+        if !now.takes_writes() {
             // Such members keep the quorum, and the operator must be able to remove them one by
             // one.
             after.full.clear();
@@ -218,6 +220,8 @@ mod tests {
 
         let full_and_hung = Standing { full: [2].into(), behind: [3].into(), ..healthy(3) };
         assert_eq!(may_go(&full_and_hung), [false, false, true]);
+        let full_and_cut = Standing { full: [4, 5].into(), ..with_cuts(5, &[[2, 3]]) };
+        assert!(!full_and_cut.allows_change(&(2..=5).collect()));
         assert!(healthy(2).allows_change(&[2].into()));
     }
 

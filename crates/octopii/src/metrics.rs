@@ -243,7 +243,8 @@ impl OctopiiNode {
         ))
     }
 
-    /// Returns what this node knows about the causes of a lost quorum. Sends no requests.
+    /// Returns what this node knows about the causes of a lost quorum. Sends no requests, and
+    /// names no address, because anyone may read the result.
     #[doc(hidden)]
     pub fn causes_of_outage(&self) -> Vec<String> {
         let Ok(consensus) = self.consensus() else { return Vec::new() };
@@ -254,7 +255,14 @@ impl OctopiiNode {
         if consensus.disk_stall() >= DISK_HANGS {
             causes.push("the disk of this node hangs".to_owned());
         }
-        causes.extend(consensus.describe_silent_members());
+        let refusals = consensus.refusals();
+        for id in consensus.silent_members() {
+            causes.push(if refusals.contains_key(&id) {
+                format!("a certificate is refused between this node and node {id}")
+            } else {
+                format!("node {id} does not answer")
+            });
+        }
         causes
     }
 

@@ -52,13 +52,13 @@ impl Consensus {
     #[doc(hidden)]
     pub fn refusals(&self) -> BTreeMap<NodeId, String> {
         let leader = &self.inner.leader;
-        leader.network.refusals(&leader.operations.local)
+        leader.network.failures.refusals(&leader.operations.local, &leader.network.endpoint)
     }
 
-    /// Returns a sentence for each member that has recently left a request of this node unanswered.
+    /// Returns the members that have recently left a request of this node unanswered.
     #[doc(hidden)]
-    pub fn describe_silent_members(&self) -> Vec<String> {
+    pub fn silent_members(&self) -> Vec<NodeId> {
         let leader = &self.inner.leader;
-        leader.network.describe_silent_members(&leader.operations.local)
+        leader.network.failures.silent_members(&leader.operations.local)
     }
 }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use octopii_macros::compile_once;
 use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Consensus, SHUTTING_DOWN};
 use crate::consensus::status::peer_progress;
@@ -207,8 +207,9 @@ pub(crate) async fn view(
     let membership = local.membership();
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
     let probing = others.map(|(&id, member)| async move { (id, probe(network, id, member).await) });
-    let (contacts, replication) =
-        join(join_all(probing), replication(local, time_limit(network))).await;
+    let replicating = replication(local, time_limit(network));
+    let (contacts, replication, ()) =
+        join3(join_all(probing), replicating, measure_room(network)).await;
     let running_state = local.raft.metrics().borrow_watched().running_state.clone();
     running_state.map_err(|error| ConsensusError::Stopped(cause(&error)))?;
     let machine = &network.machine;
@@ -222,6 +223,20 @@ pub(crate) async fn view(
         cluster_version: machine.version().number,
         replication,
     })
+}
+
+/// Updates the free space of this node, which an idle node measures only every few seconds.
+async fn measure_room(network: &Network) {
+    // On a disk that hangs, each measurement would occupy a thread.
+    if !network.machine.is_on_disk || network.log.stall() >= network.patience() {
+        return;
+    }
+    let machine = Arc::clone(&network.machine);
+    let measuring = network.machine.executor.blocking(move || machine.measure_room());
+    let measured = timeout(network.patience(), measuring).await;
+    if !matches!(measured, Ok(Ok(()))) {
+        tracing::debug!("cannot measure the free space: {measured:?}");
+    }
 }
 
 /// Returns the members without room. Only the leader gets the reports of the others.

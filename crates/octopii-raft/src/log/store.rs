@@ -121,6 +121,11 @@ impl LogStore {
         self.shared.state.lock().syncs.is_electing()
     }
 
+    /// Gives an election the same time, although this node has not voted in it yet.
+    pub(crate) fn expect_election(&self) {
+        self.shared.state.lock().syncs.expect_election();
+    }
+
     /// Returns the latest durable vote.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.shared.state.lock().vote

@@ -25,6 +25,8 @@ pub(super) struct SyncWatch {
     waiting: usize,
     /// The later one of the end of the last sync, and the start of the wait.
     progressed_at: Option<Instant>,
+    /// Duration of the latest sync.
+    latest: Duration,
     election_end: Option<Instant>,
 }
 
@@ -40,21 +42,30 @@ impl SyncWatch {
     }
 
     pub(super) fn end_append(&mut self, begun: Instant) {
-        let duration = self.end() - begun;
-        self.appends.record(duration, 1);
+        self.end(begun);
+        self.appends.record(self.latest, 1);
+        // The vote may have met a single stall of a disk that is fast again.
+        self.election_end = self.election_end.min(Some(self.end_of_new_election()));
     }
 
     pub(super) fn end_vote(&mut self, begun: Instant) {
-        let now = self.end();
-        let election = (now - begun).saturating_mul(SYNCS_PER_ELECTION);
-        self.election_end = Some(now + election.min(LONGEST_ELECTION));
+        self.end(begun);
+        self.expect_election();
     }
 
-    fn end(&mut self) -> Instant {
+    pub(super) fn expect_election(&mut self) {
+        self.election_end = Some(self.end_of_new_election());
+    }
+
+    fn end_of_new_election(&self) -> Instant {
+        Instant::now() + self.latest.saturating_mul(SYNCS_PER_ELECTION).min(LONGEST_ELECTION)
+    }
+
+    fn end(&mut self, begun: Instant) {
         let now = Instant::now();
         self.waiting -= 1;
         self.progressed_at = Some(now);
-        now
+        self.latest = now - begun;
     }
 
     /// Returns how long writes have waited without any sync ending.
@@ -101,6 +112,11 @@ mod tests {
         watch.end_vote(begun);
         assert!(watch.is_electing());
         advance(LONGEST_ELECTION).await;
+        assert!(!watch.is_electing());
+
+        watch.expect_election();
+        let fast = watch.begin();
+        watch.end_append(fast);
         assert!(!watch.is_electing());
     }
 }

@@ -400,7 +400,13 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             .await
             .map_err(|status| self.to_rpc_error(RPCTypes::TransferLeader, &status, deadline))?;
         Ok(match reply {
-            message::TransferReply::Accepted => Ok(()),
+            message::TransferReply::Accepted => {
+                // The successor asks for votes only after it has stored its own.
+                if self.target == *request.to_node_id() {
+                    self.network.log.expect_election();
+                }
+                Ok(())
+            }
             message::TransferReply::VoteChanged { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged {
                     expected: expected.into(),

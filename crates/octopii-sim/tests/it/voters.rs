@@ -34,6 +34,7 @@ enum Request {
     Write,
     AddLearner(NodeId),
     Remove(NodeId),
+    Transfer(NodeId),
     Replace { old: NodeId, new: NodeId },
 }
 
@@ -84,6 +85,7 @@ async fn run(machine: Machine, identity: Identity, voters: usize, node: Rc<Node>
             None => continue,
             Some(Request::Write) => consensus.check_commit().await,
             Some(Request::AddLearner(id)) => consensus.add_learner(id, address(id)).await,
+            Some(Request::Transfer(id)) => consensus.transfer_leader(id).await,
             Some(Request::Remove(id)) => consensus.remove(id).await,
             Some(Request::Replace { old, new }) => consensus.replace(old, new).await,
         };
@@ -172,6 +174,28 @@ fn voters_with_slow_disks_can_be_removed() {
 }
 
 #[test]
+fn a_very_slow_voter_can_go_although_commits_need_it() {
+    with_cluster(&[FAST; 2], |cluster| {
+        let [leader, slow] = cluster.roles();
+        cluster.scenario.run_for(Duration::from_secs(1));
+        cluster.node(slow).sync_time.set(4000..4001);
+        cluster.ask(leader, Request::Remove(slow)).unwrap();
+    });
+}
+
+#[test]
+fn the_chosen_successor_wins_on_slow_disks() {
+    with_cluster(&[SLOW; 3], |cluster| {
+        cluster.write(1);
+        for successor in [1, 2, 3, 1] {
+            cluster.scenario.run_for(Duration::from_secs(10));
+            cluster.ask(1, Request::Transfer(successor)).unwrap();
+            assert_eq!(cluster.write(successor), successor);
+        }
+    });
+}
+
+#[test]
 fn the_leader_stays_if_the_others_do_not_reach_each_other() {
     with_cluster(&[FAST; 3], |cluster| {
         let [leader, second, third] = cluster.roles();
@@ -182,6 +206,19 @@ fn the_leader_stays_if_the_others_do_not_reach_each_other() {
         cluster.ask(leader, Request::Remove(third)).unwrap();
         cluster.ask(second, Request::Remove(leader)).unwrap();
         assert_eq!(cluster.write(second), second);
+    });
+}
+
+/// An idle node measures its free space only every few seconds.
+#[test]
+fn a_voter_whose_disk_has_just_filled_must_go_first() {
+    with_cluster(&[FAST; 3], |cluster| {
+        let [leader, second, full] = cluster.roles();
+        cluster.scenario.run_for(Duration::from_secs(2));
+        cluster.scenario.disk(name(full)).set_capacity(48 << 20);
+        let reason = cluster.refusal(leader, Request::Remove(second));
+        assert!(reason.contains(&format!("node {full} has a full disk")), "{reason}");
+        cluster.ask(leader, Request::Remove(full)).unwrap();
     });
 }
 

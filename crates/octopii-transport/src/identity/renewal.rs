@@ -15,7 +15,14 @@ use crate::expiry::Expiry;
 pub fn expiry_of_chain(chain: &[CertificateDer<'_>]) -> Expiry {
     let now = UnixTime::now().as_secs();
     let further = chain[1..].iter().filter(|it| expiry(it) >= now);
-    let first = further.fold(&chain[0], |a, b| std::cmp::min_by_key(a, b, |it| expiry(it)));
+    first_to_expire(&chain[0], further)
+}
+
+fn first_to_expire<'a>(
+    own: &'a CertificateDer<'a>,
+    further: impl Iterator<Item = &'a CertificateDer<'a>>,
+) -> Expiry {
+    let first = further.fold(own, |a, b| std::cmp::min_by_key(a, b, |it| expiry(it)));
     let (begin, end) = validity_of(first).into_inner();
     Expiry { at: end, lifetime: end.checked_sub(begin) }
 }
@@ -26,7 +33,13 @@ fn expiry(certificate: &CertificateDer<'_>) -> u64 {
 
 /// Returns when peers stop accepting an identity.
 pub fn expiry_of(identity: &Identity) -> Expiry {
-    let expiry = expiry_of_chain(&identity.chain());
+    let chain = identity.chain();
+    let mut expiry = expiry_of_chain(&chain);
+    // The roots show whether peers need an intermediate certificate that has expired.
+    let earliest = first_to_expire(&chain[0], chain[1..].iter());
+    if earliest != expiry && identity.check_as_client().is_err() {
+        expiry = earliest;
+    }
     Expiry { lifetime: identity.rights().lifetime().or(expiry.lifetime), ..expiry }
 }
 
@@ -39,7 +52,10 @@ pub fn renewal_of(current: &Identity, found: &Identity) -> Result<Option<Identit
     if found.peer() != current.peer() {
         return Err("it has another node id, role or cluster".to_owned());
     }
-    check_extends(&current.chain(), &found.chain())?;
+    // A new intermediate certificate can make up for an earlier expiry of the node's own.
+    if expiry_of(found).at <= expiry_of(current).at {
+        check_extends(&current.chain(), &found.chain())?;
+    }
 
     let renewal = found.with_roots_of(current).ok_or("it trusts other authorities")?;
     let accepts_connections = current.role() == PeerRole::Member || current.check().is_ok();

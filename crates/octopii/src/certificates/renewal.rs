@@ -82,7 +82,8 @@ fn warn_once(what: &str, reason: &str, warned: &mut String) {
     if kind != *warned {
         tracing::warn!(
             "the file of {what} holds no usable renewal, so the current certificate stays in use: \
-             {reason}. If the change is intended, send SIGHUP"
+             {reason}. If the change is intended, restart the program, or send SIGHUP to \
+             `octopii node` or `release follow`"
         );
         *warned = kind;
     }

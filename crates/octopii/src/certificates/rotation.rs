@@ -228,7 +228,8 @@ impl Rotation {
         let following = async move {
             let is_renewable = inner.is_renewable().await;
             let expiry = || expiry_of(&inner.endpoint.identity());
-            let renew = || async { Ok(is_renewable && inner.take_renewal().await?) };
+            let renew =
+                || async { if is_renewable { inner.take_renewal().await } else { Ok(false) } };
             let node = inner.endpoint.node_id();
             let monitor = inner.endpoint.monitor();
             follow_renewals(node, monitor, "this node's certificate", expiry, renew).await;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use octopii_raft::Consensus;
 use octopii_raft::internal::Troubles;
@@ -13,7 +13,6 @@ use octopii_vfs::Vfs;
 use serde::{Deserialize, Serialize};
 
 use super::builtins::Builtins;
-use crate::certificates::now;
 
 pub(crate) const HEALTH: &str = "octopii.health";
 pub(crate) const FAULTS: &str = "octopii.faults";
@@ -150,6 +149,10 @@ impl Report {
         }
         self
     }
+}
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64> {

@@ -212,8 +212,8 @@ impl Observer<'_> {
                      `octopii cluster status`",
                     voters / 2 + 1
                 );
-                for cause in self.network.describe_silent_members(self.local) {
-                    message += &format!("; {cause}");
+                for id in self.network.failures.silent_members(self.local) {
+                    message += &format!("; {}", self.describe_silence(id));
                 }
                 self.record(EventKind::QuorumLost, message);
             }
@@ -301,8 +301,7 @@ impl Observer<'_> {
                 self.membership.as_ref().is_none_or(|known| known.get_node(&id).is_some());
             if silence.unwrap_or(self.leader_since.elapsed()) >= patience {
                 if is_known && self.lagging.insert(id) {
-                    let message = self.network.describe_silence(self.local, id);
-                    self.record(EventKind::Unreachable, message);
+                    self.record(EventKind::Unreachable, self.describe_silence(id));
                 }
             } else if let (Some(_), Some(entry)) = (silence, matched)
                 && self.lagging.remove(&id)
@@ -313,6 +312,17 @@ impl Observer<'_> {
                 );
             }
         }
+    }
+
+    /// Returns a sentence about a member that does not answer, with the cause if it is known.
+    fn describe_silence(&self, id: NodeId) -> String {
+        let addr = self.local.member(id).map(|it| format!(" at {}", it.addr)).unwrap_or_default();
+        let mut sentence = format!("node {id}{addr} does not answer");
+        let refusals = self.network.failures.refusals(self.local, &self.network.endpoint);
+        if let Some(reason) = refusals.get(&id) {
+            sentence += &format!(", because a certificate is refused ({reason})");
+        }
+        sentence
     }
 
     fn record(&self, kind: EventKind, message: String) {

@@ -64,8 +64,9 @@ impl LeaderClient {
         deadline: Instant,
     ) -> Result<LeaderAnswer, ConsensusError> {
         // The request may have waited in a queue, and that time counts too.
-        let start =
-            deadline.checked_sub(self.network.config.request_timeout).unwrap_or_else(Instant::now);
+        let now = Instant::now();
+        let queued_at = deadline.checked_sub(self.network.config.request_timeout);
+        let start = queued_at.map_or(now, |at| at.min(now));
         let mut leaders = LeaderWatch { metrics: self.operations.local.role_changes() };
         let mut failures = 0_u32;
         let mut asked = None;

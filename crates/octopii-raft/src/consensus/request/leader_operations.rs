@@ -389,12 +389,12 @@ impl LeaderOperations {
             }
         }
         self.test_voters(voters, deadline).await.map_err(|obstacle| match obstacle {
-            Obstacle::NoQuorum(faults) => {
+            Obstacle::NoQuorum(faults) if removed.is_some() => {
                 Attempt::Failed(format!("no majority of the voters works: {faults}"))
             }
-            Obstacle::Harmful(faults) => Attempt::Refused(format!(
-                "the change would leave the cluster without a quorum for writes: {faults}. First repair, replace or \
-                 remove the voters that do not work"
+            Obstacle::NoQuorum(faults) | Obstacle::Harmful(faults) => Attempt::Refused(format!(
+                "the change would leave the cluster without a quorum: {faults}. First repair, replace or remove the \
+                 voters that cannot store a write"
             )),
         })?;
         // This check is the last one, so that the state cannot change much before the membership
@@ -411,8 +411,11 @@ impl LeaderOperations {
         let last = self.local.raft.metrics().borrow_watched().last_log_index;
         let test_entry = last.map_or(0, |last| last + 1);
         let writing = async {
-            // If this fails, no member stores the entry, and the check says so.
-            drop(Box::pin(self.propose([Command::no_op()].into(), deadline)).await);
+            // A new leader refuses writes until a majority has answered it.
+            let write = || Box::pin(self.propose([Command::no_op()].into(), deadline));
+            while !matches!(write().await, Attempt::Done(_)) {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
             std::future::pending().await
         };
         tokio::select! {
@@ -487,7 +490,7 @@ impl LeaderOperations {
                 Ok(_) => tracing::info!("completed an interrupted membership change"),
                 Err(RaftError::Fatal(_)) => return,
                 // The joint membership is not committed yet, or another node leads.
-                Err(_) => tokio::time::sleep(COMPLETE_PAUSE).await,
+                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
     }
@@ -523,8 +526,8 @@ pub(crate) enum HelloError {
     NoAnswer(String),
 }
 
-/// Pause between attempts to complete a membership change.
-const COMPLETE_PAUSE: Duration = Duration::from_millis(50);
+/// Pause between attempts to write an entry for a membership change.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 fn is_joint(membership: &StoredMembership) -> bool {
     membership.get_joint_config().len() > 1

@@ -28,7 +28,8 @@ pub(super) enum Obstacle {
     Harmful(String),
 }
 
-/// Checks that the cluster would work with `voters`. Takes up to half of the time until `deadline`.
+/// Checks that the cluster would work with `voters`. Takes up to two thirds of the time until
+/// `deadline`.
 ///
 /// The caller appends the entry `test_entry` meanwhile. As in the status, a member counts only if
 /// it stores that entry, because a member with a hung disk still answers.
@@ -39,59 +40,83 @@ pub(super) async fn check_change(
     test_entry: u64,
     deadline: Instant,
 ) -> Result<(), Obstacle> {
-    let end = halfway_to(deadline);
+    let begun = Instant::now();
+    let end_for_slow = begun + deadline.saturating_duration_since(begun) * 2 / 3;
+    let end_for_silent = end_of_probes(network, deadline);
     let membership = local.membership();
     let involved: BTreeSet<_> = membership.voter_ids().chain(voters.iter().copied()).collect();
 
-    // The links between the followers matter only if they must elect another leader.
-    let mut surveyed = Standing::default();
-    if !voters.contains(&local.node_id) {
-        let survey = Box::pin(survey::collect(local, network)).await;
-        surveyed = survey.map_err(|error| Obstacle::NoQuorum(error.to_string()))?.standing;
-    }
+    let mut standing = Box::pin(survey_for(local, network, voters, end_for_silent)).await?;
+    standing.voters = membership.get_joint_config().clone();
+    standing.is_lag_unknown = false;
 
     let mut metrics = local.raft.metrics();
-    loop {
+    let has_quorum = loop {
         let matched = metrics.borrow_and_update().replication.clone().unwrap_or_default();
-        let has_stored = |id: &NodeId| {
-            matched.get(id).copied().flatten().is_some_and(|it| it.index >= test_entry)
-        };
-        let (stored, late): (BTreeSet<_>, BTreeSet<_>) =
-            involved.iter().partition(|id| has_stored(id));
-        let is_running = |id: &NodeId| network.presence(*id, network.patience()) != Presence::Down;
-        let (behind, silent): (BTreeSet<_>, BTreeSet<_>) =
-            late.iter().partition(|id| is_running(id));
-        let standing = Standing {
-            voters: membership.get_joint_config().clone(),
-            running: &stored | &behind,
-            behind,
-            full: survey::full_members(network, true),
-            is_lag_unknown: false,
-            ..surveyed.clone()
-        };
+        let stored =
+            matched.into_iter().filter(|(_, last)| last.is_some_and(|it| it.index >= test_entry));
+        let stored: BTreeSet<_> = stored.map(|(id, _)| id).collect();
+        let late = &involved - &stored;
+        observe(&mut standing, network, &stored, &late);
 
         let has_quorum = is_majority(&membership, &stored);
         if has_quorum && standing.with_voters(voters).takes_writes() {
             return Ok(());
         }
-        let can_improve = !late.is_empty() && Instant::now() < end;
-        if can_improve && !matches!(timeout_at(end, metrics.changed()).await, Ok(Err(_))) {
-            continue;
+        let end = if standing.behind.is_empty() { end_for_silent } else { end_for_slow };
+        if late.is_empty() || Instant::now() >= end {
+            break has_quorum;
         }
+        if let Ok(Err(_stopped)) = timeout_at(end, metrics.changed()).await {
+            break false;
+        }
+    };
 
-        let mut faults: Vec<_> =
-            silent.iter().map(|id| format!("node {id} does not work")).collect();
-        faults.extend(standing.ailments());
-        let faults = faults.join(", ");
-        if !has_quorum {
-            return Err(Obstacle::NoQuorum(faults));
-        }
-        return if standing.allows_change(voters) {
-            Ok(())
-        } else {
-            Err(Obstacle::Harmful(faults))
-        };
+    let silent = involved.difference(&standing.running);
+    let mut faults: Vec<_> = silent.map(|id| format!("node {id} does not work")).collect();
+    let late = standing.behind.difference(&standing.full);
+    faults.extend(late.map(|id| format!("node {id} is behind, or its disk hangs")));
+    faults.extend(Standing { behind: BTreeSet::new(), ..standing.clone() }.ailments());
+    if !has_quorum {
+        return Err(Obstacle::NoQuorum(faults.join(", ")));
     }
+    if !standing.allows_change(voters) {
+        return Err(Obstacle::Harmful(faults.join(", ")));
+    }
+    Ok(())
+}
+
+/// Returns the findings of a survey that matter for a change to `voters`.
+async fn survey_for(
+    local: &LocalNode,
+    network: &Network,
+    voters: &BTreeSet<NodeId>,
+    end: Instant,
+) -> Result<Standing, Obstacle> {
+    let surveying = survey::collect(local, network);
+    if !voters.contains(&local.node_id) {
+        let survey = surveying.await.map_err(|error| Obstacle::NoQuorum(error.to_string()))?;
+        return Ok(survey.standing);
+    }
+    // A leader that stays needs no links between its followers, and sees their progress itself. The
+    // survey adds only disks that have filled since their last reports, so the change can do
+    // without.
+    let survey = timeout_at(end, surveying).await.ok().and_then(Result::ok).unwrap_or_default();
+    Ok(Standing { full: survey.standing.full, ..Standing::default() })
+}
+
+/// Enters what the leader knows of the members that have `stored` the test entry, and of the `late`
+/// ones.
+fn observe(
+    standing: &mut Standing,
+    network: &Network,
+    stored: &BTreeSet<NodeId>,
+    late: &BTreeSet<NodeId>,
+) {
+    let is_running = |id: &NodeId| network.presence(*id, network.patience()) != Presence::Down;
+    standing.behind = late.iter().copied().filter(is_running).collect();
+    standing.running = stored | &standing.behind;
+    standing.full.extend(survey::full_members(network, true));
 }
 
 /// Checks that a member answers with its log, and has caught up. Otherwise, returns what is wrong.
@@ -102,7 +127,7 @@ pub(super) async fn check_member(
     id: NodeId,
     deadline: Instant,
 ) -> Result<(), String> {
-    let end = halfway_to(deadline).min(Instant::now() + 4 * network.patience());
+    let end = end_of_probes(network, deadline);
     if id == local.node_id {
         return Ok(());
     }
@@ -131,7 +156,8 @@ pub(super) async fn check_member(
     }
 }
 
-fn halfway_to(deadline: Instant) -> Instant {
+/// Returns the time at which a member that has not answered counts as down.
+fn end_of_probes(network: &Network, deadline: Instant) -> Instant {
     let now = Instant::now();
-    now + deadline.saturating_duration_since(now) / 2
+    now + (deadline.saturating_duration_since(now) / 2).min(4 * network.patience())
 }

@@ -30,6 +30,8 @@ impl Causes {
             }
             if report.expiring_certificates.get(&id) == Some(&0) {
                 causes.expired.insert(id);
+                // All members refuse this node, which says nothing about them.
+                continue;
             }
             for (&to, reason) in &report.faults.refusals {
                 if !revoked.contains(&to) {

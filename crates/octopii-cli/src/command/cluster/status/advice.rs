@@ -59,7 +59,8 @@ pub(super) fn for_member(health: &Health, member: &Member) -> Option<String> {
 /// With an even number of voters, no more may fail than with one less.
 fn is_vote_needed(members: &[Member], member: &Member) -> bool {
     let (voters, learners): (Vec<_>, Vec<_>) = members.iter().partition(|it| it.voter);
-    let wanted = (voters.len() | 1).max(3);
+    let next_odd = voters.len() | 1;
+    let wanted = next_odd.max(3);
     let promoted = learners.get(..wanted - voters.len()).unwrap_or_default();
     promoted.iter().any(|learner| learner.id == member.id)
 }

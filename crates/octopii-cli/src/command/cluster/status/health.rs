@@ -51,6 +51,9 @@ impl Health {
             // The write may have waited for an election.
             cluster = ClusterStatus::query(client).await?;
             reports = cluster.reports(client).await;
+        } else if !failed.is_empty() {
+            // An idle node notices only now that its disk hangs.
+            reports = cluster.reports(client).await;
         }
         let survey = cluster.survey(client, &committing).await;
         let mut verdict = cluster.verdict(survey.as_ref().ok().and_then(Option::as_ref), &reports);
