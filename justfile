@@ -145,7 +145,7 @@ release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
     tests/cluster/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
 
 # Roll good and broken versions out to eight web servers behind HAProxy, under constant requests, as root
-web-fleet: (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy")
+web-fleet: (_needs "sshd" "openssh-server") (_needs "python3" "python3") (_needs "ip" "iproute2") (_needs "haproxy" "haproxy")
     cargo build -p octopii-cli
     tests/cluster/web-fleet "${CARGO_TARGET_DIR:-target}/debug/octopii"
 

@@ -30,6 +30,7 @@ pub use crate::release::held::{Held, Listed};
 #[cfg(feature = "fuzzing")]
 pub use crate::release::local::manifest::parse_manifest;
 pub use crate::release::local::site::MARKER as RELEASE_MARKER;
+pub use crate::release::switch::RolledBack;
 pub use crate::service::health::Report;
 pub use crate::temporary::{Refuse, sweep_after_success, temporary_config, transfer_options};
 

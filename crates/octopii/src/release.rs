@@ -25,6 +25,7 @@
 // ends a rollout. `follow/run.rs` has the steps of a switch.
 
 mod copies;
+mod delay;
 pub(crate) mod direct;
 pub(crate) mod exchange;
 mod follow;
@@ -38,12 +39,13 @@ mod put;
 pub(crate) mod replicator;
 mod requests;
 mod status;
-mod switch;
+pub(crate) mod switch;
 mod wait;
 
 pub use octopii_raft::internal::releases::{Batch, RolloutState};
 
 pub use self::copies::Finding;
+pub use self::delay::Delay;
 pub use self::follow::{Follow, FollowEvent};
 pub use self::handle::Releases;
 pub use self::hook::Installed;

@@ -53,7 +53,7 @@ pub(crate) enum ReleaseCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Return to the previous version; a second undo leads back. During a rollout: cancel it
+    /// Roll back to the previous version; a second undo leads back. During a rollout: cancel it
     Undo {
         /// Name of the release, such as site
         #[arg(value_parser = name)]
@@ -61,6 +61,9 @@ pub(crate) enum ReleaseCommand {
         /// End an --exec that still runs for another version, instead of waiting for it
         #[arg(long)]
         interrupt: bool,
+        /// Let only this many followers at a time go back, such as 2 or 25% [default: all at once]
+        #[arg(long, value_name = "N", value_parser = parse::batch)]
+        batch: Option<Batch>,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -178,7 +181,7 @@ pub(crate) struct SwitchArgs {
     /// failure halts the rollout
     #[arg(long, value_name = "N", value_parser = parse::batch)]
     pub(crate) batch: Option<Batch>,
-    /// After a failure, take the switched followers back
+    /// After a failure, roll back: the failed followers at once, and the others in batches
     #[arg(long)]
     pub(crate) undo_on_failure: bool,
     /// End an --exec that still runs for another version, instead of waiting for it
@@ -192,7 +195,8 @@ pub(crate) struct WaitArgs {
     /// name the others
     #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
     pub(crate) limit: Option<Duration>,
-    /// With --wait: fail unless at least N followers confirm
+    /// With --wait: fail unless at least N followers confirm. A rollout then keeps the current
+    /// version until a follower has passed its turn
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u16).range(1..))]
     pub(crate) expect: Option<u16>,
 }

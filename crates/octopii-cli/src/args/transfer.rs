@@ -93,7 +93,7 @@ pub(crate) struct Send {
     /// failure halts
     #[arg(long, value_name = "N", value_parser = parse::batch, requires = "release", help_heading = RELEASE)]
     pub(crate) batch: Option<Batch>,
-    /// After a failure, take the switched hosts back
+    /// After a failure, roll back: the failed hosts at once, and the others in batches
     #[arg(long, requires = "release", help_heading = RELEASE)]
     pub(crate) undo_on_failure: bool,
     /// Time limit of --exec-after

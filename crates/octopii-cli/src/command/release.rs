@@ -2,10 +2,11 @@
 
 mod status;
 
+use std::cell::Cell;
 use std::path::Path;
 use std::pin::pin;
 
-use octopii::internal::{expiry_of, follow_renewals, renewal_of};
+use octopii::internal::{RolledBack, expiry_of, follow_renewals, renewal_of};
 use octopii::metrics::Monitor;
 use octopii::network::Executor;
 use octopii::release::{Follow, FollowEvent, Put, Releases, SwitchOptions};
@@ -35,20 +36,25 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
         matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
     // A signal is the regular end of a follower.
     let end = if is_service { std::mem::replace(&mut stop, Stop::never()) } else { Stop::never() };
+    let is_waiting = Cell::new(false);
     let mut running = pin!(async {
         tokio::select! {
             biased;
             ended = reload(&client, args.target.identity.as_deref()), if is_service => ended,
             () = renew(&client, args.target.identity.as_deref()), if is_service => Ok(()),
-            ended = execute(releases, output, args.command, end) => ended,
+            ended = execute(releases, output, args.command, end, &is_waiting) => ended,
         }
     });
     let Ok(outcome) = stop.guard("", running.as_mut()).await else {
         // Dropping a transfer first would cancel it, and the receiver would remove its partial
         // files.
         client.close().await;
-        let advice =
-            "stopped: `octopii release status` shows the state, and a repeated transfer continues";
+        let advice = if is_waiting.get() {
+            "stopped waiting, but the rollout or switch goes on: `octopii release status` shows it, and \
+             `octopii release undo` rolls it back"
+        } else {
+            "stopped: `octopii release status` shows the state, and a repeated transfer continues"
+        };
         return Err(Failure::new(Kind::Stopped, advice));
     };
     if is_service {
@@ -104,38 +110,25 @@ async fn execute(
     output: Output,
     command: ReleaseCommand,
     end: Stop,
+    is_waiting: &Cell<bool>,
 ) -> Result<(), Failure> {
     match command {
-        ReleaseCommand::Put(args) => Box::pin(put(&releases, output, args)).await?,
+        ReleaseCommand::Put(args) => Box::pin(put(&releases, output, args, is_waiting)).await?,
         ReleaseCommand::Follow(args) => Box::pin(follow(&releases, output, args, end)).await?,
         ReleaseCommand::Use { name, version, guard, switch, wait } => {
             releases
-                .switch_with(&name, version, guard.if_current, options(&switch))
+                .switch_with(&name, version, guard.if_current, options(&switch, wait))
                 .await
                 .map_err(failure)?;
             let object = json!({ "name": name, "version": version });
             output.result(format_args!("{name}: version {version}{}", begun(&switch)), &object);
             warn_of_followers(&releases, &name, &switch).await;
-            self::wait(&releases, output, &name, version, wait).await?;
+            self::wait(&releases, output, &name, version, wait, is_waiting).await?;
         }
-        ReleaseCommand::Undo { name, interrupt, wait } => {
-            let undone = if interrupt {
-                releases.undo_and_interrupt(&name).await
-            } else {
-                releases.undo(&name).await
-            };
-            let version = undone.map_err(|mut status| {
-                if status.code.is_outcome_unknown() {
-                    status.message +=
-                        "; a second undo would lead back, so first read `octopii release status`";
-                }
-                failure(status)
-            })?;
-            output.result(
-                format_args!("{name}: version {version}"),
-                &json!({ "name": name, "version": version }),
-            );
-            self::wait(&releases, output, &name, version, wait).await?;
+        ReleaseCommand::Undo { name, interrupt, batch, wait } => {
+            let switch = SwitchArgs { batch, undo_on_failure: false, interrupt };
+            let version = undo(&releases, output, &name, options(&switch, wait)).await?;
+            self::wait(&releases, output, &name, version, wait, is_waiting).await?;
         }
         ReleaseCommand::Status { name } => {
             status::show(output, &releases.status(&name).await.map_err(failure)?);
@@ -173,7 +166,12 @@ async fn execute(
     Ok(())
 }
 
-async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<(), Failure> {
+async fn put(
+    releases: &Releases,
+    output: Output,
+    args: ReleasePut,
+    is_waiting: &Cell<bool>,
+) -> Result<(), Failure> {
     let ReleasePut { name, source, switch, .. } = &args;
     warn_of_foreign_links([source]);
     let mut plan = TransferPlan::push();
@@ -183,7 +181,7 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
         let put = releases
             .put(name, source)
             .plan(&plan)
-            .switch_options(options(switch))
+            .switch_options(options(switch, args.wait))
             .publisher(publisher());
         let put = args.guard.if_current.into_iter().fold(put, Put::if_current);
         let put = args.keep.into_iter().fold(put, Put::keep);
@@ -206,11 +204,42 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
     object["name"] = json!(name);
     output.result(format_args!("{name}: version {version}{state} ({size}, {detail})"), &object);
     warn_of_followers(releases, name, switch).await;
-    wait(releases, output, name, version, args.wait).await
+    wait(releases, output, name, version, args.wait, is_waiting).await
 }
 
-fn options(args: &SwitchArgs) -> SwitchOptions {
+/// Returns the version to which the followers return.
+async fn undo(
+    releases: &Releases,
+    output: Output,
+    name: &str,
+    options: SwitchOptions,
+) -> Result<u64, Failure> {
+    let rolled_back = releases.roll_back(name, options).await.map_err(|mut status| {
+        if status.code.is_outcome_unknown() {
+            status.message +=
+                "; a second undo would lead back, so first read `octopii release status`";
+        }
+        failure(status)
+    });
+    let RolledBack { version, was_automatic } = rolled_back?;
+    if was_automatic {
+        tracing::warn!(
+            target: ADVICE,
+            "the failed rollout has been rolled back already, so nothing was changed: for an earlier version, run \
+             `octopii release use {name} VERSION`"
+        );
+    }
+    output.result(
+        format_args!("{name}: version {version}"),
+        &json!({ "name": name, "version": version }),
+    );
+    Ok(version)
+}
+
+fn options(args: &SwitchArgs, wait: WaitArgs) -> SwitchOptions {
     let options = args.batch.into_iter().fold(SwitchOptions::default(), SwitchOptions::batch);
+    let is_tested = wait.expect.is_some() && is_rollout(args);
+    let options = if is_tested { options.require_follower() } else { options };
     let options = if args.undo_on_failure { options.undo_on_failure() } else { options };
     if args.interrupt { options.interrupt() } else { options }
 }
@@ -251,6 +280,8 @@ async fn warn_of_followers(releases: &Releases, name: &str, args: &SwitchArgs) {
             older.len(),
             one_line(first.label())
         );
+    } else if release.followers().is_empty() && release.rollout().is_some_and(|it| it.is_open()) {
+        tracing::warn!(target: ADVICE, "no follower runs, so the rollout waits for the first one");
     } else if release.followers().is_empty() {
         tracing::warn!(target: ADVICE, "no follower runs, so the version is current without any batch");
     }
@@ -262,8 +293,10 @@ async fn wait(
     name: &str,
     version: u64,
     args: WaitArgs,
+    is_waiting: &Cell<bool>,
 ) -> Result<(), Failure> {
     let Some(limit) = args.limit else { return Ok(()) };
+    is_waiting.set(true);
     let expected = args.expect.map_or(1, usize::from);
     let count =
         releases.wait_expecting(name, version, limit, expected).await.map_err(|status| {

@@ -51,6 +51,7 @@ pub(crate) struct Push {
 pub(crate) struct ReleaseOptions {
     pub(crate) batch: Option<Batch>,
     pub(crate) undoes_on_failure: bool,
+    pub(crate) hook_timeout: std::time::Duration,
 }
 
 /// Something to send.
@@ -114,6 +115,7 @@ impl Plan<Push> {
         let release = args.release.then_some(ReleaseOptions {
             batch: args.batch,
             undoes_on_failure: args.undo_on_failure,
+            hook_timeout: args.hook_timeout,
         });
         let plan =
             Self::new(Push { items, is_to_all: args.to_all, release }, route, options, flags);

@@ -250,12 +250,14 @@ fn a_rollout_halts_shows_in_the_status_and_is_undone() {
         "has halted (web1: ",
     );
     let status = succeeded(&run("release status site"));
-    for text in ["has halted", "cause: web1", "waits for its turn", "ci@", "oops"] {
+    for text in
+        ["has halted", "cause: web1", "undo site --batch 1`", "waits for its turn", "ci@", "oops"]
+    {
         assert!(status.contains(text), "{status}");
     }
     let status = first(&run("release status site --json"));
     assert_eq!((&status["current"], &status["rollout"]["state"]), (&one, &Value::from("halted")));
-    assert_eq!(first(&run("release undo site --wait 60s --json"))["version"], one);
+    assert_eq!(first(&run("release undo site --batch 1 --wait 60s --json"))["version"], one);
     assert_eq!([page(&home, "web1/current"), page(&home, "web2/current")], ["one", "one"]);
 
     build(&home, "two");
@@ -270,9 +272,8 @@ fn hosts_switch_in_batches_and_go_back_after_a_failure() {
     let home = Home::new();
     add_hosts(&home, &["web1", "web2", "web3"]);
     let send = |options: &[&str]| {
-        // The lock fails a second command at the same time. Only on their way back do the hosts
-        // switch together.
-        let hook = "grep -q one page || { mkdir ~/../lock && sleep 0.1 && rmdir ~/../lock && ! grep -q ${HOME##*/} page; }";
+        // The lock fails a second command at the same time, also during the rollback.
+        let hook = "mkdir ~/../lock && sleep 0.1 && rmdir ~/../lock && ! grep -q ${HOME##*/} page";
         let hosts =
             ["send", "-e", "sh login", "build", "web1:site", "web2:site", "web3:site", "--release"];
         home.run(&[&hosts[..], &["--batch", "1", "--exec-after", hook], options].concat())
@@ -334,6 +335,62 @@ fn a_stopped_sender_cuts_no_command_in_half() {
         assert!(!sender.child.wait().unwrap().success());
         assert!(!home.path().join("hosts/web2/site/current").exists());
     }
+}
+
+/// Sends the build `two` to two hosts, and calls `disturb` while the second one runs its command,
+/// which then ends with `result`.
+fn disturb_last_batch(result: &str, disturb: fn(&Home, &Running)) -> (Option<i32>, [String; 2]) {
+    let home = Home::new();
+    add_hosts(&home, &["web1", "web2"]);
+    fs::write(home.path().join("noted"), "echo $$ >\"pid.$$\"; exec sh login \"$@\"").unwrap();
+    let line = ["send", "-e", "sh noted", "build", "web1:site", "web2:site", "--release"];
+    build(&home, "one");
+    succeeded(&home.run(&line));
+    logins(&home)
+        .iter()
+        .for_each(|pid| fs::remove_file(home.path().join(format!("pid.{pid}"))).unwrap());
+
+    build(&home, "two");
+    let hook = format!(
+        "[ $(cat page)${{HOME##*/}} = twoweb2 ] || exit 0; cd; touch begun; until [ -e go ]; do sleep 0.05; done; {result}"
+    );
+    let options = ["--batch", "1", "--undo-on-failure", "--exec-after", &hook];
+    let mut sender = Running::spawn(home.command(&line).args(options));
+    let end = Instant::now() + Duration::from_secs(60);
+    while !home.path().join("hosts/web2/begun").exists() {
+        assert!(Instant::now() < end, "the last batch has not begun");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    disturb(&home, &sender);
+    std::thread::sleep(Duration::from_millis(1500));
+    fs::write(home.path().join("hosts/web2/go"), "").unwrap();
+    let code = sender.child.wait().unwrap().code();
+    (code, ["web1", "web2"].map(|host| page(&home, &format!("hosts/{host}/site/current"))))
+}
+
+/// Returns the process ids of the logins.
+fn logins(home: &Home) -> Vec<String> {
+    let names = fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    names.filter_map(|name| Some(name.to_str()?.strip_prefix("pid.")?.to_owned())).collect()
+}
+
+#[test]
+fn a_signal_does_not_prevent_the_rollback() {
+    let (code, pages) = disturb_last_batch("false", |home, sender| {
+        let id = sender.child.id().to_string();
+        assert!(home.program("kill", &["-TERM", &id]).status().unwrap().success());
+    });
+    assert_eq!((code, pages), (Some(1), ["one", "one"].map(str::to_owned)));
+}
+
+#[test]
+fn a_lost_login_is_no_failure_of_the_version() {
+    let (code, pages) = disturb_last_batch("true", |home, _| {
+        for pid in logins(home) {
+            home.program("kill", &["-KILL", &pid]).status().unwrap();
+        }
+    });
+    assert_eq!((code, pages), (Some(0), ["two", "two"].map(str::to_owned)));
 }
 
 #[test]

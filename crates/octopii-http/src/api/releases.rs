@@ -91,6 +91,9 @@ pub(super) struct Follower {
     takes_turns: bool,
     /// Whether it is in the latest batch, and has not confirmed.
     has_turn: bool,
+    /// Why a rollout or a rollback waits for it: `download`, `check`, `preparation` (one of these
+    /// two), `command` or `silence`.
+    delay: Option<String>,
     /// Bytes of its abandoned copies and of the rests of old versions.
     leftovers: u64,
 }

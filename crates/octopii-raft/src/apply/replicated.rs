@@ -108,8 +108,10 @@ impl ReplicatedState {
                 let revision = self.header.revision;
                 self.header.revision =
                     time.filter(|time| *time > revision).unwrap_or(revision + SKIPPED_REVISIONS);
-                if let Application::OnDisk(_, state) = &mut self.application {
+                if let Application::OnDisk(machine, state) = &mut self.application {
                     state.skip_to(self.header.revision)?;
+                    let version = self.header.version.number;
+                    state.after_restore(&**machine, version).map_err(io::Error::other)?;
                 }
             }
             EntryPayload::Normal(Commands::Upgrade(upgrade)) => {

@@ -128,6 +128,10 @@ impl DiskStateMachine for KvStore {
         releases::check_voters(state, members, voters, removed)
     }
 
+    fn after_restore(&self, state: &mut StateWriter<'_>) -> Result<(), MachineError> {
+        releases::halt_rollouts(state)
+    }
+
     fn is_store(&self) -> bool {
         true
     }

@@ -54,8 +54,11 @@ impl Consensus {
         self.require_version(version::FOURTH, "releases need 0.1.2").await?;
         let earlier = if self.has_rollouts() { None } else { change.for_fourth_version() };
         let Some(earlier) = earlier else {
-            self.require_version(change.since(), "batches, notes and --interrupt need 0.1.3")
-                .await?;
+            let need = match change.since() {
+                version::SIXTH => "this command needs 0.1.4",
+                _ => "batches, notes and --interrupt need 0.1.3",
+            };
+            self.require_version(change.since(), need).await?;
             return self.propose_change(name, change).await;
         };
         let mut revision = 0;
@@ -92,6 +95,7 @@ impl Consensus {
         let name = name.map(str::to_owned);
         let read = move |state: &StateView| releases::stored(state, name.as_deref(), has_followers);
         let mut stored = self.read_releases(read).await?;
+        stored.has_courses = self.machine().version().number >= version::SIXTH;
         let members = self.incarnations();
         stored.records = stored.records.into_iter().map(|record| record.among(&members)).collect();
         for ledger in stored.ledgers.values_mut() {
@@ -141,9 +145,12 @@ impl Consensus {
         name: &str,
         change: &Change,
     ) -> Result<Option<u64>, ConsensusError> {
-        let (report, progress) = match change {
-            Change::Report(report) => (report, None),
-            Change::Follow { report, progress, replaces: None } => (report, Some(*progress)),
+        let (report, progress, detail) = match change {
+            Change::Report(report) => (report, None, None),
+            Change::Follow { report, progress, replaces: None } => (report, Some(*progress), None),
+            Change::Attend { report, progress, detail, replaces: None } => {
+                (report, Some(*progress), Some(*detail))
+            }
             _ => return Ok(None),
         };
         let revision = self.current_revision().await?;
@@ -152,7 +159,8 @@ impl Consensus {
         else {
             return Ok(None);
         };
-        if stored.report != *report || (self.has_rollouts() && stored.progress != progress) {
+        let has_other_progress = self.has_rollouts() && stored.progress != progress;
+        if stored.report != *report || has_other_progress || stored.detail != detail {
             return Ok(None);
         }
         Ok((self.renew_leases(vec![stored.lease]).await? == [true]).then_some(revision))

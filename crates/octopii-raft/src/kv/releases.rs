@@ -18,6 +18,7 @@
 mod apply;
 mod ledger;
 mod orders;
+mod rollback;
 mod rollout;
 #[cfg(test)]
 mod tests;
@@ -29,8 +30,11 @@ use octopii_transport::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::apply::{apply, end_lease, refuse_revocation};
-pub use self::ledger::{Batch, Ledger, Origin, Progress, Rollout, RolloutState, Standing, Terms};
+pub(super) use self::apply::{apply, end_lease, halt_rollouts, refuse_revocation};
+pub use self::ledger::{
+    Activity, Batch, Course, Detail, Ledger, Origin, Progress, Rollout, RolloutState, Standing,
+    Terms,
+};
 use crate::kv::message::KeyRange;
 use crate::protocol::{version, wire};
 use crate::state_machine::Rejected;
@@ -163,20 +167,36 @@ pub struct Follower {
     pub report: Report,
     /// `None` for a follower of 0.1.2, which takes no turns.
     pub progress: Option<Progress>,
+    /// `None` for a follower before 0.1.4, and before cluster version 6.
+    #[serde(skip)]
+    pub detail: Option<Detail>,
 }
 
 impl Follower {
+    /// Returns how far it has come in a rollout. `None` if it has not reported on that rollout.
+    pub fn standing_in(&self, rollout: &Rollout) -> Option<Standing> {
+        let progress = self.progress.filter(|progress| progress.rollout == rollout.id);
+        progress.map(|progress| progress.standing)
+    }
+
     /// Cluster version 4 stores no progress.
     fn encode(&self, has_progress: bool) -> Vec<u8> {
-        if has_progress { wire::encode(self) } else { wire::encode(&(self.lease, &self.report)) }
+        match self.detail {
+            Some(detail) => wire::encode(&(self, detail)),
+            None if has_progress => wire::encode(self),
+            None => wire::encode(&(self.lease, &self.report)),
+        }
     }
 
     /// An entry of cluster version 4 does not say whether its follower takes turns. A rollout must
     /// wait for its next report.
     fn decode(bytes: &[u8]) -> io::Result<Self> {
+        if let Ok((follower, detail)) = wire::decode(bytes) {
+            return Ok(Self { detail: Some(detail), ..follower });
+        }
         wire::decode(bytes).or_else(|_| {
             let (lease, report) = wire::decode(bytes)?;
-            Ok(Self { lease, report, progress: Some(Progress::default()) })
+            Ok(Self { lease, report, progress: Some(Progress::default()), detail: None })
         })
     }
 }
@@ -219,6 +239,9 @@ pub struct Stored {
     pub origins: BTreeMap<String, BTreeMap<u64, Origin>>,
     /// The running followers of the one release, if the caller has asked for them.
     pub followers: Vec<Follower>,
+    /// Whether the cluster has version 6, and so knows courses and details.
+    #[serde(skip)]
+    pub has_courses: bool,
 }
 
 /// A change of the release with a given name. It replies with its revision.
@@ -254,10 +277,17 @@ pub enum Change {
     Follow { report: Report, progress: Progress, replaces: Option<u64> },
     /// Gives an order.
     Order(Order),
-    /// Ends the open rollout, unless [`Record::ordered`] has changed.
+    /// Ends the open rollout, unless [`Record::ordered`] has changed. From cluster version 6 on, it
+    /// also completes a rollback at once, or records the first `undo` after an automatic one.
     Cancel { ordered: u64 },
     /// Records the leftovers of a member.
     Leftovers { node: NodeId, bytes: u64 },
+    /// Like `Follow`, with a detail.
+    Attend { report: Report, progress: Progress, detail: Detail, replaces: Option<u64> },
+    /// Like `Order`, but its rollout moves the head only after a follower has passed its turn.
+    TestedOrder(Order),
+    /// Like `Cancel`, but the followers go back in batches.
+    RollBack { ordered: u64, batch: Batch },
 }
 
 impl Change {
@@ -269,6 +299,7 @@ impl Change {
             | Self::Order(_)
             | Self::Cancel { .. }
             | Self::Leftovers { .. } => version::FIFTH,
+            Self::Attend { .. } | Self::TestedOrder(_) | Self::RollBack { .. } => version::SIXTH,
             _ => version::FOURTH,
         }
     }
@@ -292,7 +323,7 @@ impl Change {
             Self::Order(Order { version, ordered, action, keep, .. }) => {
                 vec![Self::Use { version, ordered, is_staged: action == Action::Stage, keep }]
             }
-            Self::Cancel { .. } | Self::Leftovers { .. } => return None,
+            later if later.since() > version::FOURTH => return None,
             released => vec![released],
         })
     }
@@ -370,7 +401,7 @@ pub(super) fn follower(state: &StateView, key: &[u8]) -> io::Result<Option<Follo
 }
 
 fn ledger(state: &StateView, name: &str) -> io::Result<Ledger> {
-    Ok(get(state, &ledger_key(name))?.unwrap_or_default())
+    state.get(&ledger_key(name))?.map_or_else(|| Ok(Ledger::default()), |it| Ledger::decode(&it))
 }
 
 /// Returns one release or all. Only with its followers does a release have the origins of all

@@ -20,8 +20,11 @@ pub(crate) const FOURTH: u32 = 4;
 /// Version of Octopii 0.1.3.
 pub(crate) const FIFTH: u32 = 5;
 
+/// Version of Octopii 0.1.4.
+pub(crate) const SIXTH: u32 = 6;
+
 /// Newest version that this program supports.
-pub(crate) const LATEST: u32 = FIFTH;
+pub(crate) const LATEST: u32 = SIXTH;
 
 /// The version that a cluster uses. Its encoding is frozen, so that every program can name a
 /// version that it lacks.

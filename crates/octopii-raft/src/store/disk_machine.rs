@@ -92,6 +92,13 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Adapts the state after a restore or a recovery, which may have lost later commands. Only the
+    /// restored node calls this, and later members get its snapshot.
+    #[doc(hidden)]
+    fn after_restore(&self, _state: &mut StateWriter<'_>) -> Result<(), MachineError> {
+        Ok(())
+    }
+
     /// Returns whether this is the key-value store.
     #[doc(hidden)]
     fn is_store(&self) -> bool {
@@ -185,6 +192,21 @@ impl StateView {
         writer.membership = membership;
         let result = machine.apply(&mut writer, command);
         writer.unless_failed(result).inspect_err(|_| writer.roll_back())
+    }
+
+    /// Calls [`DiskStateMachine::after_restore`], at the current revision.
+    pub(crate) fn after_restore(
+        &mut self,
+        machine: &dyn DiskStateMachine,
+        cluster_version: u32,
+    ) -> Result<(), MachineError> {
+        let revision = self.revision();
+        machine.after_restore(&mut StateWriter::new(
+            self,
+            revision,
+            cluster_version,
+            &mut Vec::new(),
+        ))
     }
 
     /// Answers a query.

@@ -68,9 +68,9 @@ async fn version_rises_only_when_every_member_supports_it() {
     let nodes = [first, cluster.start(2).await];
     nodes[1].put("k", "w").await.unwrap();
     nodes[0].consensus.remove(3).await.unwrap();
-    eventually("the upgrade", || nodes.each_ref().map(version) == [5, 5]).await;
+    eventually("the upgrade", || nodes.each_ref().map(version) == [6, 6]).await;
     // A node that has started without data has no older version to return to.
-    eventually("the first version", || has_logged(&nodes[0], "version is 5")).await;
+    eventually("the first version", || has_logged(&nodes[0], "version is 6")).await;
     eventually("the rise", || has_logged(&nodes[1], "has risen from 2")).await;
     assert!(!has_logged(&nodes[0], "has risen"));
 }

@@ -349,10 +349,11 @@ impl Sender {
         })
     }
 
-    /// Lets a host return to an earlier version, and run its command.
+    /// Lets a host return to an earlier version, and run its command. Returns false if it has done
+    /// both before.
     #[compile_once]
-    pub async fn go_back(&self, host: SocketAddr, way: WayBack) -> Result<(), Status> {
-        self.switch_to(host, way.version, way.content).await.map(drop)
+    pub async fn go_back(&self, host: SocketAddr, way: WayBack) -> Result<bool, Status> {
+        self.switch_to(host, way.version, way.content).await
     }
 
     async fn switch_to(

@@ -265,7 +265,7 @@ impl Follow {
             .await?;
         let report = Report { id, label, current, ..Report::default() };
         let progress = Progress { good: site.last_good(), ..Progress::default() };
-        let statements = watch::Sender::new(Statement { report, progress });
+        let statements = watch::Sender::new(Statement { report, progress, detail: None });
         *last = Some(statements.subscribe());
         let orders = watch::Sender::default();
         let reporting = contact.report(statements.subscribe(), replaces);

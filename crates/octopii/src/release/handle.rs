@@ -1,12 +1,13 @@
 //! The handle to the releases of a cluster, and the operations that need no content.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_macros::compile_once;
-use octopii_raft::internal::releases::{Change, Ledger, Record, check_name};
+use octopii_raft::internal::releases::{Change, Content, Ledger, Record, check_name};
 use octopii_rpc::Advice;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{TransferOptions, TreeProgress};
@@ -55,6 +56,20 @@ pub struct Releases {
 pub(super) struct Known {
     pub(super) record: Record,
     pub(super) ledger: Ledger,
+    pub(super) voters: BTreeSet<NodeId>,
+    /// Whether the cluster has version 6.
+    pub(super) has_course: bool,
+}
+
+impl Known {
+    /// Returns a committed version with this content that a majority holds, the current one first.
+    pub(super) fn equal_version(&self, content: &Content) -> Option<u64> {
+        let equal =
+            self.record.versions.iter().filter(|(_, it)| it.is_committed && it.content == *content);
+        let held =
+            equal.filter(|(_, it)| it.has_majority(&self.voters)).map(|(version, _)| *version);
+        held.max_by_key(|version| self.record.head == Some(*version))
+    }
 }
 
 impl fmt::Debug for Releases {
@@ -136,7 +151,7 @@ impl Releases {
     /// version.
     #[compile_once]
     pub async fn status(&self, name: &str) -> Result<Release, Status> {
-        let (Known { record, ledger }, view) = self.read(name, None, true).await?;
+        let (Known { record, ledger, .. }, view) = self.read(name, None, true).await?;
         if record.versions.is_empty() && view.stored.followers.is_empty() {
             return Err(no_release(name));
         }
@@ -210,7 +225,8 @@ impl Releases {
         let missing = || Record { name: name.to_owned(), ..Record::default() };
         let record = view.stored.records.pop().unwrap_or_else(missing);
         let ledger = view.stored.ledgers.remove(name).unwrap_or_default();
-        Ok((Known { record, ledger }, view))
+        let has_course = view.stored.has_courses;
+        Ok((Known { record, ledger, voters: view.voters(), has_course }, view))
     }
 
     pub(super) async fn known(&self, name: &str) -> Result<Known, Status> {

@@ -1,15 +1,19 @@
 //! Methods and messages for releases. `replicator` serves them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use octopii_raft::internal::releases::{Content, Follower, Record, Report, Stored};
+use octopii_raft::internal::releases::{
+    Content, Course, Detail, Follower, Ledger, Record, Report, Stored,
+};
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::release::local::manifest::FileSize;
 use crate::service::Member;
 
-/// [`Read`] → [`View`], linearizably.
+/// [`Read`] → [`FullView`], linearizably.
+pub(crate) const EXAMINE: &str = "octopii.examine_releases";
+/// [`Read`] → [`View`], for callers and members of 0.1.3.
 pub(crate) const VIEW: &str = "octopii.view_releases";
 /// [`Read`] → [`ReleasedView`], for callers and members of 0.1.2.
 pub(crate) const READ: &str = "octopii.read_releases";
@@ -24,7 +28,7 @@ pub(crate) const WORK: &str = "octopii.release_content";
 /// [`Demand`] → [`Shortage`]s.
 pub(crate) const ROOM: &str = "octopii.release_room";
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Read {
     /// `None` for all releases that the caller can read.
     pub(crate) name: Option<String>,
@@ -39,6 +43,16 @@ pub(crate) struct View {
     pub(crate) formation: u64,
     pub(crate) members: Vec<Member>,
     pub(crate) stored: Stored,
+}
+
+/// A view with the parts that its released encoding leaves out.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FullView {
+    view: View,
+    has_courses: bool,
+    courses: BTreeMap<String, Course>,
+    /// In the order of the followers.
+    details: Vec<Option<Detail>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -92,6 +106,41 @@ impl View {
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
         self.members.iter().filter(|it| it.voter).map(|it| it.id).collect()
     }
+
+    /// Adapts the view for a caller of 0.1.3, which knows no course. Its followers ask for one
+    /// release without the followers, and must see a rollback to wait for their turns. Its
+    /// `status`, `list` and `--wait` ask otherwise, and must see the rollout that has failed.
+    pub(crate) fn for_earlier_caller(mut self, read: &Read) -> Self {
+        if read.name.is_some() && !read.has_followers {
+            self.stored.ledgers.values_mut().for_each(Ledger::show_rollback);
+        }
+        self
+    }
+}
+
+impl From<View> for FullView {
+    fn from(view: View) -> Self {
+        let Stored { ledgers, followers, has_courses, .. } = &view.stored;
+        Self {
+            has_courses: *has_courses,
+            courses: ledgers.iter().map(|(name, it)| (name.clone(), it.course.clone())).collect(),
+            details: followers.iter().map(|follower| follower.detail).collect(),
+            view,
+        }
+    }
+}
+
+impl From<FullView> for View {
+    fn from(FullView { mut view, has_courses, mut courses, details }: FullView) -> Self {
+        view.stored.has_courses = has_courses;
+        for (name, ledger) in &mut view.stored.ledgers {
+            ledger.course = courses.remove(name).unwrap_or_default();
+        }
+        for (follower, detail) in view.stored.followers.iter_mut().zip(details) {
+            follower.detail = detail;
+        }
+        view
+    }
 }
 
 impl From<View> for ReleasedView {
@@ -103,8 +152,12 @@ impl From<View> for ReleasedView {
 
 impl From<ReleasedView> for View {
     fn from(ReleasedView { formation, members, records, followers }: ReleasedView) -> Self {
-        let followers =
-            followers.into_iter().map(|report| Follower { lease: 0, report, progress: None });
+        let followers = followers.into_iter().map(|report| Follower {
+            lease: 0,
+            report,
+            progress: None,
+            detail: None,
+        });
         let stored = Stored { records, followers: followers.collect(), ..Stored::default() };
         Self { formation, members, stored }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, Origin};
-use octopii_rpc::{Code, Status};
+use octopii_rpc::{Advice, Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transfer::internal::CopyLinks;
 use octopii_transport::Backoff;
@@ -23,7 +23,7 @@ use crate::release::exchange::call::is_transient;
 use crate::release::exchange::transfers::label;
 use crate::release::exchange::upload::Upload;
 use crate::release::local::source::{Selection, Survey};
-use crate::release::protocol::{Demand, Shortage, View, Work};
+use crate::release::protocol::{Demand, Shortage, Work};
 use crate::release::replicator::shortened;
 
 /// Pauses and number of the attempts to upload, and of consecutive reads that fail.
@@ -170,7 +170,7 @@ impl Put {
         let Content { files, bytes, .. } = content;
         let mut warnings = survey.warnings();
         let (known, view) = releases.read(&name, None, false).await?;
-        if let Some(version) = equal_version(&known, &view, &content) {
+        if let Some(version) = known.equal_version(&content) {
             let staged = intent.is_staged && known.record.head != Some(version);
             let stored = view.stored.origins.get(&name).and_then(|origins| origins.get(&version));
             if origin.note.is_some() && stored.is_none_or(|stored| stored.note != origin.note) {
@@ -211,13 +211,13 @@ impl Put {
         }?;
         let publishing = async {
             let sent_bytes = send(&releases, &name, version, &upload).await?;
-            releases
-                .order(spread(&releases, &name, version, content).await?, version, intent)
-                .await?;
+            let known = spread(&releases, &name, version, content).await?;
+            let head = known.record.head;
+            let ordered = releases.order(known, version, intent).await?;
             Ok(Published {
-                version,
-                is_new: true,
-                staged: intent.is_staged,
+                version: ordered,
+                is_new: ordered == version,
+                staged: intent.is_staged && head != Some(ordered),
                 files,
                 bytes,
                 sent_bytes,
@@ -243,15 +243,6 @@ impl IntoFuture for Put {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
     }
-}
-
-/// Returns a version with this content that a majority holds, the current one first.
-fn equal_version(known: &Known, view: &View, content: &Content) -> Option<u64> {
-    let voters = view.voters();
-    let equal =
-        known.record.versions.iter().filter(|(_, it)| it.is_committed && it.content == *content);
-    let held = equal.filter(|(_, it)| it.has_majority(&voters)).map(|(version, _)| *version);
-    held.max_by_key(|version| known.record.head == Some(*version))
 }
 
 /// Fails if no majority of the voters has room for the files that it lacks.
@@ -301,11 +292,12 @@ fn size(bytes: u64) -> String {
 
 /// Gives the version its first holder. Returns the bytes of the last attempt.
 async fn send(
-    Releases { client, transfers, .. }: &Releases,
+    releases: &Releases,
     name: &str,
     version: u64,
     upload: &Upload,
 ) -> Result<u64, Status> {
+    let Releases { client, transfers, .. } = releases;
     let is_passing = |error: &Status| is_transient(error) || error.code == Code::DataLoss;
     let is_local = |error: &Status| {
         is_transient(error)
@@ -334,6 +326,13 @@ async fn send(
     loop {
         failures += 1;
         match client.with_any_member(name, None, is_local, attempt).await {
+            // A member takes this upload after that of a rival, however long that takes.
+            Err(Status { advice: Advice::After(pause), .. })
+                if has_rival(releases, name, version).await =>
+            {
+                failures = 0;
+                client.executor().sleep(pause).await;
+            }
             Err(error) if is_passing(&error) && failures < ATTEMPTS => {
                 tracing::info!("the upload is tried again: {}", error.message);
                 client.executor().sleep(RETRY.jittered(failures)).await;
@@ -344,6 +343,14 @@ async fn send(
             ended => return ended,
         }
     }
+}
+
+/// Returns whether another publisher is at work on the content of `version`. The unfinished version
+/// of a publisher that has died ends with its lease.
+async fn has_rival(releases: &Releases, name: &str, version: u64) -> bool {
+    let Ok(mut record) = releases.record(name).await else { return false };
+    let Some(own) = record.versions.remove(&version) else { return false };
+    record.versions.values().any(|other| !other.is_committed && other.content == own.content)
 }
 
 /// Waits until a majority of the voters holds the version, and returns its record.
@@ -359,7 +366,7 @@ async fn spread(
     let mut failures = 0;
     let end = executor.deadline(limit);
     loop {
-        let (now, view) = match releases.read(name, changed, false).await {
+        let (now, _) = match releases.read(name, changed, false).await {
             Err(error) if is_transient(&error) && failures < ATTEMPTS => {
                 failures += 1;
                 executor.sleep(RETRY.jittered(failures)).await;
@@ -367,7 +374,7 @@ async fn spread(
             }
             read => read?,
         };
-        let voters = view.voters();
+        let voters = now.voters.clone();
         let known = now.record.versions.get(&version);
         let known = known.ok_or_else(|| {
             not_published(Code::FailedPrecondition, "the version has lost its pin")

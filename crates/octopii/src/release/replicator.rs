@@ -4,6 +4,7 @@
 mod service;
 mod space;
 mod spread;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -69,6 +70,7 @@ pub(crate) struct Replicator {
     /// removed.
     repositories: RwLock<()>,
     is_closed: watch::Sender<bool>,
+    uploads: uploads::Uploads,
 }
 
 /// The versions that a repository had before the current log. After a restore, they can be newer
@@ -106,6 +108,7 @@ impl Replicator {
             has_tidied: Notify::new(),
             repositories: RwLock::default(),
             is_closed: watch::Sender::default(),
+            uploads: uploads::Uploads::default(),
         });
         replicator.register(router);
         let task = endpoint.executor().spawn(Arc::clone(&replicator).run());

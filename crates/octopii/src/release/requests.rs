@@ -21,8 +21,8 @@ use crate::release::exchange::transfers::{Permit, Transfers, label};
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::{Repository, installed, unfinished};
 use crate::release::protocol::{
-    CHANGE, Demand, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE, VIEW, View, WORK,
-    Work,
+    CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, ReleasedView, Sending, Shortage, UPDATE,
+    VIEW, View, WORK, Work,
 };
 use crate::service::Member;
 
@@ -59,12 +59,16 @@ impl Client {
     #[compile_once]
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
         let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
-        let view = match self.ask_patiently(VIEW, read, hold).await {
-            Err(status) if status.code == Code::Unimplemented => {
-                self.ask_patiently::<ReleasedView>(READ, read, hold).await.map(View::from)
-            }
-            view => view,
+        let is_older = |view: &Result<View, Status>| {
+            view.as_ref().is_err_and(|status| status.code == Code::Unimplemented)
         };
+        let mut view = self.ask_patiently::<FullView>(EXAMINE, read, hold).await.map(View::from);
+        if is_older(&view) {
+            view = self.ask_patiently(VIEW, read, hold).await;
+        }
+        if is_older(&view) {
+            view = self.ask_patiently::<ReleasedView>(READ, read, hold).await.map(View::from);
+        }
         view.map_err(|status| self.explain(status))
     }
 

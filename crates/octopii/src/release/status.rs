@@ -9,6 +9,8 @@ use octopii_transfer::Digest;
 use octopii_transport::NodeId;
 use serde::Serialize;
 
+use super::delay::Delay;
+
 /// Declares a struct with a getter for each field. One that borrows names its conversion and its
 /// result.
 macro_rules! readable {
@@ -106,8 +108,11 @@ readable! {
         /// Returns whether it takes part in the batches of a rollout. A follower of 0.1.2 switches
         /// after the last one.
         takes_turns(): bool,
-        /// Returns whether it is in the latest batch of an open rollout, and has not confirmed.
+        /// Returns whether it is in the latest batch of an open rollout or of a rollback, and has
+        /// not confirmed.
         has_turn(): bool,
+        /// Returns why a running rollout or a rollback waits for it, if that is so.
+        delay(): Option<Delay>,
         /// Returns the bytes that abandoned copies and the rests of old versions take on its disk.
         leftovers(): u64,
     }
@@ -181,6 +186,8 @@ impl Version {
 impl Follower {
     fn new(follower: &releases::Follower, ledger: &Ledger) -> Self {
         let releases::Follower { report, progress, .. } = follower;
+        let rollout = ledger.giving_turns();
+        let running = rollout.filter(|rollout| rollout.state == RolloutState::Running);
         Self {
             label: report.label.clone(),
             node: report.node,
@@ -189,9 +196,8 @@ impl Follower {
             staged: report.staged,
             error: report.error.clone(),
             takes_turns: progress.is_some(),
-            has_turn: ledger
-                .open_rollout()
-                .is_some_and(|rollout| rollout.turns.contains(&report.key())),
+            has_turn: rollout.is_some_and(|rollout| rollout.turns.contains(&report.key())),
+            delay: running.and_then(|rollout| Delay::of(follower, rollout)),
             leftovers: progress.map_or(0, |progress| progress.leftovers),
         }
     }
@@ -211,5 +217,22 @@ impl Rollout {
     /// Returns whether it is running or halted. Followers then switch only in their turn.
     pub fn is_open(&self) -> bool {
         matches!(self.state, RolloutState::Running | RolloutState::Halted)
+    }
+
+    /// Returns the command that orders this rollout of the release `name` again, with its options.
+    #[doc(hidden)]
+    pub fn command(&self, name: &str) -> String {
+        let undo = if self.undo_on_failure { " --undo-on-failure" } else { "" };
+        format!("octopii release use {name} {} --batch {}{undo}", self.version, self.batch)
+    }
+
+    /// Returns the two ways out of a halt.
+    #[doc(hidden)]
+    pub fn advice(&self, name: &str) -> String {
+        format!(
+            "`octopii release undo {name} --batch {}` rolls the switched followers back, and `{}` continues",
+            self.batch,
+            self.command(name)
+        )
     }
 }

@@ -17,6 +17,16 @@ pub struct SwitchOptions {
     batch: Option<Batch>,
     undoes_on_failure: bool,
     interrupts: bool,
+    needs_test: bool,
+}
+
+/// Result of [`Releases::roll_back`].
+#[derive(Debug, Clone, Copy)]
+pub struct RolledBack {
+    /// The version to which the followers return.
+    pub version: u64,
+    /// Whether an automatic rollback had done that already, so that nothing has changed.
+    pub was_automatic: bool,
 }
 
 /// What to do with a version.
@@ -39,8 +49,9 @@ impl SwitchOptions {
         Self { batch: Some(batch), ..self }
     }
 
-    /// Takes the switched followers back when the rollout fails. Without [`batch`](Self::batch),
-    /// all followers are one batch.
+    /// Rolls the switched followers back when the rollout fails: those whose hook has failed at
+    /// once, and then the others in batches. Without [`batch`](Self::batch), all followers are one
+    /// batch.
     pub fn undo_on_failure(self) -> Self {
         Self { undoes_on_failure: true, ..self }
     }
@@ -49,6 +60,13 @@ impl SwitchOptions {
     /// waits for it.
     pub fn interrupt(self) -> Self {
         Self { interrupts: true, ..self }
+    }
+
+    /// Keeps the current version until a follower has passed its turn in the rollout, even if none
+    /// runs now.
+    #[doc(hidden)]
+    pub fn require_follower(self) -> Self {
+        Self { needs_test: true, ..self }
     }
 
     fn terms(&self) -> Option<Terms> {
@@ -149,40 +167,49 @@ impl Releases {
         intent.check()?;
         let known = self.known(name).await?;
         find(&known.record, Some(version))?;
-        self.order(known, version, intent).await
+        self.order(known, version, intent).await.map(drop)
     }
 
     /// Makes the previous version the current one, and returns it. A second call leads back. The
     /// followers move their links at once, but a hook that still runs can finish before the next
     /// one begins.
     ///
-    /// During a rollout, it cancels that instead, and returns the current version, to which the
-    /// switched followers go back. They drop the hooks of the rollout.
+    /// During a rollout, it cancels that instead, and returns the version that the followers served
+    /// before. All of them go back at once, and drop the hooks of the rollout. The first call after
+    /// an [automatic rollback](SwitchOptions::undo_on_failure) changes nothing, and returns the
+    /// current version.
     pub async fn undo(&self, name: &str) -> Result<u64, Status> {
-        self.go_back(name, SwitchOptions::default()).await
+        Ok(self.roll_back(name, SwitchOptions::default()).await?.version)
     }
 
     /// Like [`undo`](Self::undo), but the followers drop a hook that still runs for another
     /// version.
     pub async fn undo_and_interrupt(&self, name: &str) -> Result<u64, Status> {
-        self.go_back(name, SwitchOptions::default().interrupt()).await
+        Ok(self.roll_back(name, SwitchOptions::default().interrupt()).await?.version)
     }
 
+    /// Like [`undo`](Self::undo), with options.
+    #[doc(hidden)]
     #[compile_once]
-    async fn go_back(&self, name: &str, options: SwitchOptions) -> Result<u64, Status> {
+    pub async fn roll_back(
+        &self,
+        name: &str,
+        options: SwitchOptions,
+    ) -> Result<RolledBack, Status> {
+        Intent { options, ..Intent::default() }.check()?;
         let mut known = self.known(name).await?;
-        if known.ledger.open_rollout().is_some() {
-            match self.cancel(known).await? {
-                Cancelled::At(Some(head)) => return Ok(head),
-                Cancelled::At(None) => {
-                    let message = format!(
-                        "the rollout is cancelled, but {name} has no version to go back to"
-                    );
-                    return Err(Status::new(Code::NotFound, message));
-                }
+        let mut target = known.record.previous;
+        if options.batch.is_some() && !known.has_course && known.ledger.open_rollout().is_some() {
+            // Before cluster version 6, only a rollout of the head goes back in batches.
+            target = known.record.head;
+        } else if can_cancel(&known) {
+            match self.cancel(known, options.batch).await? {
+                Cancelled::At(rolled_back) => return Ok(rolled_back),
                 Cancelled::TooLate(now) => known = *now,
             }
+            target = known.record.previous;
         }
+
         find(&known.record, None)?;
         let none = || {
             Status::new(
@@ -190,20 +217,24 @@ impl Releases {
                 format!("{name} has no previous version: name one with `use`"),
             )
         };
-        let previous = known.record.previous.ok_or_else(none)?;
-        let intent = Intent { if_current: known.record.head, options, ..Intent::default() };
-        self.order(known, previous, intent).await.map(|()| previous)
+        let version = target.ok_or_else(none)?;
+        let is_head = known.record.head == Some(version);
+        let if_current = known.record.head.filter(|_| !is_head);
+        self.order(known, version, Intent { if_current, options, ..Intent::default() }).await?;
+        Ok(RolledBack { version, was_automatic: false })
     }
 
-    /// Ends the open rollout of `known`. It can end by itself in the meantime.
-    async fn cancel(&self, mut known: Known) -> Result<Cancelled, Status> {
+    /// Ends the rollout of `known`, or its rollback. Either can end by itself in the meantime.
+    async fn cancel(&self, mut known: Known, batch: Option<Batch>) -> Result<Cancelled, Status> {
         let name = known.record.name.clone();
         let id = known.ledger.rollout.as_ref().map(|rollout| rollout.id);
         let mut attempts = 1..ORDER_ATTEMPTS;
         loop {
-            let change = Change::Cancel { ordered: known.record.ordered };
+            let ordered = known.record.ordered;
+            let change = batch
+                .map_or(Change::Cancel { ordered }, |batch| Change::RollBack { ordered, batch });
             let error = match self.client.change_release(&name, change).await {
-                Ok(_) => return Ok(Cancelled::At(known.record.head)),
+                Ok(_) => return Cancelled::after(&known),
                 Err(error)
                     if error.code.is_outcome_unknown()
                         || error.code == Code::FailedPrecondition =>
@@ -214,37 +245,47 @@ impl Releases {
             };
             let Ok(now) = self.known(&name).await else { return Err(error) };
             match now.ledger.rollout.as_ref().filter(|it| Some(it.id) == id).map(|it| it.state) {
-                Some(RolloutState::Cancelled | RolloutState::Undone) => {
-                    return Ok(Cancelled::At(now.record.head));
-                }
                 Some(RolloutState::Done) => return Ok(Cancelled::TooLate(Box::new(now))),
+                Some(_) if !can_cancel(&now) => return Cancelled::after(&now),
                 Some(_) if attempts.next().is_some() => known = now,
                 _ => return Err(error),
             }
         }
     }
 
-    /// Commits a version if necessary, and stages it, switches to it, or begins its rollout.
+    /// Commits a version if necessary, and stages it, switches to it, or begins its rollout. If a
+    /// rival has just committed the same content, takes that version instead. Returns the version.
     pub(super) async fn order(
         &self,
         mut known: Known,
-        version: u64,
+        mut version: u64,
         intent: Intent,
-    ) -> Result<(), Status> {
-        let is_committed =
-            |known: &Known| known.record.versions.get(&version).is_some_and(|it| it.is_committed);
-        let is_new = !is_committed(&known);
+    ) -> Result<u64, Status> {
+        let is_committed = |known: &Known, version| {
+            known.record.versions.get(&version).is_some_and(|it| it.is_committed)
+        };
+        let mut is_new = !is_committed(&known, version);
         let mut unknown = None;
         let mut attempts = 1..ORDER_ATTEMPTS;
         loop {
+            if is_new
+                && let Some(own) = known.record.versions.get(&version)
+                && let Some(equal) = known.equal_version(&own.content)
+            {
+                version = equal;
+                is_new = false;
+                unknown = None;
+            }
             intent.check_current(&known, Some(version))?;
             let name = &known.record.name;
             let ordered = known.record.ordered;
             let interrupts = intent.options.interrupts;
             let order =
                 Order { version, ordered, action: intent.action(), keep: intent.keep, interrupts };
-            let error = match self.client.change_release(name, Change::Order(order)).await {
-                Ok(_) => return Ok(()),
+            let needs_test = intent.options.needs_test && known.has_course;
+            let change = if needs_test { Change::TestedOrder(order) } else { Change::Order(order) };
+            let error = match self.client.change_release(name, change).await {
+                Ok(_) => return Ok(version),
                 Err(error) if error.code.is_outcome_unknown() => unknown.insert(error).clone(),
                 Err(error) if error.code == Code::FailedPrecondition => error,
                 Err(error) => return Err(unknown.unwrap_or(error)),
@@ -252,9 +293,10 @@ impl Releases {
             let Ok(now) = self.known(name).await else { return Err(unknown.unwrap_or(error)) };
             let has_moved = now.record.ordered != ordered;
             if has_moved
-                && (intent.is_reached(&now, version, ordered) || (is_new && is_committed(&now)))
+                && (intent.is_reached(&now, version, ordered)
+                    || (is_new && is_committed(&now, version)))
             {
-                return Ok(());
+                return Ok(version);
             }
             // After an unknown outcome, another order can have replaced this one. A repetition
             // would undo it.
@@ -271,9 +313,29 @@ impl Releases {
     }
 }
 
+/// Returns whether an `undo` concerns the latest rollout instead of the previous version.
+fn can_cancel(known: &Known) -> bool {
+    known.ledger.giving_turns().is_some() || known.ledger.course.absorbs_undo
+}
+
 enum Cancelled {
-    /// The followers return to this head.
-    At(Option<u64>),
+    At(RolledBack),
     /// The version of the rollout has become the head.
     TooLate(Box<Known>),
+}
+
+impl Cancelled {
+    /// Returns the result of an `undo` that has found the release in the state `known`.
+    fn after(Known { record, ledger, .. }: &Known) -> Result<Self, Status> {
+        let Some(version) = ledger.course.before.or(record.head) else {
+            let message = format!(
+                "the rollout is cancelled, but {} has no version to go back to",
+                record.name
+            );
+            return Err(Status::new(Code::NotFound, message));
+        };
+        let is_undone = ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Undone);
+        let was_automatic = is_undone && ledger.course.rollback.is_none();
+        Ok(Self::At(RolledBack { version, was_automatic }))
+    }
 }

@@ -6,7 +6,9 @@ use octopii_macros::compile_once;
 use octopii_raft::internal::releases::{Follower, Record, Report, Rollout, RolloutState, Standing};
 use octopii_rpc::{Code, Status};
 
+use super::delay::Delay;
 use super::handle::{Known, Releases};
+use super::status;
 use crate::release::exchange::call::is_transient;
 
 /// Interval in which [`Releases::wait`] reads the followers, and the number of those that its error
@@ -84,12 +86,13 @@ fn judge(
     let name = &record.name;
     let is_head = record.head == Some(version);
     // A later order for the same version has another result than its rollout.
+    let is_unfinished = known.ledger.giving_turns().is_some();
     let latest =
-        known.ledger.rollout.as_ref().filter(|it| it.is_open() || it.ended == record.ordered);
+        known.ledger.rollout.as_ref().filter(|it| is_unfinished || it.ended == record.ordered);
     match latest.filter(|rollout| rollout.version == version) {
         Some(rollout) if rollout.state == RolloutState::Done => {}
         Some(rollout) if rollout.state == RolloutState::Cancelled && is_head => {}
-        Some(rollout) => return Err(judge_rollout(record, rollout, followers)),
+        Some(rollout) => return Err(judge_rollout(known, rollout, followers)),
         None => {}
     }
     let replaced = match known.ledger.open_rollout() {
@@ -102,6 +105,13 @@ fn judge(
     if let Some(replaced) = replaced {
         let error = Status::new(Code::Aborted, format!("version {version} of {name} {replaced}"));
         return Err(Unmet { error, is_final: true });
+    }
+    if is_head && let Some(rollback) = &known.ledger.course.rollback {
+        let progress = progress(name, rollback, followers);
+        return Err(unmet(
+            format!("the rollback to version {version} of {name} goes on: {progress}"),
+            false,
+        ));
     }
     let others = lagging(record, version, followers);
     let has_given_up = |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&version);
@@ -124,21 +134,18 @@ fn judge(
 }
 
 /// Describes a rollout that has not made its version the current one.
-fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> Unmet {
+fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Unmet {
+    let record = &known.record;
     let Rollout { version, reason, .. } = rollout;
     let name = &record.name;
     let subject = format!("the rollout of version {version} of {name}");
     let reason = reason.as_ref().map_or(String::new(), |reason| format!(" ({reason})"));
     match rollout.state {
         RolloutState::Running => {
-            unmet(format!("{subject} goes on: {}", progress(rollout, followers)), false)
+            unmet(format!("{subject} goes on: {}", progress(name, rollout, followers)), false)
         }
         RolloutState::Halted => {
-            let advice = format!(
-                "`octopii release undo {name}` takes the switched followers back, and `octopii release use {name} \
-                 {version} --batch {}` continues",
-                rollout.places
-            );
+            let advice = status::Rollout::new(rollout.clone()).advice(name);
             unmet(format!("{subject} has halted{reason}: {advice}"), true)
         }
         state => {
@@ -149,6 +156,15 @@ fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> 
                     true,
                 );
             };
+            if let Some(rollback) = &known.ledger.course.rollback {
+                let progress = progress(name, rollback, followers);
+                return unmet(
+                    format!(
+                        "{subject} {end}{reason}, and its rollback to version {head} goes on: {progress}"
+                    ),
+                    false,
+                );
+            }
             let away = lagging(record, head, followers);
             let has_given_up =
                 |it: &&Report| it.ordered >= record.ordered && it.refused.contains(&head);
@@ -164,28 +180,43 @@ fn judge_rollout(record: &Record, rollout: &Rollout, followers: &[Follower]) -> 
     }
 }
 
-/// Says how far a running rollout has come, and what it waits for.
-fn progress(rollout: &Rollout, followers: &[Follower]) -> String {
-    let standing = |follower: &Follower| {
-        let progress = follower.progress?;
-        Some(if progress.rollout == rollout.id { progress.standing } else { Standing::Busy })
-    };
-    let switched = followers.iter().filter(|it| standing(it) == Some(Standing::Switched)).count();
-    let is_awaited = |it: &&Follower| match rollout.turns.is_empty() {
-        true => standing(it) == Some(Standing::Busy),
-        false => rollout.turns.contains(&it.report.key()),
-    };
-    let name = |Follower { report, .. }: &Follower| match &report.error {
-        Some(error) => format!("{} ({error})", report.label),
-        None => report.label.clone(),
-    };
-    let awaited: Vec<_> = followers.iter().filter(is_awaited).take(MAX_NAMED).map(name).collect();
-    let what = if rollout.turns.is_empty() { "check" } else { "command" };
-    format!(
-        "{switched} of {} followers have switched, and it waits for the {what} of {}",
-        followers.len(),
+/// Says how far a running rollout or rollback has come, and what it waits for.
+fn progress(name: &str, rollout: &Rollout, followers: &[Follower]) -> String {
+    if followers.is_empty() {
+        return "no follower runs, so the current version stays until one has passed its turn"
+            .to_owned();
+    }
+    let has_switched = |it: &&Follower| it.standing_in(rollout) == Some(Standing::Switched);
+    let switched = followers.iter().filter(has_switched).count();
+
+    let mut awaited = Vec::new();
+    let mut can_interrupt = false;
+    for follower in followers {
+        let Some(delay) = Delay::of(follower, rollout) else { continue };
+        let Report { label, error, current, .. } = &follower.report;
+        let is_other_command = delay == Delay::Command && *current != Some(rollout.version);
+        can_interrupt |= is_other_command && rollout.turns.is_empty();
+        awaited.push(match (error, current) {
+            (Some(error), _) => format!("{label} ({error})"),
+            (None, Some(other)) if is_other_command => {
+                format!("{label} ({delay} for version {other})")
+            }
+            (None, _) => format!("{label} ({delay})"),
+        });
+    }
+    awaited.sort();
+    awaited.truncate(MAX_NAMED);
+
+    let all = followers.len();
+    let mut text = format!(
+        "{switched} of {all} followers have switched, and it waits for {}",
         awaited.join(", ")
-    )
+    );
+    if can_interrupt {
+        let command = status::Rollout::new(rollout.clone()).command(name);
+        text += &format!("; `{command} --interrupt` stops the commands of other versions");
+    }
+    text
 }
 
 /// Returns the followers that have not confirmed the current or staged `version` since the latest
@@ -234,7 +265,7 @@ mod tests {
         let follower = |ordered| {
             let report =
                 Report { current: Some(9), is_announced: true, ordered, ..Report::default() };
-            Follower { lease: 1, report, progress: None }
+            Follower { lease: 1, report, progress: None, detail: None }
         };
         let Unmet { error, is_final } = judge(&known, 9, &[follower(12)], 1).unwrap_err();
         assert!(error.message.contains("has not answered") && !is_final, "{error}");

@@ -1,6 +1,6 @@
 //! The tables of `octopii release status`, `list` and `verify`.
 
-use octopii::release::{Finding, Follower, Release, Rollout, RolloutState, Version};
+use octopii::release::{Delay, Finding, Follower, Release, Rollout, RolloutState, Version};
 use serde_json::json;
 
 use crate::exit::{Failure, one_line};
@@ -60,6 +60,7 @@ fn summary(release: &Release) -> String {
     parts.extend(release.rollout().and_then(|rollout| match rollout.state() {
         RolloutState::Running => Some(format!("{} is rolling out", rollout.version())),
         RolloutState::Halted => Some(format!("the rollout of {} has halted", rollout.version())),
+        _ if is_rolling_back(release) => Some(format!("{} is rolling back", rollout.version())),
         _ => None,
     }));
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
@@ -87,15 +88,17 @@ fn describe_rollout(release: &Release, rollout: &Rollout) -> Vec<String> {
     );
     let reason = one_line(rollout.reason().unwrap_or_default());
     match rollout.state() {
-        RolloutState::Running => vec![progress],
-        RolloutState::Halted => vec![
-            progress,
-            format!("cause: {reason}"),
-            format!(
-                "`octopii release undo {name}` goes back, and `octopii release use {name} {version} --batch {}` continues",
-                rollout.batch()
-            ),
-        ],
+        RolloutState::Running => {
+            let holds_other_command =
+                |it: &Follower| it.delay() == Some(Delay::Command) && it.current() != Some(version);
+            let mut lines = vec![progress];
+            if followers.iter().any(holds_other_command) {
+                let command = rollout.command(name);
+                lines.push(format!("`{command} --interrupt` stops the commands of other versions"));
+            }
+            lines
+        }
+        RolloutState::Halted => vec![progress, format!("cause: {reason}"), rollout.advice(name)],
         RolloutState::Undone => vec![format!("the rollout of {version} was undone: {reason}")],
         RolloutState::Cancelled => vec![format!("the rollout of {version} was cancelled")],
         _ => Vec::new(),
@@ -145,8 +148,13 @@ fn follower_row(release: &Release, follower: &Follower) -> [String; 3] {
 fn follower_state(release: &Release, follower: &Follower) -> String {
     let wanted = rolled_out(release).or(release.current());
     let is_done = follower.current() == wanted && follower.ready();
+    if let (None, Some(delay)) = (follower.error(), follower.delay()) {
+        let holds_up = if is_rolling_back(release) { "rollback" } else { "rollout" };
+        return format!("{delay}, and the {holds_up} waits for it");
+    }
     match (follower.error(), follower.staged()) {
         (Some(error), _) => one_line(error),
+        _ if is_rolling_back(release) && !is_done => "waits for its turn to roll back".to_owned(),
         _ if rolled_out(release).is_some() && !is_done => match follower.current() == wanted {
             _ if !follower.takes_turns() => "switches last, because it runs 0.1.2",
             true if follower.has_turn() => "runs its command",
@@ -160,6 +168,11 @@ fn follower_state(release: &Release, follower: &Follower) -> String {
         (None, Some(staged)) => format!("ok, has checked {staged}"),
         (None, None) => "ok".to_owned(),
     }
+}
+
+/// A rollback gives turns after its rollout has ended.
+fn is_rolling_back(release: &Release) -> bool {
+    rolled_out(release).is_none() && release.followers().iter().any(Follower::has_turn)
 }
 
 fn rolled_out(release: &Release) -> Option<u64> {

@@ -4,12 +4,14 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii::internal::direct::{History, Sender, WayBack};
-use octopii::{Status, TransferError};
+use octopii::{Code, Status, TransferError};
 use octopii_ssh::internal::Stop;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::delivery::Delivery;
 use crate::exit::{Failure, Kind, one_line};
@@ -19,7 +21,14 @@ use crate::output::{Output, bytes, counted};
 use crate::plan::{Item, ReleaseOptions};
 
 const NOT_SWITCHED: &str = "stopped; no host has switched, and the same command continues";
+const DURING_ROLLBACK: &str = "stopped during the rollback; send the earlier build to complete it";
 const DURING_SWITCH: &str = "stopped during the switch; repeat the command to complete it";
+
+/// Pause before a host is asked again for the result of its switch.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Time beyond `--hook-timeout` in which a host must tell that result.
+const GRACE: Duration = Duration::from_secs(60);
 
 /// A host that has the version.
 struct Host {
@@ -33,8 +42,11 @@ struct Host {
 
 /// The second half of the command.
 struct Switch<'a> {
-    delivery: &'a mut Delivery,
+    delivery: &'a Delivery,
     sender: &'a Sender,
+    stop: Stop,
+    /// Time limit of `--exec-after`.
+    hook_timeout: Duration,
     /// Whether a signal has arrived. The commands that have begun can still finish.
     is_stopped: bool,
 }
@@ -82,7 +94,16 @@ pub(super) async fn send(
             all - hosts.len()
         )));
     }
-    Switch { delivery, sender: &sender, is_stopped: false }.run(&hosts, options).await
+    let stop = std::mem::replace(&mut delivery.stop, Stop::never());
+    Switch {
+        delivery,
+        sender: &sender,
+        stop,
+        hook_timeout: options.hook_timeout,
+        is_stopped: false,
+    }
+    .run(&hosts, options)
+    .await
 }
 
 /// Gives every host the version.
@@ -142,17 +163,20 @@ impl Host {
 impl Switch<'_> {
     async fn run(&mut self, hosts: &[Host], options: ReleaseOptions) -> Result<(), Failure> {
         let all = hosts.len();
-        let places = options.batch.map_or(all, |batch| batch.places(all) as usize);
+        let places = options.batch.map_or(all, |batch| batch.places(all) as usize).max(1);
         let mut begun = 0;
-        let mut failed = 0;
-        for batch in hosts.chunks(places.max(1)) {
-            if failed > 0 || self.is_stopped {
+        let mut failed_hosts = Vec::new();
+        for batch in hosts.chunks(places) {
+            if !failed_hosts.is_empty() || self.is_stopped {
                 break;
             }
             begun += batch.len();
-            failed = self.switch(batch).await?;
+            failed_hosts = self.switch(batch).await?;
         }
-        let goes_back = failed > 0 && options.undoes_on_failure && !self.is_stopped;
+        let failed = failed_hosts.len();
+
+        // A signal does not prevent this, because it would leave a broken version in service.
+        let goes_back = failed > 0 && options.undoes_on_failure;
         let (reached, rest) = hosts.split_at(begun);
         let (stranded, waiting): (Vec<_>, Vec<_>) =
             rest.iter().partition(|host| goes_back && host.is_stranded());
@@ -160,8 +184,9 @@ impl Switch<'_> {
             print_waiting(self.delivery.output, host);
         }
         if goes_back {
+            failed_hosts.extend(stranded.iter().map(|host: &&Host| host.addr));
             let switched: Vec<_> = reached.iter().chain(stranded).collect();
-            let stuck = self.take_back(&switched).await?;
+            let stuck = self.roll_back(&switched, &failed_hosts, places).await?;
             let result =
                 match stuck + waiting.iter().filter(|host| host.has_switched_before()).count() {
                     0 => "all have their earlier version".to_owned(),
@@ -182,37 +207,59 @@ impl Switch<'_> {
         }
     }
 
-    /// Lets a batch switch, and returns the number of hosts that have failed.
-    async fn switch(&mut self, batch: &[Host]) -> Result<usize, Failure> {
-        let sender = self.sender;
-        let results = self
-            .finish(join_all(batch.iter().map(|host| sender.switch(host.addr, host.version))))
-            .await?;
-        let output = self.delivery.output;
-        for (host, result) in batch.iter().zip(&results) {
+    /// Lets a batch switch, and returns the hosts that have failed.
+    async fn switch(&mut self, batch: &[Host]) -> Result<Vec<SocketAddr>, Failure> {
+        let Self { delivery, sender, hook_timeout, .. } = *self;
+        let switch = async |host: &Host| {
+            let call = async || sender.switch(host.addr, host.version).await;
+            across_logins(delivery, host, hook_timeout, call).await
+        };
+        let results = self.finish(DURING_SWITCH, join_all(batch.iter().map(switch))).await?;
+
+        let mut failed = Vec::new();
+        for (host, result) in batch.iter().zip(results) {
             match result {
-                Ok(has_switched) => print_success(output, sender, host, *has_switched),
-                Err(error) => print_failure(output, &host.label, &error.message),
+                Ok(has_switched) => print_success(delivery.output, sender, host, has_switched),
+                Err(error) => {
+                    print_failure(delivery.output, &host.label, &error.message);
+                    failed.push(host.addr);
+                }
             }
         }
-        Ok(results.iter().filter(|result| result.is_err()).count())
+        Ok(failed)
     }
 
-    /// Returns all these hosts to their last good versions at once, and counts those that have not
-    /// gone back.
-    async fn take_back(&mut self, hosts: &[&Host]) -> Result<usize, Failure> {
-        let sender = self.sender;
+    /// Returns the `switched` hosts to their last good versions, and counts those that have not
+    /// gone back. The `broken` ones go first, and then `places` others at a time.
+    async fn roll_back(
+        &mut self,
+        switched: &[&Host],
+        broken: &[SocketAddr],
+        places: usize,
+    ) -> Result<usize, Failure> {
+        let is_broken = |host: &&Host| broken.contains(&host.addr);
+        let (broken, healthy): (Vec<_>, Vec<_>) = switched.iter().copied().partition(is_broken);
+        let mut stuck = self.take_back(&broken, switched).await?;
+        for batch in healthy.chunks(places) {
+            stuck += self.take_back(batch, switched).await?;
+        }
+        Ok(stuck)
+    }
+
+    /// Lets one `batch` of the `switched` hosts go back, and counts those that have not.
+    async fn take_back(&mut self, batch: &[&Host], switched: &[&Host]) -> Result<usize, Failure> {
+        let Self { delivery, sender, hook_timeout, .. } = *self;
         let go_back = async |host: &&Host| {
-            let way = host.way_back(hosts)?;
-            sender
-                .go_back(host.addr, way)
+            let way = host.way_back(switched)?;
+            let call = async || sender.go_back(host.addr, way).await;
+            across_logins(delivery, host, hook_timeout, call)
                 .await
                 .map_err(|error| format!("on its way back, it {}", error.message))?;
             Ok::<_, String>(way.version)
         };
-        let results = self.finish(join_all(hosts.iter().map(go_back))).await?;
-        let output = self.delivery.output;
-        for (Host { label, .. }, result) in hosts.iter().zip(&results) {
+        let results = self.finish(DURING_ROLLBACK, join_all(batch.iter().map(go_back))).await?;
+        let output = delivery.output;
+        for (Host { label, .. }, result) in batch.iter().zip(&results) {
             match result {
                 Ok(version) => {
                     let object = json!({ "peer": label, "success": false, "error": "taken back", "back_at": version });
@@ -226,19 +273,48 @@ impl Switch<'_> {
         Ok(results.iter().filter(|result| result.is_err()).count())
     }
 
-    /// Waits for commands on the hosts. Only a second signal ends that, because half a restart is
-    /// worse than a whole one.
-    async fn finish<T>(&mut self, commands: impl Future<Output = T>) -> Result<T, Failure> {
+    /// Waits for commands on the hosts. Only a second signal ends that, with `advice`, because half
+    /// a restart is worse than a whole one.
+    async fn finish<T>(
+        &mut self,
+        advice: &str,
+        commands: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
         let mut commands = pin!(commands);
-        if let Ok(results) = self.delivery.stop.guard("", commands.as_mut()).await {
-            return Ok(results);
+        if !self.is_stopped {
+            if let Ok(results) = self.stop.guard("", commands.as_mut()).await {
+                return Ok(results);
+            }
+            self.is_stopped = true;
+            self.stop = Stop::listen()?;
+            tracing::warn!(target: ADVICE, "waiting for the commands that have begun; a second signal stops waiting");
         }
-        self.is_stopped = true;
-        self.delivery.stop = Stop::listen()?;
-        tracing::warn!(target: ADVICE, "waiting for the commands that have begun; a second signal stops waiting");
-        let none = TransferBars::new(self.delivery.output, &[]);
-        self.delivery.wait(DURING_SWITCH, &none, commands).await
+        Ok(self.stop.guard_transfer(&self.delivery.node, advice, commands).await?)
     }
+}
+
+/// Makes a `call` that lets a host switch, and repeats it after a lost ssh connection. The host
+/// completes its command without the connection, and refuses the next login's calls until then.
+async fn across_logins(
+    delivery: &Delivery,
+    host: &Host,
+    hook_timeout: Duration,
+    call: impl AsyncFn() -> Result<bool, Status>,
+) -> Result<bool, Status> {
+    let is_lost =
+        |error: &Status| error.code == Code::Unavailable || error.code.is_outcome_unknown();
+    let mut result = call().await;
+    let lost_at = Instant::now();
+    while result.as_ref().is_err_and(is_lost)
+        && lost_at.elapsed() < hook_timeout.saturating_add(GRACE)
+        && let Some(session) = &delivery.session
+        && session.is_restored(host.addr).await
+    {
+        sleep(PAUSE).await;
+        // The host finds nothing to do if it has switched during the first call.
+        result = call().await.map(|_| true);
+    }
+    result
 }
 
 fn print_success(output: Output, sender: &Sender, host: &Host, has_switched: bool) {

@@ -175,7 +175,7 @@ fn release_rows() -> Vec<(&'static str, Request, &'static str)> {
     rows.extend(works.map(|(work, expected)| {
         ("octopii.release_content", Failing(json!(["site", 1, work]), "no longer exists"), expected)
     }));
-    for method in ["octopii.read_releases", "octopii.view_releases"] {
+    for method in ["octopii.read_releases", "octopii.view_releases", "octopii.examine_releases"] {
         rows.push((method, read(json!("site")), READERS_OF_SITE));
         // The answer has only the releases that the caller can read.
         rows.push((method, read(Value::Null), ALL));

@@ -1,19 +1,19 @@
 //! Applies the changes of releases.
 //!
 //! Members of 0.1.2 apply the same log below cluster version 5. Until then, no ledger and no
-//! progress may reach the store.
+//! progress may reach the store. Likewise, members of 0.1.3 know neither a course nor its rules.
 
 use std::io;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{Origin, Progress};
+use super::ledger::{Detail, Origin, Progress};
 use super::orders::Release;
 use super::{
     Action, Change, Content, Follower, MAX_TEXT, Order, Record, Report, Version, check_name,
     follower, follower_key, followers, followers_key, get, ledger, ledger_key, numbered,
-    origin_key, record_key, require,
+    origin_key, record_key, records, require,
 };
 use crate::kv::leases::Lease;
 use crate::kv::message::KeyRange;
@@ -66,9 +66,12 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
                 _ => end_lease(state, lease),
             }
         }
-        Change::Report(report) => follow(state, name, report, None, None),
+        Change::Report(report) => follow(state, name, report, None, None, None),
         Change::Follow { report, progress, replaces } => {
-            follow(state, name, report, Some(progress), replaces)
+            follow(state, name, report, Some(progress), None, replaces)
+        }
+        Change::Attend { report, progress, detail, replaces } => {
+            follow(state, name, report, Some(progress), Some(detail), replaces)
         }
         Change::Begin { content, created } => begin(state, name, content, created),
         Change::Publish { content, created, origin, .. } => {
@@ -86,17 +89,17 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
         }),
         Change::Use { version, ordered, is_staged, keep } => {
             let action = if is_staged { Action::Stage } else { Action::Switch };
-            give(
-                state,
-                name,
-                Order { version, ordered, action, keep, interrupts: false },
-                &membership,
-            )
+            let order = Order { version, ordered, action, keep, interrupts: false };
+            give(state, name, order, false, &membership)
         }
-        Change::Order(order) => give(state, name, order, &membership),
+        Change::Order(order) => give(state, name, order, false, &membership),
+        Change::TestedOrder(order) => give(state, name, order, true, &membership),
         Change::Cancel { ordered } => {
-            edit(state, name, |_, release| Ok(release.cancel(ordered, revision)?))
+            edit(state, name, |_, release| Ok(release.undo(ordered, None, &[], revision)?))
         }
+        Change::RollBack { ordered, batch } => edit(state, name, |state, release| {
+            Ok(release.undo(ordered, Some(batch), &followers(state, name)?, revision)?)
+        }),
         Change::Leftovers { node, bytes } => edit(state, name, |_, release| {
             let leftovers = &mut release.ledger.leftovers;
             leftovers.insert(node, bytes);
@@ -142,11 +145,12 @@ fn give(
     state: &mut StateWriter<'_>,
     name: &str,
     order: Order,
+    needs_test: bool,
     membership: &StoredMembership,
 ) -> Applied {
     edit(state, name, |state, release| {
         let followers = followers(state, name)?;
-        release.order(order, &followers, membership, state.revision())?;
+        release.order(order, needs_test, &followers, membership, state.revision())?;
         if !is_pinned(state) {
             release.collect(&followers);
         }
@@ -173,7 +177,7 @@ fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -
 /// Removes one version of a release, or all.
 fn remove(
     state: &StateView,
-    Release { record, ledger }: &mut Release,
+    Release { record, ledger, .. }: &mut Release,
     version: Option<u64>,
 ) -> Applied {
     require(!is_pinned(state), || "a backup copies the releases: wait for its end".to_owned())?;
@@ -192,6 +196,20 @@ fn remove(
     record.previous.take_if(|previous| *previous == version);
     record.staged.take_if(|staged| *staged == version);
     ledger.good.take_if(|good| *good == version);
+    ledger.course.before.take_if(|before| *before == version);
+    Ok(())
+}
+
+/// Halts every rollout of a backup. It can have been cancelled after the backup was taken.
+pub(in crate::kv) fn halt_rollouts(state: &mut StateWriter<'_>) -> Applied {
+    for Record { name, .. } in records(state, None)? {
+        if ledger(state, &name)?.giving_turns().is_some() {
+            edit(state, &name, |_, release| {
+                release.halt_after_restore();
+                Ok(())
+            })?;
+        }
+    }
     Ok(())
 }
 
@@ -237,16 +255,17 @@ fn edit(
     store(state, &before, release)
 }
 
-fn load(state: &StateView, name: &str) -> io::Result<Release> {
+fn load(state: &StateWriter<'_>, name: &str) -> io::Result<Release> {
     let new = || Record { name: name.to_owned(), keep: DEFAULT_KEEP, ..Record::default() };
     let record = get(state, &record_key(name))?.unwrap_or_else(new);
-    Ok(Release { record, ledger: ledger(state, name)? })
+    let has_course = state.cluster_version >= version::SIXTH;
+    Ok(Release { record, ledger: ledger(state, name)?, has_course })
 }
 
 fn store(
     state: &mut StateWriter<'_>,
     before: &Release,
-    Release { mut record, ledger }: Release,
+    Release { mut record, ledger, .. }: Release,
 ) -> Applied {
     let name = &before.record.name;
     record.changed = state.revision();
@@ -259,7 +278,7 @@ fn store(
         if record.versions.is_empty() {
             state.delete(&ledger_key(name));
         } else if ledger != before.ledger {
-            state.put(&ledger_key(name), wire::encode(&ledger))?;
+            state.put(&ledger_key(name), ledger.encode())?;
         }
     }
     if record.versions.is_empty() {
@@ -276,6 +295,7 @@ fn follow(
     name: &str,
     report: Report,
     progress: Option<Progress>,
+    detail: Option<Detail>,
     replaces: Option<u64>,
 ) -> Applied {
     check_name(name).map_err(Rejected::new)?;
@@ -308,7 +328,7 @@ fn follow(
             grant(state, &Leased::Key(key.clone())).map(|()| state.revision())?
         }
     };
-    let follower = Follower { lease, report, progress };
+    let follower = Follower { lease, report, progress, detail };
     state.put(&key, follower.encode(has_ledgers(state)))?;
     if let Some(Follower { lease, .. }) = predecessor {
         Lease::require(state, lease)?.remove(state);
@@ -335,7 +355,7 @@ fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower) -> Appli
     if is_announced && current.is_some() && current == release.record.head {
         release.ledger.good = current;
     }
-    if release.is_rolling_out() {
+    if release.is_rolling_out() || release.ledger.course.rollback.is_some() {
         let mut followers = followers(state, name)?;
         followers.retain(|other| other.lease != follower.lease);
         followers.push(follower);

@@ -1,10 +1,13 @@
-//! What cluster version 5 stores about a release. The bytes of a `Record` and a `Report` are
-//! released, so this lies beside them.
+//! What cluster versions 5 and 6 store about a release. The bytes of each earlier type are
+//! released, so a later version adds a type beside them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
+
+use crate::protocol::wire;
 
 /// The state of a release beside its record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +22,44 @@ pub struct Ledger {
     pub interrupted: u64,
     /// Bytes of abandoned copies and of the remains of old versions, for each member that has some.
     pub leftovers: BTreeMap<NodeId, u64>,
+    /// Empty before cluster version 6.
+    #[serde(skip)]
+    pub course: Course,
+}
+
+/// What cluster version 6 knows about the latest rollout.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Course {
+    /// The version that the followers served before the rollout. A rollback ends there.
+    pub before: Option<u64>,
+    /// Whether the head must stay until a follower has passed its turn.
+    pub needs_test: bool,
+    /// The followers with a turn that have said that they take it. Only they can have switched.
+    pub taken: BTreeSet<(NodeId, u64)>,
+    /// The running rollback of a rollout that has ended. It is itself a rollout, of the version
+    /// `before`, so followers of 0.1.3 take part in it.
+    pub rollback: Option<Rollout>,
+    /// Whether the rollout was rolled back automatically, and no `undo` has come since.
+    pub absorbs_undo: bool,
+}
+
+/// What a follower says beside its [`Progress`], from cluster version 6 on. Such a follower
+/// switches only after the cluster has recorded that it takes its turn.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Detail {
+    /// Whether it takes its turn in the rollout of its progress.
+    pub takes_turn: bool,
+    /// The work that has occupied it for more than a moment.
+    pub activity: Option<Activity>,
+}
+
+/// Work of a follower that its report does not reveal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Activity {
+    /// It fetches a version.
+    Download,
+    /// It runs its check.
+    Check,
 }
 
 /// Who has published a version, and why.
@@ -121,6 +162,33 @@ impl Ledger {
     /// Returns the rollout if it is running or halted.
     pub fn open_rollout(&self) -> Option<&Rollout> {
         self.rollout.as_ref().filter(|rollout| rollout.is_open())
+    }
+
+    /// Returns the open rollout or the running rollback, in which followers need a turn to switch.
+    pub fn giving_turns(&self) -> Option<&Rollout> {
+        self.course.rollback.as_ref().or(self.open_rollout())
+    }
+
+    /// Lets a running rollback take the place of the rollout that it undoes, as followers need it.
+    pub fn show_rollback(&mut self) {
+        if let Some(rollback) = &self.course.rollback {
+            self.rollout = Some(rollback.clone());
+        }
+    }
+
+    /// Without a course, these are the bytes of cluster version 5.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        if self.course == Course::default() {
+            return wire::encode(self);
+        }
+        wire::encode(&(self, &self.course))
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> io::Result<Self> {
+        match wire::decode(bytes) {
+            Ok((ledger, course)) => Ok(Self { course, ..ledger }),
+            Err(_) => wire::decode(bytes),
+        }
     }
 }
 

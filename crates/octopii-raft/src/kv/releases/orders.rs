@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::ledger::{Ledger, Rollout, RolloutState, Terms};
-use super::rollout::Verdict;
+use super::ledger::{Batch, Course, Ledger, Rollout, RolloutState, Terms};
+use super::rollback::most_served;
+use super::rollout::{Verdict, participants};
 use super::{Action, Follower, MAX_KEEP, Order, Record, Version, require};
 use crate::protocol::types::{StoredMembership, is_majority};
 use crate::state_machine::Rejected;
@@ -17,12 +18,16 @@ const MAX_SERVED: usize = 8;
 pub(super) struct Release {
     pub(super) record: Record,
     pub(super) ledger: Ledger,
+    /// Whether the rules of cluster version 6 apply.
+    pub(super) has_course: bool,
 }
 
 impl Release {
+    /// See [`Course::needs_test`].
     pub(super) fn order(
         &mut self,
         order: Order,
+        needs_test: bool,
         followers: &[Follower],
         membership: &StoredMembership,
         revision: u64,
@@ -43,41 +48,87 @@ impl Release {
             Action::Stage => self.record.staged = Some(version),
             Action::Switch => {
                 self.ledger.rollout = None;
+                self.ledger.course = Course::default();
                 self.move_head(version, followers, revision);
             }
-            Action::RollOut(terms) => self.begin_rollout(version, terms, followers, revision)?,
+            Action::RollOut(terms) => {
+                self.begin_rollout(version, terms, followers, revision)?;
+                let would_replace_head = self.record.head.is_some_and(|head| head != version);
+                self.ledger.course.needs_test |= needs_test && would_replace_head;
+                self.advance(followers, revision);
+            }
         }
         Ok(())
     }
 
-    /// Ends the open rollout, and leaves the head.
-    pub(super) fn cancel(&mut self, ordered: u64, revision: u64) -> Result<(), Rejected> {
+    /// Ends the open rollout, or hastens its rollback. Without a `batch`, all followers go back at
+    /// once.
+    pub(super) fn undo(
+        &mut self,
+        ordered: u64,
+        batch: Option<Batch>,
+        followers: &[Follower],
+        revision: u64,
+    ) -> Result<(), Rejected> {
         self.check_unchanged(ordered)?;
-        require(self.ledger.open_rollout().is_some(), || {
-            format!("{} has no rollout", self.record.name)
-        })?;
-        self.take_back(RolloutState::Cancelled, revision);
+        batch.map_or(Ok(()), Batch::check).map_err(Rejected::new)?;
+        let places = batch.map(|batch| batch.places(participants(followers).count()));
+        let is_absorbed = std::mem::take(&mut self.ledger.course.absorbs_undo);
+
+        if let Some(rollback) = &mut self.ledger.course.rollback {
+            match places {
+                Some(places) => rollback.places = places,
+                None => self.end_rollback(revision),
+            }
+        } else if self.ledger.open_rollout().is_some() {
+            self.take_back(RolloutState::Cancelled, revision);
+            if let Some(places) = places {
+                self.begin_rollback(places, followers, revision);
+            }
+        } else {
+            require(is_absorbed, || format!("{} has no rollout", self.record.name))?;
+        }
         Ok(())
+    }
+
+    /// Keeps every follower where it is, until the next order.
+    pub(super) fn halt_after_restore(&mut self) {
+        let ledger = &mut self.ledger;
+        ledger.show_rollback();
+        ledger.course = Course { before: ledger.course.before, ..Course::default() };
+        if let Some(rollout) = &mut ledger.rollout {
+            rollout.state = RolloutState::Halted;
+            rollout.turns.clear();
+            rollout
+                .reason
+                .get_or_insert_with(|| "the cluster was restored or recovered".to_owned());
+        }
     }
 
     pub(super) fn is_rolling_out(&self) -> bool {
         self.ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running)
     }
 
-    /// Takes the next step of a running rollout, after a change of its `followers`.
+    /// Takes the next step of a running rollout or rollback, after a change of its `followers`.
     pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) {
+        self.advance_rollback(followers, revision);
         let Some(rollout) =
             self.ledger.rollout.as_mut().filter(|it| it.state == RolloutState::Running)
         else {
             return;
         };
-        match rollout.advance(followers, revision) {
+        match rollout.advance(&mut self.ledger.course, followers, revision) {
             Verdict::Continues => {}
             Verdict::Failed(reason) => {
                 rollout.reason = Some(reason);
                 rollout.state = RolloutState::Halted;
                 if rollout.undoes_on_failure {
+                    let places = rollout.places;
                     self.take_back(RolloutState::Undone, revision);
+                    if self.has_course {
+                        self.ledger.course.absorbs_undo = true;
+                        self.begin_rollback(places, followers, revision);
+                    }
                 }
             }
             Verdict::Complete => {
@@ -92,7 +143,7 @@ impl Release {
     /// Removes the versions beyond `keep`. One that followers still serve can be the last good one,
     /// because the later ones fail their checks or their commands.
     pub(super) fn collect(&mut self, followers: &[Follower]) {
-        let Self { record, ledger } = self;
+        let Self { record, ledger, .. } = self;
         let current = followers.iter().filter_map(|it| it.report.current);
         let good = followers.iter().filter_map(|it| it.progress?.good);
         let served: BTreeSet<_> = current.chain(good).collect();
@@ -101,7 +152,9 @@ impl Release {
             committed.skip(record.keep.into()).map(|(number, _)| *number).collect();
         older.extract_if(.., |number| served.contains(number)).take(MAX_SERVED).for_each(drop);
         let rolled_out = ledger.open_rollout().map(|rollout| rollout.version);
-        let needed = [record.head, record.previous, record.staged, ledger.good, rolled_out];
+        let way_back = rolled_out.and(ledger.course.before);
+        let needed =
+            [record.head, record.previous, record.staged, ledger.good, rolled_out, way_back];
         record
             .versions
             .retain(|number, _| !older.contains(number) || needed.contains(&Some(*number)));
@@ -153,22 +206,84 @@ impl Release {
         // rollout that was replaced.
         self.record.staged.take_if(|staged| *staged == version);
         let is_running = self.is_rolling_out();
+        let before = if self.has_course { self.version_before(version, followers) } else { None };
         match &mut self.ledger.rollout {
             // A repeated command must not forget who has a turn.
             Some(same) if is_running && same.version == version => same.set_terms(terms, followers),
-            other => *other = Some(Rollout::new(revision, version, terms, followers)),
+            other => {
+                *other = Some(Rollout::new(revision, version, terms, followers));
+                self.ledger.course = Course { before, ..Course::default() };
+            }
         }
-        self.advance(followers, revision);
         Ok(())
     }
 
+    /// Returns the version that the followers serve before a rollout of `version`. That is not the
+    /// head if they have refused it, or if its command has failed.
+    fn version_before(&self, version: u64, followers: &[Follower]) -> Option<u64> {
+        let Self { record, ledger, .. } = self;
+        // Some followers serve the version of the rollout that this one replaces or continues.
+        if ledger.giving_turns().is_some() && ledger.course.before.is_some() {
+            return ledger.course.before;
+        }
+        let withdrawn =
+            ledger.rollout.as_ref().map(|it| it.version).filter(|it| Some(*it) != record.head);
+        let is_candidate = |other: &u64| {
+            let is_kept = record.versions.get(other).is_some_and(|it| it.is_committed);
+            is_kept && *other != version && Some(*other) != withdrawn
+        };
+        most_served(followers, record.head, is_candidate).or(ledger.good.filter(is_candidate))
+    }
+
+    /// Ends the rollout, and makes the version before it the head. If that is the head already,
     /// `moved` stays, because the followers that have not switched have nothing to do.
     fn take_back(&mut self, state: RolloutState, revision: u64) {
-        if let Some(rollout) = &mut self.ledger.rollout {
+        let Self { record, ledger, .. } = self;
+        if let Some(rollout) = &mut ledger.rollout {
             rollout.end(state, revision);
         }
-        self.ledger.interrupted = revision;
+        ledger.interrupted = revision;
+        ledger.course.taken.clear();
+        record.ordered = revision;
+
+        let Some(before) = ledger.course.before.filter(|it| record.head != Some(*it)) else {
+            return;
+        };
+        // The old head does not become the previous version, because the followers have not run it.
+        record.head = Some(before);
+        record.moved = revision;
+        record.previous.take_if(|previous| *previous == before);
+        record.staged.take_if(|staged| *staged == before);
+        ledger.good = Some(before);
+    }
+
+    /// Lets the followers of the rollout that has just ended return to the head in batches.
+    fn begin_rollback(&mut self, places: u32, followers: &[Follower], revision: u64) {
+        let withdrawn = self.ledger.rollout.as_ref().map(|rollout| rollout.version);
+        let Some(head) = self.record.head.filter(|head| Some(*head) != withdrawn) else { return };
+        let terms = Terms { batch: Batch::Count(places), undoes_on_failure: false };
+        self.ledger.course.before = Some(head);
+        self.ledger.course.rollback = Some(Rollout::new(revision, head, terms, followers));
+        self.advance_rollback(followers, revision);
+    }
+
+    fn advance_rollback(&mut self, followers: &[Follower], revision: u64) {
+        let Course { rollback: Some(rollback), taken, .. } = &mut self.ledger.course else {
+            return;
+        };
+        if rollback.advance_back(taken, followers) {
+            self.end_rollback(revision);
+        }
+    }
+
+    /// Followers that are not back yet switch at once, and failed commands get further attempts.
+    fn end_rollback(&mut self, revision: u64) {
+        self.ledger.course.rollback = None;
+        self.ledger.course.taken.clear();
         self.record.ordered = revision;
+        if let Some(rollout) = &mut self.ledger.rollout {
+            rollout.ended = revision;
+        }
     }
 
     /// A head that followers have refused, and none serves, is no way back. The version before it

@@ -7,7 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use super::ledger::{Rollout, RolloutState, Standing, Terms};
+use octopii_transport::NodeId;
+
+use super::ledger::{Course, Rollout, RolloutState, Standing, Terms};
 use super::{Follower, MAX_TEXT};
 
 /// What a rollout needs next.
@@ -45,14 +47,25 @@ impl Rollout {
     /// Frees the places of the followers that have confirmed, and begins the next batch if that is
     /// due. A follower that has left at this `revision` must be among the `followers`, as a stopped
     /// one.
-    pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) -> Verdict {
+    pub(super) fn advance(
+        &mut self,
+        course: &mut Course,
+        followers: &[Follower],
+        revision: u64,
+    ) -> Verdict {
         for follower in followers {
-            if self.standing_of(follower) == Standing::Switched {
+            let has_passed = self.standing_of(follower) == Standing::Switched;
+            course.needs_test &= !has_passed;
+            if has_passed || self.has_left_before_its_turn(course, follower) {
                 self.turns.remove(&follower.report.key());
             }
         }
+        self.record_taken_turns(&mut course.taken, followers);
         if let Some(reason) = followers.iter().find_map(|follower| self.failure_of(follower)) {
             return failed(&reason);
+        }
+        if course.needs_test && followers.iter().all(|it| it.report.has_stopped) {
+            return Verdict::Continues;
         }
         // Followers behind a broken network would all switch at once when they return.
         if revision != self.id && participants(followers).next().is_none() {
@@ -83,8 +96,29 @@ impl Rollout {
     }
 
     fn standing_of(&self, follower: &Follower) -> Standing {
-        let progress = follower.progress.filter(|progress| progress.rollout == self.id);
-        progress.map_or(Standing::Busy, |progress| progress.standing)
+        follower.standing_in(self).unwrap_or(Standing::Busy)
+    }
+
+    /// Adds the followers that say that they take their turn, and drops those without one.
+    pub(super) fn record_taken_turns(
+        &self,
+        taken: &mut BTreeSet<(NodeId, u64)>,
+        followers: &[Follower],
+    ) {
+        let takers = followers.iter().filter(|it| self.is_taken_by(it));
+        taken.extend(takers.map(|it| it.report.key()));
+        taken.retain(|key| self.turns.contains(key));
+    }
+
+    fn is_taken_by(&self, follower: &Follower) -> bool {
+        follower.standing_in(self).is_some() && follower.detail.is_some_and(|it| it.takes_turn)
+    }
+
+    /// Returns whether a follower has stopped without having switched, so that the version cannot
+    /// be the cause. A follower without a detail does not say when it switches.
+    fn has_left_before_its_turn(&self, course: &Course, follower: &Follower) -> bool {
+        let has_taken = course.taken.contains(&follower.report.key()) || self.is_taken_by(follower);
+        follower.report.has_stopped && follower.detail.is_some() && !has_taken
     }
 
     fn failure_of(&self, follower: &Follower) -> Option<String> {
@@ -102,7 +136,7 @@ impl Rollout {
 }
 
 /// Returns the running followers that can wait for a turn. Those of 0.1.2 know only the head.
-fn participants(followers: &[Follower]) -> impl Iterator<Item = &Follower> {
+pub(super) fn participants(followers: &[Follower]) -> impl Iterator<Item = &Follower> {
     followers.iter().filter(|it| it.progress.is_some() && !it.report.has_stopped)
 }
 

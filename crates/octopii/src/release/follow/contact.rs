@@ -1,7 +1,7 @@
 //! The two conversations of a follower with its cluster: it watches the release, and it reports its
 //! own state.
 
-use octopii_raft::internal::releases::{Change, Progress, Report};
+use octopii_raft::internal::releases::{Change, Detail, Progress, Report};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use super::orders::Orders;
 use super::{Follow, FollowEvent, RETRY};
 use crate::client::deny_if_revoked;
 use crate::release::exchange::call::is_transient;
-use crate::release::handle::{Known, RENEWAL, Releases};
+use crate::release::handle::{RENEWAL, Releases};
 use crate::release::local::site::Site;
 use crate::release::protocol::View;
 
@@ -20,6 +20,8 @@ use crate::release::protocol::View;
 pub(super) struct Statement {
     pub(super) report: Report,
     pub(super) progress: Progress,
+    /// `None` until the follower has seen cluster version 6.
+    pub(super) detail: Option<Detail>,
 }
 
 /// The way of one follower to its cluster.
@@ -32,7 +34,11 @@ pub(super) struct Contact<'a> {
 
 impl Statement {
     pub(super) fn into_change(self, replaces: Option<u64>) -> Change {
-        Change::Follow { report: self.report, progress: self.progress, replaces }
+        let Self { report, progress, detail } = self;
+        match detail {
+            Some(detail) => Change::Attend { report, progress, detail, replaces },
+            None => Change::Follow { report, progress, replaces },
+        }
     }
 }
 
@@ -62,7 +68,7 @@ impl<'a> Contact<'a> {
             // A majority of the nodes must call a client revoked. Members that it cannot reach, as
             // behind a forwarded port, would prevent that.
             let releases = if failures % 2 == 1 { own.clone() } else { self.releases() };
-            let (Known { record, ledger }, view) =
+            let (known, view) =
                 match releases.read(name, changed, false).await.map_err(deny_if_revoked) {
                     Ok(read) => read,
                     Err(error) if is_fatal(&error) || (*runs_once && changed.is_none()) => {
@@ -81,15 +87,13 @@ impl<'a> Contact<'a> {
                     }
                 };
             failures = 0;
-            if !record.versions.is_empty()
+            if !known.record.versions.is_empty()
                 && let Err(error) = self.check_formation(site, view.formation).await
             {
                 return error;
             }
             self.learn_members(&view);
-            let has_turn =
-                ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
-            let now = Orders { record, ledger, has_turn };
+            let now = Orders::new(known, key);
             orders.send_if_modified(|latest| latest.replace(now.clone()) != Some(now));
         }
     }

@@ -1,17 +1,42 @@
 //! What the cluster wants from one follower.
 
 use octopii_raft::internal::releases::{Ledger, Record, Rollout, RolloutState};
+use octopii_transport::NodeId;
+
+use crate::release::handle::Known;
 
 /// The state of the release, as it concerns this follower.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Orders {
     pub(super) record: Record,
+    /// During a rollback, that is its rollout.
     pub(super) ledger: Ledger,
+    /// Whether the cluster has version 6.
+    pub(super) has_course: bool,
     /// Whether this follower is in the latest batch of an open rollout, and has not confirmed.
+    pub(super) is_in_batch: bool,
+    /// Whether it may also switch. The cluster must first know that it takes its turn, because it
+    /// skips a follower that dies before that.
     pub(super) has_turn: bool,
 }
 
 impl Orders {
+    /// Returns the orders for the follower with this `key`.
+    pub(super) fn new(known: Known, key: (NodeId, u64)) -> Self {
+        let Known { record, mut ledger, has_course, .. } = known;
+        ledger.show_rollback();
+        let is_in_batch = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
+        let has_turn = is_in_batch && (!has_course || ledger.course.taken.contains(&key));
+        Self { record, ledger, has_course, is_in_batch, has_turn }
+    }
+
+    /// Returns whether a halted rollout would keep a follower at `version` behind the last good
+    /// one, perhaps for days.
+    pub(super) fn leaves_outdated(&self, version: u64) -> bool {
+        let halted = self.rollout().filter(|rollout| rollout.state == RolloutState::Halted);
+        halted.is_some_and(|rollout| rollout.version != version) && Some(version) < self.ledger.good
+    }
+
     /// Returns the rollout if it is running or halted.
     pub(super) fn rollout(&self) -> Option<&Rollout> {
         self.ledger.open_rollout()
@@ -79,7 +104,8 @@ impl Orders {
         let target = self.target(keeps_link);
         let has_new_target = self.record.moved != earlier.record.moved
             || target != earlier.target(keeps_link)
-            || self.rolled_out() != earlier.rolled_out();
+            || self.rolled_out() != earlier.rolled_out()
+            || (self.is_in_batch && !earlier.is_in_batch);
         let is_urgent = target.or(self.rolled_out()) == Some(version);
         !self.record.versions.contains_key(&version) || (has_new_target && !is_urgent)
     }

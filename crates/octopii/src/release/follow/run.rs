@@ -315,7 +315,13 @@ impl<'a> Run<'a> {
     /// Returns whether the link stays during a rollout. A follower that runs once gets no turn, so
     /// it must not stay behind.
     fn keeps_link(&self, orders: &Orders) -> bool {
-        self.linked.is_some() && (!self.follow.runs_once || self.linked == orders.rolled_out())
+        let Some(linked) = self.linked else { return false };
+        if self.follow.runs_once {
+            return orders.rolled_out() == Some(linked);
+        }
+        // After a restore, the follower can have gone back by an order that the backup lacks.
+        let is_restored = orders.record.moved < self.site.state().moved;
+        is_restored || !orders.leaves_outdated(linked)
     }
 
     /// Returns whether a step need not wait for the running command. That can be a migration, so

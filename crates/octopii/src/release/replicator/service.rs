@@ -14,7 +14,8 @@ use crate::release::exchange::transfers::label;
 use crate::release::local::manifest::Depth;
 use crate::release::local::repository::Repository;
 use crate::release::protocol::{
-    CHANGE, Demand, READ, ROOM, Read, ReleasedView, UPDATE, VIEW, View, WORK, Work,
+    CHANGE, Demand, EXAMINE, FullView, READ, ROOM, Read, ReleasedView, UPDATE, VIEW, View, WORK,
+    Work,
 };
 use crate::release::requests::READ_WAIT;
 use crate::service::builtins::Builtins;
@@ -22,8 +23,11 @@ use crate::service::{change_status, explain, query_status, require_administrator
 
 impl Replicator {
     pub(crate) fn register(self: &Arc<Self>, router: &mut Builtins) {
+        router.add(EXAMINE, Right::Connect, self, async |replicator, context, read: Read| {
+            replicator.view_for(&context, read).await.map(FullView::from)
+        });
         router.add(VIEW, Right::Connect, self, async |replicator, context, read: Read| {
-            replicator.view_for(&context, read).await
+            Ok(replicator.view_for(&context, read.clone()).await?.for_earlier_caller(&read))
         });
         router.add(READ, Right::Connect, self, async |replicator, context, read: Read| {
             replicator.view_for(&context, read).await.map(ReleasedView::from)
@@ -129,6 +133,7 @@ impl Replicator {
                     let _opening = self.repositories.read().await;
                     self.repository(&name).await?
                 };
+                let alone = self.uploads.begin(&name, &known.content).await?;
                 self.transfers.wait_for_earlier_upload(&earlier, &known.content).await;
                 // The earlier upload can have been one of this version.
                 let known = self.read(&name).await?.1.versions.remove(&version).ok_or_else(gone)?;
@@ -167,6 +172,7 @@ impl Replicator {
                 let holding = async move {
                     received.await?;
                     drop(claim);
+                    drop(alone);
                     self.change(&name, Change::Hold { version, node }).await
                 };
                 Ok(respond(holding.boxed(), Arc::default()))
@@ -194,7 +200,7 @@ fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, St
         origin.node = context.peer.node_id;
     }
     match &mut change {
-        Change::Report(report) | Change::Follow { report, .. } => {
+        Change::Report(report) | Change::Follow { report, .. } | Change::Attend { report, .. } => {
             context.rights.check_release(name, true)?;
             report.node = context.peer.node_id;
         }

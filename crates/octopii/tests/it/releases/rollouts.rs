@@ -1,5 +1,7 @@
 //! Rollouts in batches, and the way back from a bad version.
 
+mod rollbacks;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use super::{World, run};
 use crate::{SOON, until};
 
 /// What the hooks of several followers have done. The text of a version says how its hook behaves:
-/// it fails for `broken`, and waits for `hanging` until that is released.
+/// it fails for `broken` and `broken on N`, and waits for `hanging` until that is released.
 #[derive(Clone, Default)]
 struct Hooks(Arc<Mutex<Seen>>);
 
@@ -69,7 +71,8 @@ impl Hooks {
         while text == "hanging" && !self.0.lock().is_released {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        if text == "broken" { Err("it is broken".to_owned()) } else { Ok(()) }
+        let is_broken = text == "broken" || text == format!("broken on {number}");
+        if is_broken { Err("it is broken".to_owned()) } else { Ok(()) }
     }
 
     /// Returns the follower of each hook for this text.
@@ -414,12 +417,13 @@ fn wait_fails_for_a_staged_version_after_its_rollout_is_overridden() {
 fn interrupted_hook_runs_again_when_the_rollout_is_taken_back() {
     run(1, async |world| {
         let hooks = Hooks::default();
-        let failing = async |_| {
-            world.put("hanging").await;
+        // No earlier version has run, so the rollback ends at this one.
+        world.put("hanging").await;
+        let failing = async {
             until("the hook", || hooks.runs("hanging") == [0]).await;
             roll_out(world, "refused by 0", batches(1).interrupt().undo_on_failure()).await;
             until("its repetition", || hooks.runs("hanging") == [0, 0]).await;
         };
-        hooks.beside(world, 1, failing).await;
+        world.beside(hooks.follow(world, 0), failing).await;
     });
 }

@@ -1,3 +1,5 @@
+mod rollbacks;
+
 use super::*;
 
 /// A store with a first version, and followers with the ids 0 to `count` that serve it.
@@ -40,7 +42,7 @@ impl Fleet {
     }
 
     fn send(&mut self, report: Report, standing: Standing, replaces: Option<u64>) -> u64 {
-        let rollout = self.ledger().rollout.map_or(0, |rollout| rollout.id);
+        let rollout = self.latest().map_or(0, |rollout| rollout.id);
         let progress = Progress { rollout, standing, ..Progress::default() };
         self.store.change("site", Change::Follow { report, progress, replaces }).unwrap()
     }
@@ -57,9 +59,14 @@ impl Fleet {
 
     /// Ends the lease of a follower.
     fn expire(&mut self, id: u64) {
-        let Follower { lease, report, progress } =
+        let Follower { lease, report, progress, detail } =
             follower(&self.store.state, &follower_key("site", (0, id))).unwrap().unwrap();
-        let renewed = self.send(report, progress.unwrap().standing, None);
+        let progress = progress.unwrap();
+        let change = match detail {
+            Some(detail) => Change::Attend { report, progress, detail, replaces: None },
+            None => Change::Follow { report, progress, replaces: None },
+        };
+        let renewed = self.store.change("site", change).unwrap();
         self.store.run(&KvCommand::ExpireLease { lease, renewed }.encode()).unwrap();
     }
 
@@ -71,8 +78,15 @@ impl Fleet {
         self.ledger().rollout.unwrap()
     }
 
+    /// Returns the rollout or the rollback, as followers see it.
+    fn latest(&self) -> Option<Rollout> {
+        let mut ledger = self.ledger();
+        ledger.show_rollback();
+        ledger.rollout
+    }
+
     fn turns(&self) -> Vec<u64> {
-        self.rollout().turns.iter().map(|(_, id)| *id).collect()
+        self.latest().unwrap().turns.iter().map(|(_, id)| *id).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 //! disks fill.
 //!
 //! `rollouts/model.rs` says what must hold during a rollout. After each one, every follower must
-//! serve the head.
+//! serve the head. After a rollback, that must be the version that has run before.
 
 mod model;
 mod software;
@@ -143,18 +143,23 @@ impl<'a> Run<'a> {
             Behaviour::Good,
             Behaviour::Fails(None),
             Behaviour::Fails(Some(one)),
+            Behaviour::Fails(FOLLOWERS.last().copied()),
             Behaviour::Hangs(None),
             Behaviour::Hangs(Some(one)),
-            Behaviour::IsRefused(one),
+            Behaviour::IsRefused(Some(one)),
         ]);
         let (batch, places) =
             self.rng.pick(&[(Batch::Count(1), 1), (Batch::Count(2), 2), (Batch::Percent(60), 2)]);
         let undoes_on_failure = self.rng.one_in(2);
         let before = self.world.head();
+        if self.rng.one_in(5) {
+            self.publish_refused_head(ROUNDS + build);
+        }
         tracing::info!(
             "build {build} is {behaviour:?}, in batches of {places}; undo on failure: {undoes_on_failure}"
         );
         self.world.model.lock().begin_rollout(build, behaviour, places);
+        self.world.model.lock().expect_rollback_to(before.filter(|_| undoes_on_failure));
         let is_full = self.rng.one_in(10);
         if is_full {
             self.fill_disk();
@@ -179,7 +184,7 @@ impl<'a> Run<'a> {
         match state {
             Some(RolloutState::Halted) => self.resolve_halt(behaviour, places),
             Some(RolloutState::Undone | RolloutState::Cancelled) => {
-                assert_eq!(self.world.head(), before);
+                assert_eq!(self.world.head(), before, "the rollback ends at another version");
             }
             _ => {}
         }
@@ -189,6 +194,17 @@ impl<'a> Run<'a> {
         }
         self.converge();
         self.restore_disks();
+    }
+
+    /// Makes a version the head that fails every check, so that the followers serve another one.
+    fn publish_refused_head(&mut self, build: u8) {
+        self.world.model.lock().set_behaviour(build, Behaviour::IsRefused(None));
+        self.request(Request::Put { build, batch: None, undoes_on_failure: false });
+        self.run_until("every follower refuses the head", |world| {
+            let release = world.release.borrow();
+            let errors = release.iter().flat_map(Release::followers).filter_map(|it| it.error());
+            errors.filter(|error| error.contains("it is refused")).count() == FOLLOWERS.len()
+        });
     }
 
     /// Causes a fault at some point of a rollout, and ends it. Returns whether a good version must
@@ -205,7 +221,10 @@ impl<'a> Run<'a> {
             1 | 4 => self.scenario.crash_after(victim, self.rng.below(40)),
             2 | 5 => others().for_each(|other| self.scenario.partition(victim, other)),
             6 => self.fill_disk(),
-            7 => self.request(Request::Undo),
+            7 => {
+                self.world.model.lock().expect_rollback_to(None);
+                self.request(Request::Undo);
+            }
             _ => return true,
         }
         // After 30 s, a rollout goes on without a follower. A version that fails only there would

@@ -1,12 +1,17 @@
 //! Derives what a follower says about itself from its steps.
 
-use octopii_raft::internal::releases::{Progress, Report, Standing};
+use std::time::Duration;
+
+use octopii_raft::internal::releases::{Activity, Detail, Progress, Report, Standing};
 
 use super::Run;
 use crate::release::follow::contact::Statement;
 use crate::release::follow::orders::Orders;
 use crate::release::follow::troubles::{Step, Trouble};
 use crate::release::replicator::shortened;
+
+/// Work that takes longer than this is reported. Each report is an entry of the log.
+const NOTABLE: Duration = Duration::from_secs(1);
 
 impl Run<'_> {
     /// Updates the statement from which the cluster knows the state of this follower. `steps` are
@@ -30,6 +35,8 @@ impl Run<'_> {
         let (rollout, standing) = standing.unwrap_or_default();
         let progress =
             Progress { rollout, standing, good: self.site.last_good(), leftovers: self.leftovers };
+        let detail =
+            orders.has_course.then_some(Detail { takes_turn: orders.is_in_batch, activity: None });
         let refused = self.refused_versions(orders).collect();
         self.statements.send_if_modified(|statement| {
             let report = Report {
@@ -41,8 +48,30 @@ impl Run<'_> {
                 error: error.map(|text| shortened(&text)),
                 ..statement.report.clone()
             };
-            std::mem::replace(statement, Statement { report, progress }) != *statement
+            std::mem::replace(statement, Statement { report, progress, detail }) != *statement
         });
+    }
+
+    /// Does `work`, and tells the cluster of this `activity` if it takes a while.
+    pub(super) async fn reporting<T>(
+        &self,
+        activity: Activity,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let report = async {
+            self.follow.releases.client.executor().sleep(NOTABLE).await;
+            self.statements.send_if_modified(|statement| {
+                let Some(detail) = &mut statement.detail else { return false };
+                detail.activity = Some(activity);
+                true
+            });
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            outcome = work => outcome,
+            never = report => never,
+        }
     }
 
     /// Returns how far the follower has come with the `version` of a rollout.

@@ -1,6 +1,6 @@
 //! What a follower does in each step.
 
-use octopii_raft::internal::releases::Content;
+use octopii_raft::internal::releases::{Activity, Content};
 use octopii_rpc::{Code, Status};
 
 use super::Run;
@@ -127,7 +127,9 @@ impl Run<'_> {
             let uploads = record.versions.iter().filter(|(_, it)| !it.is_committed);
             needed.extend(uploads.map(|(version, _)| *version));
         }
-        let named = [record.head, record.staged, orders.rolled_out(), self.target(orders)];
+        let way_back = orders.rolled_out().and(orders.ledger.course.before);
+        let named =
+            [record.head, record.staged, orders.rolled_out(), way_back, self.target(orders)];
         needed.extend(named.into_iter().flatten());
 
         let unfinished = needed
@@ -146,13 +148,25 @@ impl Run<'_> {
             let is_urgent = step == Step::Switch || orders.rolled_out() == Some(version);
             self.prune(orders, Some(Arrival { content, is_urgent })).await;
         }
-        let obtained =
-            self.unless_overtaken(version, orders, self.obtain(version, content)).await?;
+        let obtaining = self.reporting(Activity::Download, self.obtain(version, content));
+        let obtained = self.unless_overtaken(version, orders, obtaining).await?;
         let has_new_files = obtained.map_err(Setback::retried)?;
         if has_new_files {
             self.forget_hooks(version).await.map_err(Setback::retried)?;
+        } else if self.is_way_back(version, orders) {
+            self.passed.insert(version);
         }
         self.check(step, version, orders).await
+    }
+
+    /// Returns whether a rollback ends at `version`, and this follower has run it. Its check can
+    /// need a service that the failed version has broken, so it must not block the rollback.
+    fn is_way_back(&self, version: u64, orders: &Orders) -> bool {
+        let was_good = [self.site.last_good(), self.site.good_before()].contains(&Some(version));
+        let is_repaired = self.site.state().unchecked == Some(version);
+        orders.ledger.course.before == Some(version)
+            && (was_good || self.site.has_served(version))
+            && !is_repaired
     }
 
     /// Makes both hooks due again. A repair has undone what they have changed, and a service can
@@ -176,7 +190,8 @@ impl Run<'_> {
         let is_candidate =
             self.current != Some(version) && matches!(step, Step::Switch | Step::Stage);
         if (is_repaired || is_candidate) && !self.passed.contains(&version) {
-            let checking = (self.follow.check)(self.installed(version));
+            let checking =
+                self.reporting(Activity::Check, (self.follow.check)(self.installed(version)));
             let checked = self.unless_overtaken(version, orders, checking).await?;
             checked.map_err(|why| Setback::Failed(Failure::of_hook("check", why, 1)))?;
             self.passed.insert(version);

@@ -15,12 +15,12 @@ pub(super) enum Behaviour {
     /// Its command runs into its time limit.
     Hangs(Option<&'static str>),
     /// It fails its check.
-    IsRefused(&'static str),
+    IsRefused(Option<&'static str>),
 }
 
 impl Behaviour {
     pub(super) fn hits_only(self, host: &str) -> bool {
-        matches!(self, Self::Fails(Some(only)) | Self::Hangs(Some(only)) | Self::IsRefused(only) if only == host)
+        matches!(self, Self::Fails(Some(only)) | Self::Hangs(Some(only)) | Self::IsRefused(Some(only)) if only == host)
     }
 }
 
@@ -40,11 +40,15 @@ struct Follower {
     command: Option<u64>,
     /// The version of the service: the last command has succeeded for it.
     service: Option<u64>,
+    /// Whether the command that runs has taken a working service down.
+    was_healthy: bool,
 }
 
 struct Rollout {
     build: u8,
     places: usize,
+    /// The version at which an automatic rollback must end, unless the operator hastens it.
+    way_back: Option<u64>,
     /// The followers that have switched, and have not completed their command.
     unconfirmed: BTreeSet<String>,
     /// Once a command has failed: the followers that were unconfirmed then, or have switched since.
@@ -57,10 +61,23 @@ struct Rollout {
 
 impl Model {
     pub(super) fn begin_rollout(&mut self, build: u8, behaviour: Behaviour, places: usize) {
+        self.set_behaviour(build, behaviour);
+        self.rollout = Some(Rollout {
+            build,
+            places,
+            way_back: None,
+            unconfirmed: BTreeSet::new(),
+            last_batch: None,
+            turns_at_halt: None,
+        });
+    }
+
+    pub(super) fn set_behaviour(&mut self, build: u8, behaviour: Behaviour) {
         self.behaviours.insert(build, behaviour);
-        let unconfirmed = BTreeSet::new();
-        self.rollout =
-            Some(Rollout { build, places, unconfirmed, last_batch: None, turns_at_halt: None });
+    }
+
+    pub(super) fn expect_rollback_to(&mut self, version: Option<u64>) {
+        self.rollout.iter_mut().for_each(|rollout| rollout.way_back = version);
     }
 
     pub(super) fn continue_rollout(&mut self) {
@@ -118,17 +135,29 @@ impl Model {
         }
     }
 
-    /// Checks that never more than a batch runs its command.
+    /// Checks that never more than a batch runs its command. In an automatic rollback, only the
+    /// healthy followers count.
     pub(super) fn begin_command(&mut self, host: &str, version: u64) -> Verdict {
         self.see_link(host, version)?;
         let follower = self.followers.get_mut(host).unwrap();
-        follower.service = None;
+        follower.was_healthy = follower.service.take().is_some_and(|served| served != version);
         if let Some(other) = follower.command.replace(version) {
             return Err(format!(
                 "{host} runs the commands for the versions {other} and {version} at once"
             ));
         }
-        let running = self.followers.values().filter(|it| it.command == Some(version)).count();
+        let running = self.followers.values().filter(|it| it.command == Some(version));
+        let healthy = running.clone().filter(|it| it.was_healthy).count();
+        if self
+            .rollout
+            .as_ref()
+            .is_some_and(|it| it.way_back == Some(version) && healthy > it.places)
+        {
+            return Err(format!(
+                "{healthy} healthy followers roll back to version {version} at once"
+            ));
+        }
+        let running = running.count();
         match self.rollout_of(version) {
             Some(rollout) if running > rollout.places => {
                 Err(format!("{running} followers run the command for version {version}"))

@@ -51,7 +51,7 @@ impl Hooks {
 
     async fn check(self, installed: Installed) -> Result<(), String> {
         match self.behaviour(&installed)? {
-            Behaviour::IsRefused(host) if host == self.machine.name() => {
+            Behaviour::IsRefused(only) if only.is_none_or(|host| host == self.machine.name()) => {
                 Err("it is refused".to_owned())
             }
             _ => Ok(()),

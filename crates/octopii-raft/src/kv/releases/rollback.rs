@@ -1,0 +1,72 @@
+//! Decides where a rollback ends, and which followers go back next.
+//!
+//! A rollback gives turns as a rollout does, but nothing halts it. It also does not wait for the
+//! checks of all followers, because some of them are out of service meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use octopii_transport::NodeId;
+
+use super::Follower;
+use super::ledger::{Rollout, Standing};
+use super::rollout::participants;
+
+impl Rollout {
+    /// Frees the places of the followers that are back or have failed, and gives further turns.
+    /// Returns whether the rollback is complete.
+    pub(super) fn advance_back(
+        &mut self,
+        taken: &mut BTreeSet<(NodeId, u64)>,
+        followers: &[Follower],
+    ) -> bool {
+        let mut away: Vec<_> = participants(followers).filter(|it| self.is_away(it)).collect();
+        away.sort_by_key(|it| &it.report.label);
+        let keys: BTreeSet<_> = away.iter().map(|it| it.report.key()).collect();
+        self.turns.retain(|key| keys.contains(key));
+
+        let broken: Vec<_> = away.iter().filter(|it| self.is_out_of_service(it)).collect();
+        self.turns.extend(broken.iter().map(|it| it.report.key()));
+        // The healthy followers carry all the load until the others are back.
+        if self.turns.is_empty() {
+            self.turns.extend(away.iter().take(self.places as usize).map(|it| it.report.key()));
+        }
+        self.record_taken_turns(taken, followers);
+        self.turns.is_empty()
+    }
+
+    /// Returns whether a follower still has to go back, and can. One without a version fetches the
+    /// head without a turn.
+    fn is_away(&self, follower: &Follower) -> bool {
+        let report = &follower.report;
+        let is_back = report.current == Some(self.version) && report.is_announced;
+        report.current.is_some() && !is_back && follower.standing_in(self) != Some(Standing::Failed)
+    }
+
+    /// Returns whether the latest command of a follower has failed, or was interrupted.
+    fn is_out_of_service(&self, follower: &Follower) -> bool {
+        let report = &follower.report;
+        // The first report after a restart says nothing about the command.
+        let has_only_restarted = follower.standing_in(self).is_none()
+            && follower.progress.is_some_and(|progress| progress.good == report.current);
+        !report.is_announced && !has_only_restarted
+    }
+}
+
+/// Returns the candidate for which the commands of most `followers` have last succeeded. In a tie,
+/// the `head` wins, and then the later version.
+pub(super) fn most_served(
+    followers: &[Follower],
+    head: Option<u64>,
+    is_candidate: impl Fn(&u64) -> bool,
+) -> Option<u64> {
+    let served = followers.iter().filter_map(|Follower { report, progress, .. }| {
+        if report.is_announced { report.current } else { progress.as_ref()?.good }
+    });
+    let mut counts = BTreeMap::<u64, usize>::new();
+    for version in served.filter(is_candidate) {
+        *counts.entry(version).or_default() += 1;
+    }
+    let best =
+        counts.into_iter().max_by_key(|&(version, count)| (count, head == Some(version), version));
+    best.map(|(version, _)| version)
+}

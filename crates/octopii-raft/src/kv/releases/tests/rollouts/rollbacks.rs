@@ -1,0 +1,181 @@
+//! The rules of cluster version 6. Reports without a detail are those of followers of 0.1.3.
+
+use super::*;
+
+impl Fleet {
+    /// Six followers in batches of two. All have switched, and the command of the last one fails.
+    fn after_late_failure(cluster_version: u32) -> Self {
+        let mut fleet = Self::new(6);
+        fleet.store.version = cluster_version;
+        fleet.roll_out(Batch::Count(2), true);
+        fleet.all_say(0..6, Standing::Ready);
+        fleet.all_say(0..5, Standing::Switched);
+        fleet.say(5, Standing::Failed);
+        fleet
+    }
+
+    fn come_back(&mut self, id: u64) {
+        self.send(self.report(id, Standing::Ready), Standing::Switched, None);
+    }
+
+    /// Reports as a follower of 0.1.4.
+    fn attend(&mut self, id: u64, standing: Standing, takes_turn: bool) {
+        let progress = Progress { rollout: self.rollout().id, standing, ..Progress::default() };
+        let detail = Detail { takes_turn, activity: None };
+        let report = self.report(id, standing);
+        self.store
+            .change("site", Change::Attend { report, progress, detail, replaces: None })
+            .unwrap();
+    }
+
+    fn undo(&mut self, batch: Option<Batch>) -> Result<u64, String> {
+        let ordered = self.store.record().ordered;
+        let change =
+            batch.map_or(Change::Cancel { ordered }, |batch| Change::RollBack { ordered, batch });
+        self.store.change("site", change)
+    }
+
+    fn is_rolling_back(&self) -> bool {
+        self.ledger().course.rollback.is_some()
+    }
+}
+
+#[test]
+fn failed_followers_go_back_at_once_and_healthy_ones_in_batches() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    for batch in [&[5][..], &[0, 1], &[2, 3], &[4]] {
+        assert_eq!(fleet.turns(), batch);
+        let Rollout { version, state, reason, .. } = fleet.rollout();
+        assert_eq!((version, state), (fleet.next, RolloutState::Undone));
+        assert_eq!(reason.unwrap(), "web5: it is broken");
+        batch.iter().for_each(|id| fleet.come_back(*id));
+    }
+    assert!(!fleet.is_rolling_back());
+    assert_eq!(fleet.rollout().ended, fleet.store.record().ordered);
+}
+
+#[test]
+fn failure_on_the_way_back_holds_nobody() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    fleet.say(5, Standing::Failed);
+    assert_eq!(fleet.turns(), [0, 1]);
+    fleet.expire(0);
+    fleet.say(1, Standing::Failed);
+    assert_eq!(fleet.turns(), [2, 3]);
+}
+
+#[test]
+fn restart_of_a_healthy_follower_does_not_skip_the_queue() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    let report = Report { is_announced: false, ..fleet.report(77, Standing::Switched) };
+    let progress = Progress { good: Some(fleet.next), ..Progress::default() };
+    fleet.store.change("site", Change::Follow { report, progress, replaces: Some(4) }).unwrap();
+    assert_eq!(fleet.turns(), [5]);
+}
+
+#[test]
+fn entries_of_version_5_replay_as_before() {
+    let fleet = Fleet::after_late_failure(version::FIFTH);
+    assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Undone, vec![]));
+    let stored = fleet.store.state.get(&ledger_key("site")).unwrap().unwrap();
+    assert_eq!(wire::decode::<Ledger>(&stored).unwrap(), fleet.ledger());
+}
+
+#[test]
+fn typed_undo_is_immediate_unless_it_has_a_batch() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    fleet.undo(Some(Batch::Percent(50))).unwrap();
+    fleet.come_back(5);
+    assert_eq!(fleet.turns(), [0, 1, 2]);
+    fleet.undo(None).unwrap();
+    assert!(!fleet.is_rolling_back() && !fleet.ledger().course.absorbs_undo);
+
+    let mut fleet = Fleet::new(3);
+    fleet.roll_out(Batch::Count(2), false);
+    fleet.all_say(0..3, Standing::Ready);
+    fleet.all_say(0..2, Standing::Switched);
+    fleet.undo(Some(Batch::Count(1))).unwrap();
+    assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Cancelled, vec![0]));
+}
+
+#[test]
+fn only_the_first_undo_after_an_automatic_rollback_is_absorbed() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    (0..6).for_each(|id| fleet.come_back(id));
+    let before = fleet.store.record();
+    fleet.undo(None).unwrap();
+    let after = fleet.store.record();
+    assert_eq!((after.head, after.ordered), (before.head, before.ordered));
+    fleet.undo(None).unwrap_err();
+}
+
+#[test]
+fn rollback_ends_at_the_version_that_has_run_and_not_at_the_head() {
+    for undoes_on_failure in [true, false] {
+        let mut fleet = Fleet::new(2);
+        let refused = fleet.store.put();
+        fleet.roll_out(Batch::Count(1), undoes_on_failure);
+        fleet.all_say(0..2, Standing::Ready);
+        fleet.say(0, Standing::Failed);
+        if !undoes_on_failure {
+            assert_eq!(fleet.store.record().head, Some(refused));
+            fleet.undo(None).unwrap();
+        }
+        let record = fleet.store.record();
+        assert_eq!(record.head, Some(fleet.first));
+        assert_ne!(record.previous, Some(refused));
+    }
+}
+
+#[test]
+fn follower_is_skipped_unless_it_has_taken_its_turn() {
+    let mut fleet = Fleet::new(3);
+    fleet.roll_out(Batch::Count(1), false);
+    (0..3).for_each(|id| fleet.attend(id, Standing::Ready, false));
+    assert_eq!(fleet.turns(), [0]);
+    fleet.expire(0);
+    assert_eq!((fleet.rollout().state, fleet.turns()), (RolloutState::Running, vec![1]));
+
+    fleet.attend(1, Standing::Ready, true);
+    assert_eq!(fleet.ledger().course.taken, [(0, 1)].into());
+    // A late copy of an earlier report must not take that back.
+    fleet.attend(1, Standing::Ready, false);
+    fleet.expire(1);
+    assert_eq!(fleet.rollout().reason.unwrap(), "web1 has stopped during its turn");
+}
+
+#[test]
+fn untested_version_waits_for_its_first_follower() {
+    let mut fleet = Fleet::new(1);
+    fleet.send(
+        Report { has_stopped: true, ..fleet.report(0, Standing::Busy) },
+        Standing::Busy,
+        None,
+    );
+    let action = Action::RollOut(Terms { batch: Batch::Count(1), undoes_on_failure: true });
+    let ordered = fleet.store.record().ordered;
+    let order = Order { version: fleet.next, ordered, action, keep: None, interrupts: false };
+    fleet.store.change("site", Change::TestedOrder(order)).unwrap();
+    fleet.expire(0);
+    assert_eq!(
+        (fleet.rollout().state, fleet.store.record().head),
+        (RolloutState::Running, Some(fleet.first))
+    );
+
+    fleet.say(1, Standing::Ready);
+    assert_eq!(fleet.turns(), [1]);
+    fleet.say(1, Standing::Switched);
+    assert_eq!(fleet.store.record().head, Some(fleet.next));
+}
+
+#[test]
+fn restore_halts_rollouts_and_rollbacks() {
+    let mut running = Fleet::new(2);
+    running.roll_out(Batch::Count(1), true);
+    running.all_say(0..2, Standing::Ready);
+    for mut fleet in [running, Fleet::after_late_failure(version::SIXTH)] {
+        fleet.store.state.after_restore(&KvStore, version::SIXTH).unwrap();
+        fleet.all_say(0..2, Standing::Ready);
+        assert_eq!((fleet.latest().unwrap().state, fleet.turns()), (RolloutState::Halted, vec![]));
+    }
+}

@@ -1,0 +1,59 @@
+//! Tells from the reports of the followers why a rollout or a rollback does not go on.
+
+use std::fmt;
+
+use octopii_raft::internal::releases::{Activity, Follower, Rollout, Standing};
+use serde::Serialize;
+
+/// Why a rollout or a rollback waits for a follower. It displays as a phrase, such as
+/// `runs its check`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Delay {
+    /// It downloads the version.
+    Download,
+    /// It runs its check.
+    Check,
+    /// It downloads or checks the version. It has only just begun, or runs 0.1.3.
+    Preparation,
+    /// It runs its hook after a switch, perhaps still for another version.
+    Command,
+    /// It has not reacted to the rollout, or to its turn.
+    Silence,
+}
+
+impl Delay {
+    /// Returns `None` if the `rollout` does not wait for this follower.
+    pub(super) fn of(follower: &Follower, rollout: &Rollout) -> Option<Self> {
+        let report = &follower.report;
+        let standing = follower.standing_in(rollout);
+        let is_awaited = if rollout.turns.is_empty() {
+            follower.progress.is_some() && matches!(standing, None | Some(Standing::Busy))
+        } else {
+            rollout.turns.contains(&report.key())
+        };
+        if !is_awaited {
+            return None;
+        }
+        Some(match follower.detail.and_then(|detail| detail.activity) {
+            Some(Activity::Download) => Self::Download,
+            Some(Activity::Check) => Self::Check,
+            None if standing != Some(Standing::Busy) => Self::Silence,
+            None if report.current.is_some() && !report.is_announced => Self::Command,
+            None => Self::Preparation,
+        })
+    }
+}
+
+impl fmt::Display for Delay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Download => "downloads the version",
+            Self::Check => "runs its check",
+            Self::Preparation => "downloads or checks the version",
+            Self::Command => "runs its command",
+            Self::Silence => "has not answered",
+        })
+    }
+}

@@ -1,0 +1,151 @@
+//! Rollbacks, and rollouts that find their followers absent, outdated or busy.
+
+use std::num::NonZeroU64;
+
+use octopii::release::{Delay, Release};
+use octopii::transfer::TransferPlan;
+use rand::RngCore;
+
+use super::*;
+
+#[test]
+fn late_failure_is_rolled_back_in_batches_and_absorbs_one_undo() {
+    run(1, async |world| {
+        let oldest = world.put("oldest").await;
+        let hooks = Hooks::default();
+        let rollout = async |first| {
+            let version = roll_out(world, "broken on 4", batches(2).undo_on_failure()).await;
+            let error = world.releases.wait("site", version, SOON).await.unwrap_err();
+            assert!(error.message.contains("has failed (web4: "), "{error}");
+            assert_eq!(served(world, 5), ["good"; 5]);
+            assert_eq!(hooks.0.lock().most_at_once, 2);
+            let rollout = world.releases.status("site").await.unwrap().rollout().cloned().unwrap();
+            assert_eq!((rollout.version(), rollout.state()), (version, RolloutState::Undone));
+
+            assert_eq!(world.releases.undo("site").await, Ok(first));
+            assert_eq!(world.releases.undo("site").await, Ok(oldest));
+        };
+        hooks.beside(world, 5, rollout).await;
+    });
+}
+
+/// The follower keeps as little as it can, restarts, and then refuses every version.
+#[test]
+fn rollback_needs_no_check_and_ends_before_a_refused_head() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let rollout = async |first| {
+            let own = || hooks.follow(world, 1).label("a first one").keep(1);
+            let halting = async {
+                world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
+                let head = world.put("broken").await;
+                world
+                    .until("both commands", |it| {
+                        it.followers().iter().all(|it| it.current() == Some(head))
+                    })
+                    .await;
+                let version = roll_out(world, "broken on 0", batches(2)).await;
+                world.releases.wait("site", version, SOON).await.unwrap_err();
+                let has_switched = |it: &Release| {
+                    it.followers()[0].current() == Some(version) && it.followers()[0].ready()
+                };
+                world.until("the other command", has_switched).await;
+            };
+            world.beside(own(), halting).await;
+
+            let undoing = async {
+                assert_eq!(world.releases.undo("site").await, Ok(first));
+                world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
+            };
+            world.beside(own().check(async |_| Err("no".to_owned())), undoing).await;
+            assert_eq!(served(world, 2), ["good"; 2]);
+        };
+        hooks.beside(world, 1, rollout).await;
+    });
+}
+
+#[test]
+fn untested_version_stays_behind_until_a_follower_has_passed() {
+    run(1, async |world| {
+        let first = world.put("good").await;
+        let version = roll_out(world, "next", batches(1).require_follower()).await;
+        let error = world.releases.wait("site", version, Duration::ZERO).await.unwrap_err();
+        assert!(error.message.contains("no follower runs"), "{error}");
+        assert_eq!(world.releases.status("site").await.unwrap().current(), Some(first));
+        world.beside(world.follow(), world.releases.wait("site", version, SOON)).await.unwrap();
+    });
+}
+
+#[test]
+fn outdated_follower_catches_up_during_a_halt() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        world.put("last month").await;
+        hooks.follow(world, 1).once().await.unwrap();
+        let rollout = async |first| {
+            let version = roll_out(world, "broken", batches(1)).await;
+            world.releases.wait("site", version, SOON).await.unwrap_err();
+            let has_caught_up = |it: &Release| {
+                it.followers().iter().any(|it| it.current() == Some(first) && it.ready())
+            };
+            world
+                .beside(hooks.follow(world, 1), world.until("the last good version", has_caught_up))
+                .await;
+            assert_eq!(served(world, 2), ["broken", "good"]);
+        };
+        hooks.beside(world, 1, rollout).await;
+    });
+}
+
+#[test]
+fn status_and_wait_name_what_holds_a_rollout_up() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let rollout = async |_| {
+            let hanging = roll_out(world, "hanging", batches(1)).await;
+            until("the hook", || hooks.runs("hanging") == [0]).await;
+            let fix = roll_out(world, "fix", batches(1)).await;
+            let delays = |it: &Release| Vec::from_iter(it.followers().iter().map(|it| it.delay()));
+            let checking = world.follow().label("web9").check(async |version| {
+                if text_of(&version) == "fix" { std::future::pending().await } else { Ok(()) }
+            });
+            let observing = async {
+                world
+                    .until("the delays", |it| {
+                        delays(it) == [Some(Delay::Command), None, Some(Delay::Check)]
+                    })
+                    .await;
+                let error = world.releases.wait("site", fix, Duration::ZERO).await.unwrap_err();
+                let awaited =
+                    format!("web0 (runs its command for version {hanging}), web9 (runs its check)");
+                assert!(
+                    error.message.contains(&awaited) && error.message.contains("--interrupt"),
+                    "{error}"
+                );
+            };
+            world.beside(checking, observing).await;
+
+            // A follower that is dropped does not say that it leaves.
+            roll_out(world, "another fix", batches(1)).await;
+            world.until("the silence", |it| delays(it).last() == Some(&Some(Delay::Silence))).await;
+        };
+        hooks.beside(world, 2, rollout).await;
+    });
+}
+
+#[test]
+fn simultaneous_puts_of_one_build_make_one_version() {
+    run(1, async |world| {
+        let first = world.put("good").await;
+        let mut data = vec![0; 600_000];
+        rand::rng().fill_bytes(&mut data);
+        world.write("build/data", data);
+        let mut plan = TransferPlan::push();
+        plan.set_rate_limit(NonZeroU64::new(300_000));
+        let put = || world.releases.put("site", world.path("build")).plan(&plan).into_future();
+        let (one, other) = tokio::try_join!(put(), put()).unwrap();
+        assert_eq!(one.version(), other.version());
+        assert_ne!(one.is_new(), other.is_new());
+        assert_eq!(world.releases.undo("site").await, Ok(first));
+    });
+}
