@@ -50,8 +50,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
         // files.
         client.close().await;
         let advice = if is_waiting.get() {
-            "stopped waiting, but the rollout or switch goes on: `octopii release status` shows it, and \
-             `octopii release undo` rolls it back"
+            "stopped waiting, but the rollout or switch goes on: `octopii release status` shows its state"
         } else {
             "stopped: `octopii release status` shows the state, and a repeated transfer continues"
         };

@@ -31,12 +31,13 @@ impl Delay {
         let is_awaited = if rollout.turns.is_empty() {
             follower.progress.is_some() && matches!(standing, None | Some(Standing::Busy))
         } else {
-            rollout.turns.contains(&report.key())
+            rollout.turns.contains(&report.key()) && standing != Some(Standing::Failed)
         };
         if !is_awaited {
             return None;
         }
         Some(match follower.detail.and_then(|detail| detail.activity) {
+            _ if standing.is_none() => Self::Silence,
             Some(Activity::Download) => Self::Download,
             Some(Activity::Check) => Self::Check,
             None if standing != Some(Standing::Busy) => Self::Silence,

@@ -1,7 +1,7 @@
 //! The orders that change the version of the followers: a switch, a rollout, and the way back.
 
 use octopii_macros::compile_once;
-use octopii_raft::internal::releases::{Action, Batch, Change, Order, RolloutState, Terms};
+use octopii_raft::internal::releases::{Action, Batch, Change, Order, Record, RolloutState, Terms};
 use octopii_rpc::{Code, Status};
 
 use super::handle::{Known, Releases, find};
@@ -198,16 +198,14 @@ impl Releases {
     ) -> Result<RolledBack, Status> {
         Intent { options, ..Intent::default() }.check()?;
         let mut known = self.known(name).await?;
-        let mut target = known.record.previous;
-        if options.batch.is_some() && !known.has_course && known.ledger.open_rollout().is_some() {
-            // Before cluster version 6, only a rollout of the head goes back in batches.
-            target = known.record.head;
-        } else if can_cancel(&known) {
+        // Before cluster version 6, only a rollout of the head goes back in batches.
+        let rolls_out_head =
+            options.batch.is_some() && !known.has_course && known.ledger.open_rollout().is_some();
+        if can_cancel(&known) && !rolls_out_head {
             match self.cancel(known, options.batch).await? {
                 Cancelled::At(rolled_back) => return Ok(rolled_back),
                 Cancelled::TooLate(now) => known = *now,
             }
-            target = known.record.previous;
         }
 
         find(&known.record, None)?;
@@ -217,9 +215,9 @@ impl Releases {
                 format!("{name} has no previous version: name one with `use`"),
             )
         };
-        let version = target.ok_or_else(none)?;
-        let is_head = known.record.head == Some(version);
-        let if_current = known.record.head.filter(|_| !is_head);
+        let Record { head, previous, .. } = known.record;
+        let version = if rolls_out_head { head } else { previous }.ok_or_else(none)?;
+        let if_current = head.filter(|_| !rolls_out_head);
         self.order(known, version, Intent { if_current, options, ..Intent::default() }).await?;
         Ok(RolledBack { version, was_automatic: false })
     }

@@ -106,7 +106,10 @@ fn judge(
         let error = Status::new(Code::Aborted, format!("version {version} of {name} {replaced}"));
         return Err(Unmet { error, is_final: true });
     }
-    if is_head && let Some(rollback) = &known.ledger.course.rollback {
+    if is_head
+        && !followers.is_empty()
+        && let Some(rollback) = &known.ledger.course.rollback
+    {
         let progress = progress(name, rollback, followers);
         return Err(unmet(
             format!("the rollback to version {version} of {name} goes on: {progress}"),
@@ -156,7 +159,9 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
                     true,
                 );
             };
-            if let Some(rollback) = &known.ledger.course.rollback {
+            if let Some(rollback) = &known.ledger.course.rollback
+                && !followers.is_empty()
+            {
                 let progress = progress(name, rollback, followers);
                 return unmet(
                     format!(

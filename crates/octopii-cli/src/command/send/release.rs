@@ -238,8 +238,8 @@ impl Switch<'_> {
         places: usize,
     ) -> Result<usize, Failure> {
         let is_broken = |host: &&Host| broken.contains(&host.addr);
-        let (broken, healthy): (Vec<_>, Vec<_>) = switched.iter().copied().partition(is_broken);
-        let mut stuck = self.take_back(&broken, switched).await?;
+        let (urgent, healthy): (Vec<_>, Vec<_>) = switched.iter().copied().partition(is_broken);
+        let mut stuck = self.take_back(&urgent, switched).await?;
         for batch in healthy.chunks(places) {
             stuck += self.take_back(batch, switched).await?;
         }
@@ -313,6 +313,13 @@ async fn across_logins(
         sleep(PAUSE).await;
         // The host finds nothing to do if it has switched during the first call.
         result = call().await.map(|_| true);
+    }
+    // The error of the call names an address inside the tunnel, which the user has never seen.
+    let loss = delivery.session.as_ref().and_then(|session| session.final_loss(host.addr));
+    if let (Err(error), Some(loss)) = (&mut result, loss)
+        && is_lost(error)
+    {
+        error.message = format!("has lost its ssh connection ({loss}), so its version is unknown");
     }
     result
 }

@@ -43,6 +43,15 @@ enum Leased {
     Key(Vec<u8>),
 }
 
+/// What a follower of any release has sent.
+struct Statement {
+    report: Report,
+    progress: Option<Progress>,
+    detail: Option<Detail>,
+    /// Id of the process that had its directory before.
+    replaces: Option<u64>,
+}
+
 type Applied = Result<(), MachineError>;
 
 pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Change) -> Applied {
@@ -66,13 +75,19 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
                 _ => end_lease(state, lease),
             }
         }
-        Change::Report(report) => follow(state, name, report, None, None, None),
-        Change::Follow { report, progress, replaces } => {
-            follow(state, name, report, Some(progress), None, replaces)
+        Change::Report(report) => {
+            follow(state, name, Statement { report, progress: None, detail: None, replaces: None })
         }
-        Change::Attend { report, progress, detail, replaces } => {
-            follow(state, name, report, Some(progress), Some(detail), replaces)
-        }
+        Change::Follow { report, progress, replaces } => follow(
+            state,
+            name,
+            Statement { report, progress: Some(progress), detail: None, replaces },
+        ),
+        Change::Attend { report, progress, detail, replaces } => follow(
+            state,
+            name,
+            Statement { report, progress: Some(progress), detail: Some(detail), replaces },
+        ),
         Change::Begin { content, created } => begin(state, name, content, created),
         Change::Publish { content, created, origin, .. } => {
             begin(state, name, content, created)?;
@@ -288,16 +303,9 @@ fn store(
     Ok(state.put(&record_key(name), wire::encode(&record))?)
 }
 
-/// Stores the state of a follower. It `replaces` the entry of the process that had its directory
-/// before.
-fn follow(
-    state: &mut StateWriter<'_>,
-    name: &str,
-    report: Report,
-    progress: Option<Progress>,
-    detail: Option<Detail>,
-    replaces: Option<u64>,
-) -> Applied {
+/// Stores the state of a follower, and removes the entry of the process that it replaces.
+fn follow(state: &mut StateWriter<'_>, name: &str, statement: Statement) -> Applied {
+    let Statement { report, progress, detail, replaces } = statement;
     check_name(name).map_err(Rejected::new)?;
     let lengths = [
         report.label.len(),

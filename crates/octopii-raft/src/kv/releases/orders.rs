@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::ledger::{Batch, Course, Ledger, Rollout, RolloutState, Terms};
-use super::rollback::most_served;
+use super::rollback::{most_served, served_by};
 use super::rollout::{Verdict, participants};
 use super::{Action, Follower, MAX_KEEP, Order, Record, Version, require};
 use crate::protocol::types::{StoredMembership, is_majority};
@@ -52,9 +52,13 @@ impl Release {
                 self.move_head(version, followers, revision);
             }
             Action::RollOut(terms) => {
-                self.begin_rollout(version, terms, followers, revision)?;
+                // The command that continues a halted rollout need not ask for the test again.
+                let is_continued =
+                    self.ledger.open_rollout().is_some_and(|it| it.version == version);
+                let is_untested = is_continued && self.ledger.course.needs_test;
                 let would_replace_head = self.record.head.is_some_and(|head| head != version);
-                self.ledger.course.needs_test |= needs_test && would_replace_head;
+                self.begin_rollout(version, terms, followers, revision)?;
+                self.ledger.course.needs_test = is_untested || (needs_test && would_replace_head);
                 self.advance(followers, revision);
             }
         }
@@ -112,6 +116,7 @@ impl Release {
     /// Takes the next step of a running rollout or rollback, after a change of its `followers`.
     pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) {
         self.advance_rollback(followers, revision);
+        self.notice_late_head(followers);
         let Some(rollout) =
             self.ledger.rollout.as_mut().filter(|it| it.state == RolloutState::Running)
         else {
@@ -137,6 +142,16 @@ impl Release {
                 self.record.ordered = revision;
                 self.move_head(version, followers, revision);
             }
+        }
+    }
+
+    /// Lets a rollback end at the head if most followers have completed their switch to it only
+    /// after the rollout began.
+    fn notice_late_head(&mut self, followers: &[Follower]) {
+        let head = self.record.head;
+        let at_head = followers.iter().filter(|it| head.is_some() && served_by(it) == head).count();
+        if self.has_course && 2 * at_head > followers.len() {
+            self.ledger.course.before = head;
         }
     }
 
@@ -226,11 +241,11 @@ impl Release {
         if ledger.giving_turns().is_some() && ledger.course.before.is_some() {
             return ledger.course.before;
         }
-        let withdrawn =
-            ledger.rollout.as_ref().map(|it| it.version).filter(|it| Some(*it) != record.head);
+        let earlier = ledger.rollout.as_ref().map(|rollout| rollout.version);
         let is_candidate = |other: &u64| {
             let is_kept = record.versions.get(other).is_some_and(|it| it.is_committed);
-            is_kept && *other != version && Some(*other) != withdrawn
+            let is_unproven = *other == version || Some(*other) == earlier;
+            is_kept && (record.head == Some(*other) || !is_unproven)
         };
         most_served(followers, record.head, is_candidate).or(ledger.good.filter(is_candidate))
     }
@@ -259,8 +274,7 @@ impl Release {
 
     /// Lets the followers of the rollout that has just ended return to the head in batches.
     fn begin_rollback(&mut self, places: u32, followers: &[Follower], revision: u64) {
-        let withdrawn = self.ledger.rollout.as_ref().map(|rollout| rollout.version);
-        let Some(head) = self.record.head.filter(|head| Some(*head) != withdrawn) else { return };
+        let Some(head) = self.record.head else { return };
         let terms = Terms { batch: Batch::Count(places), undoes_on_failure: false };
         self.ledger.course.before = Some(head);
         self.ledger.course.rollback = Some(Rollout::new(revision, head, terms, followers));

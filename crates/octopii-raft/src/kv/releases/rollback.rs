@@ -20,26 +20,32 @@ impl Rollout {
         followers: &[Follower],
     ) -> bool {
         let mut away: Vec<_> = participants(followers).filter(|it| self.is_away(it)).collect();
-        away.sort_by_key(|it| &it.report.label);
         let keys: BTreeSet<_> = away.iter().map(|it| it.report.key()).collect();
         self.turns.retain(|key| keys.contains(key));
+        // A follower that has failed holds nobody up. It keeps its turn, because it would otherwise
+        // forget the failure and ask for another one.
+        away.retain(|it| it.standing_in(self) != Some(Standing::Failed));
+        away.sort_by_key(|it| &it.report.label);
 
         let broken: Vec<_> = away.iter().filter(|it| self.is_out_of_service(it)).collect();
         self.turns.extend(broken.iter().map(|it| it.report.key()));
         // The healthy followers carry all the load until the others are back.
-        if self.turns.is_empty() {
+        if away.iter().all(|it| !self.turns.contains(&it.report.key())) {
             self.turns.extend(away.iter().take(self.places as usize).map(|it| it.report.key()));
         }
         self.record_taken_turns(taken, followers);
-        self.turns.is_empty()
+
+        // Followers behind a broken network would all switch at once when they return.
+        let is_deserted = followers.iter().all(|it| it.report.has_stopped);
+        away.is_empty() && !is_deserted
     }
 
-    /// Returns whether a follower still has to go back, and can. One without a version fetches the
-    /// head without a turn.
+    /// Returns whether a follower still has to go back. One without a version fetches the head
+    /// without a turn.
     fn is_away(&self, follower: &Follower) -> bool {
         let report = &follower.report;
         let is_back = report.current == Some(self.version) && report.is_announced;
-        report.current.is_some() && !is_back && follower.standing_in(self) != Some(Standing::Failed)
+        report.current.is_some() && !is_back
     }
 
     /// Returns whether the latest command of a follower has failed, or was interrupted.
@@ -59,14 +65,16 @@ pub(super) fn most_served(
     head: Option<u64>,
     is_candidate: impl Fn(&u64) -> bool,
 ) -> Option<u64> {
-    let served = followers.iter().filter_map(|Follower { report, progress, .. }| {
-        if report.is_announced { report.current } else { progress.as_ref()?.good }
-    });
     let mut counts = BTreeMap::<u64, usize>::new();
-    for version in served.filter(is_candidate) {
+    for version in followers.iter().filter_map(served_by).filter(is_candidate) {
         *counts.entry(version).or_default() += 1;
     }
     let best =
         counts.into_iter().max_by_key(|&(version, count)| (count, head == Some(version), version));
     best.map(|(version, _)| version)
+}
+
+/// Returns the version for which the command of a follower has last succeeded.
+pub(super) fn served_by(Follower { report, progress, .. }: &Follower) -> Option<u64> {
+    if report.is_announced { report.current } else { progress.as_ref()?.good }
 }

@@ -1,12 +1,19 @@
 //! The command after a switch. It runs beside the other steps of a follower, so that a hanging one
 //! cannot hold the link.
 
+use std::time::Duration;
+
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use octopii_transport::Executor;
 use tokio::sync::watch;
 
 use super::orders::Orders;
 use crate::release::hook::{Hook, Installed};
+
+/// Time in which a command can still finish after a rollback in batches has withdrawn its version.
+/// Its service may be back in the balancer already, and would die with the command.
+const GRACE: Duration = Duration::from_secs(10);
 
 /// A command that has begun. Dropping its last clone ends it.
 #[derive(Clone)]
@@ -29,20 +36,18 @@ pub(super) enum Ending {
 impl Command {
     /// Begins the `hook`, under the orders up to the revision `known`.
     pub(super) fn begin(
+        executor: Executor,
         hook: &Hook,
         installed: Installed,
         known: u64,
-        mut orders: watch::Receiver<Option<Orders>>,
+        orders: watch::Receiver<Option<Orders>>,
     ) -> Self {
         let version = installed.version();
         let hook = hook(installed);
         let running = async move {
-            let is_interrupted =
-                |now: &Option<Orders>| now.as_ref().is_some_and(|it| it.interrupts(version, known));
-            let interrupted = orders.wait_for(is_interrupted).map(|found| found.is_ok());
             tokio::select! {
                 biased;
-                true = interrupted => Ending::Interrupted,
+                () = interruption(executor, orders, version, known) => Ending::Interrupted,
                 ended = hook => ended.map_or_else(Ending::Failed, |()| Ending::Succeeded),
             }
         };
@@ -72,4 +77,22 @@ impl Command {
             outcome = work => outcome,
         }
     }
+}
+
+/// Waits until an order after the revision `known` stops the command for `version`.
+async fn interruption(
+    executor: Executor,
+    mut orders: watch::Receiver<Option<Orders>>,
+    version: u64,
+    known: u64,
+) {
+    let is_interrupted =
+        |now: &Option<Orders>| now.as_ref().is_some_and(|it| it.interrupts(version, known));
+    if orders.wait_for(is_interrupted).await.is_err() {
+        return std::future::pending().await;
+    }
+    let is_urgent =
+        |now: &Option<Orders>| now.as_ref().is_none_or(|it| it.ledger.course.rollback.is_none());
+    let hastened = async { orders.wait_for(is_urgent).await.is_ok() };
+    executor.timeout(GRACE, hastened).await;
 }

@@ -1,7 +1,7 @@
 //! The two conversations of a follower with its cluster: it watches the release, and it reports its
 //! own state.
 
-use octopii_raft::internal::releases::{Change, Detail, Progress, Report};
+use octopii_raft::internal::releases::{Activity, Change, Detail, Progress, Report, Standing};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
 use parking_lot::Mutex;
@@ -33,6 +33,19 @@ pub(super) struct Contact<'a> {
 }
 
 impl Statement {
+    /// Adds an `activity`, which goes on during the open `rollout`. Returns whether that is news.
+    pub(super) fn add(&mut self, activity: Activity, rollout: Option<u64>) -> bool {
+        let before = self.clone();
+        let Some(detail) = &mut self.detail else { return false };
+        detail.activity = Some(activity);
+        // Without an answer to a new rollout, the follower would look dead.
+        if let Some(rollout) = rollout.filter(|id| *id != self.progress.rollout) {
+            self.progress = Progress { rollout, standing: Standing::Busy, ..self.progress };
+            detail.takes_turn = false;
+        }
+        *self != before
+    }
+
     pub(super) fn into_change(self, replaces: Option<u64>) -> Change {
         let Self { report, progress, detail } = self;
         match detail {

@@ -26,7 +26,11 @@ impl Orders {
         let Known { record, mut ledger, has_course, .. } = known;
         ledger.show_rollback();
         let is_in_batch = ledger.open_rollout().is_some_and(|rollout| rollout.turns.contains(&key));
-        let has_turn = is_in_batch && (!has_course || ledger.course.taken.contains(&key));
+        // Nobody switches in a halted rollout, and the cluster records no claims for it.
+        let is_running =
+            ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running);
+        let needs_claim = has_course && is_running;
+        let has_turn = is_in_batch && (!needs_claim || ledger.course.taken.contains(&key));
         Self { record, ledger, has_course, is_in_batch, has_turn }
     }
 
@@ -34,7 +38,9 @@ impl Orders {
     /// one, perhaps for days.
     pub(super) fn leaves_outdated(&self, version: u64) -> bool {
         let halted = self.rollout().filter(|rollout| rollout.state == RolloutState::Halted);
-        halted.is_some_and(|rollout| rollout.version != version) && Some(version) < self.ledger.good
+        // A version is good as soon as one follower has run it, even if all others refuse it.
+        let usual = self.ledger.course.before.or(self.ledger.good);
+        halted.is_some_and(|rollout| rollout.version != version) && Some(version) < usual
     }
 
     /// Returns the rollout if it is running or halted.

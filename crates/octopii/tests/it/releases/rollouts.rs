@@ -28,6 +28,8 @@ struct Seen {
     running: usize,
     most_at_once: usize,
     is_released: bool,
+    /// Followers whose hooks fail for every version.
+    wrecked: BTreeSet<usize>,
 }
 
 /// Counts a hook until it ends or is dropped.
@@ -72,7 +74,8 @@ impl Hooks {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let is_broken = text == "broken" || text == format!("broken on {number}");
-        if is_broken { Err("it is broken".to_owned()) } else { Ok(()) }
+        let is_wrecked = self.0.lock().wrecked.contains(&number);
+        if is_broken || is_wrecked { Err("it is broken".to_owned()) } else { Ok(()) }
     }
 
     /// Returns the follower of each hook for this text.

@@ -60,11 +60,15 @@ impl Run<'_> {
     ) -> T {
         let report = async {
             self.follow.releases.client.executor().sleep(NOTABLE).await;
-            self.statements.send_if_modified(|statement| {
-                let Some(detail) = &mut statement.detail else { return false };
-                detail.activity = Some(activity);
-                true
-            });
+            let mut orders = self.orders.clone();
+            loop {
+                let rollout =
+                    orders.borrow_and_update().as_ref().and_then(|it| Some(it.rollout()?.id));
+                self.statements.send_if_modified(|statement| statement.add(activity, rollout));
+                if orders.changed().await.is_err() {
+                    break;
+                }
+            }
             std::future::pending().await
         };
         tokio::select! {

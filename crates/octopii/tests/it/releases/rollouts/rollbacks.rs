@@ -29,6 +29,54 @@ fn late_failure_is_rolled_back_in_batches_and_absorbs_one_undo() {
     });
 }
 
+#[test]
+fn two_failures_on_the_way_back_hold_nobody_and_do_not_loop() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let rollout = async |first| {
+            hooks.0.lock().wrecked = [2, 3].into();
+            roll_out(world, "next", batches(2).undo_on_failure()).await;
+            until("the last batch", || hooks.runs("next").len() >= 3).await;
+            let are_back = |it: &Release| {
+                it.followers()[..2].iter().all(|it| it.current() == Some(first) && it.ready())
+            };
+            world.until("the healthy followers", are_back).await;
+            let attempts = hooks.runs("good").into_iter().filter(|number| *number == 2).count();
+            assert!(attempts <= 1 + 1 + 5, "{attempts}");
+        };
+        hooks.beside(world, 4, rollout).await;
+    });
+}
+
+#[test]
+fn a_hook_beside_the_failed_one_can_finish() {
+    run(1, async |world| {
+        let hooks = Hooks::default();
+        let rollout = async |first| {
+            let failing = world.follow().label("web1").exec_with({
+                let hooks = hooks.clone();
+                async move |version| {
+                    let is_new = text_of(&version) == "hanging";
+                    until("the other hook", || !is_new || hooks.runs("hanging") == [0]).await;
+                    if is_new { Err("no".to_owned()) } else { Ok(()) }
+                }
+            });
+            let observing = async {
+                world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
+                roll_out(world, "hanging", batches(2).undo_on_failure()).await;
+                until("the hook", || hooks.runs("hanging") == [0]).await;
+                until("the link", || served(world, 1) == ["good"]).await;
+                assert_eq!(hooks.runs("good"), [0]);
+                assert_eq!(hooks.0.lock().running, 1);
+                hooks.0.lock().is_released = true;
+                world.releases.wait_expecting("site", first, SOON, 2).await.unwrap();
+            };
+            world.beside(failing, observing).await;
+        };
+        hooks.beside(world, 1, rollout).await;
+    });
+}
+
 /// The follower keeps as little as it can, restarts, and then refuses every version.
 #[test]
 fn rollback_needs_no_check_and_ends_before_a_refused_head() {

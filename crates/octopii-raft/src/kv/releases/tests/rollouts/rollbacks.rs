@@ -58,10 +58,44 @@ fn failed_followers_go_back_at_once_and_healthy_ones_in_batches() {
 fn failure_on_the_way_back_holds_nobody() {
     let mut fleet = Fleet::after_late_failure(version::SIXTH);
     fleet.say(5, Standing::Failed);
-    assert_eq!(fleet.turns(), [0, 1]);
+    assert_eq!(fleet.turns(), [0, 1, 5]);
     fleet.expire(0);
     fleet.say(1, Standing::Failed);
-    assert_eq!(fleet.turns(), [2, 3]);
+    assert_eq!(fleet.turns(), [1, 2, 3, 5]);
+}
+
+#[test]
+fn followers_behind_a_broken_network_return_in_batches() {
+    let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    (0..6).for_each(|id| fleet.expire(id));
+    for id in 0..5 {
+        fleet.send(fleet.report(id, Standing::Switched), Standing::Ready, None);
+    }
+    assert_eq!(fleet.turns(), [0]);
+}
+
+#[test]
+fn a_straggler_takes_nobody_back_to_its_version() {
+    let mut fleet = Fleet::new(3);
+    fleet.store.order(fleet.next, false).unwrap();
+    fleet.all_say(0..2, Standing::Switched);
+    fleet.roll_out(Batch::Count(1), true);
+    fleet.say(2, Standing::Failed);
+    assert_eq!(
+        (fleet.rollout().state, fleet.store.record().head),
+        (RolloutState::Undone, Some(fleet.next))
+    );
+}
+
+#[test]
+fn a_head_that_the_followers_reach_after_the_start_is_the_way_back() {
+    let mut fleet = Fleet::new(2);
+    let late = fleet.store.put();
+    fleet.roll_out(Batch::Count(1), true);
+    fleet.first = late;
+    fleet.all_say(0..2, Standing::Ready);
+    fleet.say(0, Standing::Failed);
+    assert_eq!(fleet.store.record().head, Some(late));
 }
 
 #[test]
