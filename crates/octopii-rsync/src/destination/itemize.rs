@@ -31,6 +31,7 @@ impl Line<'_> {
         has_existed: bool,
     ) -> Option<Item> {
         let options = &rules.options;
+        // Unlike rsync, a device that replaces a file is compared with the entry in `--link-dest`.
         let changes = self.baseline.map(|baseline| self.changes(rules, entry, &baseline));
         let flags = Flags::Listed { update: self.update, class: entry.class, changes };
         // A further name is no news if a snapshot has it too.
