@@ -159,9 +159,13 @@ fn judge_rollout(known: &Known, rollout: &Rollout, followers: &[Follower]) -> Un
                     true,
                 );
             };
-            if let Some(rollback) = &known.ledger.course.rollback
-                && !followers.is_empty()
-            {
+            if let Some(rollback) = &known.ledger.course.rollback {
+                if rollback.turns.is_empty() {
+                    let result = format!(
+                        "most of its followers are out of contact: they will go back to version {head} in batches when they return"
+                    );
+                    return unmet(format!("{subject} {end}{reason}, and {result}"), true);
+                }
                 let progress = progress(name, rollback, followers);
                 return unmet(
                     format!(

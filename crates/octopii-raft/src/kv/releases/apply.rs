@@ -363,7 +363,7 @@ fn observe(state: &mut StateWriter<'_>, name: &str, follower: Follower) -> Appli
     if is_announced && current.is_some() && current == release.record.head {
         release.ledger.good = current;
     }
-    if release.is_rolling_out() || release.ledger.course.rollback.is_some() {
+    if release.ledger.giving_turns().is_some() {
         let mut followers = followers(state, name)?;
         followers.retain(|other| other.lease != follower.lease);
         followers.push(follower);

@@ -41,6 +41,8 @@ pub struct Course {
     pub rollback: Option<Rollout>,
     /// Whether the rollout was rolled back automatically, and no `undo` has come since.
     pub absorbs_undo: bool,
+    /// The number of running followers when the rollback began.
+    pub fleet_size: u64,
 }
 
 /// What a follower says beside its [`Progress`], from cluster version 6 on. Such a follower

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::ledger::{Batch, Course, Ledger, Rollout, RolloutState, Terms};
-use super::rollback::{most_served, served_by};
+use super::rollback::{most_served, running, served_by};
 use super::rollout::{Verdict, participants};
 use super::{Action, Follower, MAX_KEEP, Order, Record, Version, require};
 use crate::protocol::types::{StoredMembership, is_majority};
@@ -109,11 +109,11 @@ impl Release {
         }
     }
 
-    pub(super) fn is_rolling_out(&self) -> bool {
+    fn is_rolling_out(&self) -> bool {
         self.ledger.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Running)
     }
 
-    /// Takes the next step of a running rollout or rollback, after a change of its `followers`.
+    /// Takes the next step of an open rollout or a rollback, after a change of its `followers`.
     pub(super) fn advance(&mut self, followers: &[Follower], revision: u64) {
         self.advance_rollback(followers, revision);
         self.notice_late_head(followers);
@@ -149,6 +149,10 @@ impl Release {
     /// after the rollout began.
     fn notice_late_head(&mut self, followers: &[Follower]) {
         let head = self.record.head;
+        // A rollout of the head itself moves the followers there, and has yet to prove it.
+        if self.ledger.open_rollout().is_some_and(|rollout| Some(rollout.version) == head) {
+            return;
+        }
         let at_head = followers.iter().filter(|it| head.is_some() && served_by(it) == head).count();
         if self.has_course && 2 * at_head > followers.len() {
             self.ledger.course.before = head;
@@ -277,15 +281,20 @@ impl Release {
         let Some(head) = self.record.head else { return };
         let terms = Terms { batch: Batch::Count(places), undoes_on_failure: false };
         self.ledger.course.before = Some(head);
+        self.ledger.course.fleet_size = running(followers);
         self.ledger.course.rollback = Some(Rollout::new(revision, head, terms, followers));
         self.advance_rollback(followers, revision);
     }
 
     fn advance_rollback(&mut self, followers: &[Follower], revision: u64) {
-        let Course { rollback: Some(rollback), taken, .. } = &mut self.ledger.course else {
+        let Course { rollback: Some(rollback), taken, fleet_size, .. } = &mut self.ledger.course
+        else {
             return;
         };
-        if rollback.advance_back(taken, followers) {
+        let are_all_back = rollback.advance_back(taken, followers);
+        // Followers behind a broken network would all switch at once when they return.
+        let is_half_in_contact = 2 * running(followers) >= (*fleet_size).max(1);
+        if are_all_back && is_half_in_contact {
             self.end_rollback(revision);
         }
     }

@@ -13,7 +13,7 @@ use super::rollout::participants;
 
 impl Rollout {
     /// Frees the places of the followers that are back or have failed, and gives further turns.
-    /// Returns whether the rollback is complete.
+    /// Returns whether no follower has yet to go back.
     pub(super) fn advance_back(
         &mut self,
         taken: &mut BTreeSet<(NodeId, u64)>,
@@ -34,10 +34,7 @@ impl Rollout {
             self.turns.extend(away.iter().take(self.places as usize).map(|it| it.report.key()));
         }
         self.record_taken_turns(taken, followers);
-
-        // Followers behind a broken network would all switch at once when they return.
-        let is_deserted = followers.iter().all(|it| it.report.has_stopped);
-        away.is_empty() && !is_deserted
+        away.is_empty()
     }
 
     /// Returns whether a follower still has to go back. One without a version fetches the head
@@ -56,6 +53,11 @@ impl Rollout {
             && follower.progress.is_some_and(|progress| progress.good == report.current);
         !report.is_announced && !has_only_restarted
     }
+}
+
+/// Returns the number of followers that have neither stopped nor lost their lease.
+pub(super) fn running(followers: &[Follower]) -> u64 {
+    followers.iter().filter(|it| !it.report.has_stopped).count() as u64
 }
 
 /// Returns the candidate for which the commands of most `followers` have last succeeded. In a tie,

@@ -38,9 +38,13 @@ impl Orders {
     /// one, perhaps for days.
     pub(super) fn leaves_outdated(&self, version: u64) -> bool {
         let halted = self.rollout().filter(|rollout| rollout.state == RolloutState::Halted);
+        halted.is_some_and(|rollout| rollout.version != version) && Some(version) < self.usual()
+    }
+
+    /// Returns the version for the followers that have had no turn in an open rollout.
+    fn usual(&self) -> Option<u64> {
         // A version is good as soon as one follower has run it, even if all others refuse it.
-        let usual = self.ledger.course.before.or(self.ledger.good);
-        halted.is_some_and(|rollout| rollout.version != version) && Some(version) < usual
+        self.ledger.course.before.or(self.ledger.good)
     }
 
     /// Returns the rollout if it is running or halted.
@@ -60,7 +64,7 @@ impl Orders {
                 Some(rollout.version)
             }
             Some(_) if keeps_link => None,
-            Some(_) => self.ledger.good.or(self.record.head),
+            Some(_) => self.usual().or(self.record.head),
         }
     }
 
@@ -73,7 +77,7 @@ impl Orders {
             // The command of a withdrawn version can hang, and would hold up the rollout of its
             // fix.
             None if self.rollout().is_some() => {
-                [self.record.head, self.ledger.good].contains(&Some(version))
+                [self.record.head, self.ledger.good, self.usual()].contains(&Some(version))
             }
             None => true,
         }
@@ -92,6 +96,15 @@ impl Orders {
             .as_ref()
             .filter(|rollout| rollout.ended > known)
             .map(|rollout| rollout.state)
+    }
+
+    /// Returns whether the latest rollout is being rolled back to `version`, or has been.
+    pub(super) fn rolls_back_to(&self, version: u64) -> bool {
+        let Ledger { rollout, course, .. } = &self.ledger;
+        let state = rollout.as_ref().map(|rollout| rollout.state);
+        let has_ended = matches!(state, Some(RolloutState::Undone | RolloutState::Cancelled));
+        let is_target = course.before == Some(version) && self.record.head == Some(version);
+        is_target && (has_ended || course.rollback.is_some())
     }
 
     /// Returns whether the end of a rollout has set the head. Its followers have switched already.

@@ -165,9 +165,7 @@ impl Run<'_> {
     fn is_way_back(&self, version: u64, orders: &Orders) -> bool {
         let was_good = [self.site.last_good(), self.site.good_before()].contains(&Some(version));
         let is_repaired = self.site.state().unchecked == Some(version);
-        let is_target =
-            orders.ledger.course.before == Some(version) && orders.record.head == Some(version);
-        is_target && (was_good || self.site.has_served(version)) && !is_repaired
+        orders.rolls_back_to(version) && (was_good || self.site.has_served(version)) && !is_repaired
     }
 
     /// Makes both hooks due again. A repair has undone what they have changed, and a service can

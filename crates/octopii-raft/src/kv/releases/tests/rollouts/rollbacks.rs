@@ -67,11 +67,41 @@ fn failure_on_the_way_back_holds_nobody() {
 #[test]
 fn followers_behind_a_broken_network_return_in_batches() {
     let mut fleet = Fleet::after_late_failure(version::SIXTH);
+    fleet.come_back(5);
+    // The last follower to leave, and the first to return, is the one that is back already.
     (0..6).for_each(|id| fleet.expire(id));
+    fleet.come_back(5);
     for id in 0..5 {
         fleet.send(fleet.report(id, Standing::Switched), Standing::Ready, None);
     }
     assert_eq!(fleet.turns(), [0]);
+}
+
+#[test]
+fn a_rollout_of_the_head_does_not_become_its_own_way_back() {
+    let mut fleet = Fleet::new(3);
+    fleet.store.order(fleet.next, false).unwrap();
+    fleet.roll_out(Batch::Count(1), true);
+    fleet.all_say(0..3, Standing::Ready);
+    fleet.all_say(0..2, Standing::Switched);
+    fleet.say(2, Standing::Failed);
+    assert_eq!(fleet.store.record().head, Some(fleet.first));
+}
+
+#[test]
+fn a_head_that_succeeds_during_a_halt_becomes_the_way_back() {
+    let mut fleet = Fleet::new(3);
+    let head = fleet.store.put();
+    fleet.roll_out(Batch::Count(1), false);
+    fleet.say(0, Standing::Failed);
+    assert_eq!(fleet.ledger().course.before, Some(fleet.first));
+
+    for id in [1, 2] {
+        let report = Report { current: Some(head), ..fleet.report(id, Standing::Ready) };
+        fleet.send(report, Standing::Ready, None);
+    }
+    fleet.undo(None).unwrap();
+    assert_eq!(fleet.store.record().head, Some(head));
 }
 
 #[test]
